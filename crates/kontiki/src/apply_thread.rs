@@ -10,7 +10,7 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering},
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
@@ -66,8 +66,8 @@ pub(crate) struct ApplyThread<S: StateMachine> {
 }
 
 struct Shared<S: StateMachine> {
-    /// Locked while it works.
-    worker: Mutex<ApplyWorker<S>>,
+    /// Locked while it works. `None` once the thread has ended.
+    worker: Mutex<Option<ApplyWorker<S>>>,
     /// Jobs that the thread was given and has not done.
     waiting: AtomicUsize,
 }
@@ -80,7 +80,8 @@ pub(crate) fn apply_thread<S: StateMachine>(
     worker: ApplyWorker<S>,
 ) -> (ApplyJobs<S>, ApplyThread<S>) {
     let events = worker.events.clone();
-    let shared = Arc::new(Shared { worker: Mutex::new(worker), waiting: AtomicUsize::new(0) });
+    let shared =
+        Arc::new(Shared { worker: Mutex::new(Some(worker)), waiting: AtomicUsize::new(0) });
     let (sender, receiver) = mpsc::channel();
     let thread = ApplyThread { jobs: receiver, shared: Arc::clone(&shared) };
     (ApplyJobs { jobs: sender, events, shared }, thread)
@@ -92,10 +93,10 @@ impl<S: StateMachine> ApplyJobs<S> {
         // Only the caller adds to them. When there are none, there are none until this is done.
         if self.shared.waiting.load(Ordering::Acquire) == 0
             && let Ok(mut worker) = self.shared.worker.try_lock()
-            && worker.is_brief(&job)
+            && worker.as_ref().is_some_and(|worker| worker.is_brief(&job))
         {
             // The lock goes with it: nobody gets a machine that has panicked.
-            let turn = AssertUnwindSafe(move || worker.turn(Some(job), || None));
+            let turn = AssertUnwindSafe(move || Some(worker.as_mut()?.turn(Some(job), || None)));
             if catch_unwind(turn).is_err() {
                 drop(self.events.send(Internal::Panicked { part: PART }));
             }
@@ -109,8 +110,10 @@ impl<S: StateMachine> ApplyJobs<S> {
 impl<S: StateMachine> ApplyThread<S> {
     /// Runs until there is nobody left to ask, or the state machine has failed.
     pub(crate) fn run(self) {
-        let Self { jobs, shared } = self;
-        while let Ok(pause) = shared.worker.lock().map(|worker| worker.pause()) {
+        let Self { jobs, shared } = &self;
+        while let Ok(Some(pause)) =
+            shared.worker.lock().map(|it| it.as_ref().map(ApplyWorker::pause))
+        {
             let first = match pause {
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(pause) => jobs.recv_timeout(pause),
@@ -121,6 +124,7 @@ impl<S: StateMachine> ApplyThread<S> {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             let Ok(mut worker) = shared.worker.lock() else { return };
+            let Some(worker) = worker.as_mut() else { return };
             let mut taken = usize::from(first.is_some());
             let turn = worker.turn(first, || {
                 let next = jobs.try_recv().ok();
@@ -132,6 +136,15 @@ impl<S: StateMachine> ApplyThread<S> {
                 return;
             }
         }
+    }
+}
+
+/// The state machine is dropped here, also after a panic, and never with the node's [`ApplyJobs`]: its
+/// `Drop` may block, which is not allowed on an async thread.
+impl<S: StateMachine> Drop for ApplyThread<S> {
+    fn drop(&mut self) {
+        let worker = self.shared.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(worker);
     }
 }
 

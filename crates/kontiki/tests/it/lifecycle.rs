@@ -3,13 +3,20 @@
 use std::{
     fs, io,
     net::TcpListener,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, mpsc},
+    thread,
 };
 
-use kontiki::{Command, EntryId, Fault, ProposeError, Raft, Role, StateMachine, TransferError};
+use kontiki::{
+    Batch, Bytes, Command, EntryId, Fault, ProposeError, Raft, Role, StateMachine, TransferError,
+};
 use tokio::{runtime::Handle, time::Instant};
 
 use crate::common::{Cluster, PATIENCE, eventually, leader, small_log};
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
 
 /// The threads of this process that belong to the node.
 fn threads_of(id: u64) -> Vec<String> {
@@ -76,7 +83,6 @@ async fn after_a_shutdown_every_handle_says_so() {
 /// As in a test that shares a node with another one: each has a runtime of its own.
 #[test]
 fn a_node_whose_runtime_has_ended_says_so() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let cluster = Cluster::new(1);
     let first = runtime();
     let node = first.block_on(cluster.start(1));
@@ -282,5 +288,72 @@ async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
         assert!(applied.at.index <= index);
         let count = reader.read_stale(|list| list.0.len()).await.unwrap();
         assert!(round <= count, "{round} were acknowledged, {count} are seen");
+    }
+}
+
+/// Fails as its commands say, and reports the name of the thread that drops it.
+struct DropReporter {
+    is_brief: bool,
+    dropped_on: mpsc::Sender<String>,
+}
+
+impl Drop for DropReporter {
+    fn drop(&mut self) {
+        drop(self.dropped_on.send(thread::current().name().unwrap_or_default().to_owned()));
+    }
+}
+
+impl StateMachine for DropReporter {
+    type Response = ();
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) {}
+
+    fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(())) -> io::Result<()> {
+        for command in batch.commands {
+            match &command.data[..] {
+                b"error" => return Err(io::Error::other("as it was told")),
+                b"panic" => panic!("as it was told"),
+                _ => respond(()),
+            }
+        }
+        Ok(())
+    }
+
+    fn is_brief(&self, _: &Bytes) -> bool {
+        self.is_brief
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Its `Drop` may block. One that owns a tokio runtime panics on an async thread.
+#[test]
+fn the_state_machine_is_dropped_on_the_apply_thread_however_the_node_ends() {
+    for end in ["shutdown", "error", "panic", "runtime"] {
+        for is_brief in [false, true] {
+            let cluster = Cluster::new(1);
+            let (dropped_on, dropped) = mpsc::channel();
+            let builder = Raft::builder(1, DropReporter { is_brief, dropped_on })
+                .data_dir(cluster.data_dir(1))
+                .bootstrap(cluster.members.clone())
+                .log_options(small_log());
+            runtime().block_on(async {
+                let node = builder.start().await.unwrap();
+                node.propose("fine").await.unwrap();
+                let has_failed = node.propose(end).await.is_err();
+                if end != "runtime" {
+                    assert_eq!(node.shutdown().await.is_err(), has_failed);
+                }
+            });
+            let thread = dropped.recv_timeout(PATIENCE).unwrap();
+            assert_eq!(thread, "kontiki-n1-apply", "{end}, brief: {is_brief}");
+        }
     }
 }
