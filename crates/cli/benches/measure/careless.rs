@@ -77,13 +77,14 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
             ratio(beside.0, quiet.0),
             ratio(beside.1, quiet.1),
         );
-        check(&servers, &mut client, leader, (term, more)).await;
+        check(endpoint, &mut client, (term, more)).await;
     }
 }
 
-async fn check(servers: &Servers, client: &mut Client, leader: usize, (term, more): (u64, u64)) {
+async fn check(endpoint: &str, client: &mut Client, (term, more): (u64, u64)) {
     assert_eq!(client.status().await.unwrap().raft_term(), term, "another leader was elected");
-    let budget = metric(&servers.endpoint(leader), "kontiki_client_memory_max_bytes");
+    // This connection queues behind those of the careless clients: the next kind finds no backlog.
+    let budget = metric(endpoint, "kontiki_client_memory_max_bytes");
     // What is written is in memory until it is on the disk.
     let bound = (2 * budget + KEPT_BYTES) >> 20;
     assert!(more <= bound, "{more} MB more memory, and {bound} MB are allowed");

@@ -1,19 +1,24 @@
 //! A cluster that asks clients for TLS and for users, for clients that know of neither. At the endpoint of
 //! each server a proxy connects to it with the certificate of a user who may do everything.
 
-use std::{net::SocketAddr, thread};
+use std::{net::SocketAddr, sync::Arc, thread};
 
 use etcd_client::UserAddOptions;
 use kontiki_server::tls::{Tls, TlsOptions, make_certificates};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
+    sync::Semaphore,
 };
 
 use crate::servers::{Servers, free_ports, run};
 
 /// The common name in certificates that Kontiki makes by itself, and so the name of the user.
 const USER: &str = "kontiki";
+
+/// Handshakes that a proxy has under way. Clients connect to it far faster than it can shake hands: without
+/// a bound it would begin thousands, and take longer for each than the server waits.
+const HANDSHAKES_MAX: usize = 64;
 
 /// Starts it. Returns endpoints for careless clients, too: so none waits for another in a proxy.
 pub(crate) async fn cluster() -> (Servers, Vec<String>) {
@@ -56,13 +61,17 @@ pub(crate) async fn cluster() -> (Servers, Vec<String>) {
 /// Leads connections to `at` to a server, with TLS.
 async fn lead(tls: Tls, at: &str, to: SocketAddr) {
     let listener = TcpListener::bind(at).await.unwrap();
-    while let Ok((mut client, _)) = listener.accept().await {
+    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    loop {
+        let handshake = Arc::clone(&handshakes).acquire_owned().await.unwrap();
+        let (mut client, _) = listener.accept().await.unwrap();
         let tls = tls.clone();
         drop(tokio::task::spawn_local(async move {
             let server = TcpStream::connect(to).await?;
             server.set_nodelay(true)?;
             client.set_nodelay(true)?;
             let mut server = tls.connect(server, &["127.0.0.1".to_owned()]).await?;
+            drop(handshake);
             copy_bidirectional(&mut client, &mut server).await.map(drop)
         }));
     }
