@@ -126,9 +126,6 @@ const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// A connection has this long to say its first word. gRPC clients do so at once.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The handshake of TLS takes at most this long.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// A client that has to make room for another one has this long to say goodbye.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -211,15 +208,13 @@ async fn converse(
     mut is_stopping: watch::Receiver<bool>,
 ) {
     sockets::prepare(&stream);
-    let mut first = [0];
-    let begins = time::timeout(SILENCE_TIMEOUT, stream.peek(&mut first));
-    tokio::select! {
+    let greeted = tokio::select! {
         biased;
-        begins = begins => if !matches!(begins, Ok(Ok(1..))) { return },
-        () = client.must_go() => return,
-        () = stopped(&mut is_stopping) => return,
-    }
-    let Some(stream) = greet(&service, stream, tls, first[0]).await else { return };
+        greeted = greet(&service, stream, tls) => greeted,
+        () = client.must_go() => None,
+        () = stopped(&mut is_stopping) => None,
+    };
+    let Some(stream) = greeted else { return };
     let common_name = kontiki_tls::common_name(&stream).map(CommonName);
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
@@ -273,28 +268,21 @@ async fn converse(
     }
 }
 
-/// Does the handshake of TLS, where that is spoken. `None` if nothing comes of it.
-async fn greet(
-    service: &Service,
-    stream: TcpStream,
-    tls: Option<Tls>,
-    first: u8,
-) -> Option<Stream> {
+/// Waits for the client's first byte, and does the handshake of TLS where that is spoken. `None` if
+/// nothing comes of it.
+async fn greet(service: &Service, stream: TcpStream, tls: Option<Tls>) -> Option<Stream> {
+    let mut first = [0];
+    let Ok(Ok(1..)) = time::timeout(SILENCE_TIMEOUT, stream.peek(&mut first)).await else {
+        return None;
+    };
     let Some(tls) = tls else { return Some(Stream::Left(stream)) };
-    if first.is_ascii_uppercase() {
+    if first[0].is_ascii_uppercase() {
         // If it does not listen it does not matter.
         drop(time::timeout(GOODBYE_TIMEOUT, tell_of_tls(stream)).await);
         return None;
     }
-    let handshake = service.handshakes.run(tls.accept(stream));
-    match time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(Ok(stream)) => Some(stream),
-        Ok(Err(error)) => {
-            tracing::info!(%error, "a client is not let in");
-            None
-        }
-        Err(_) => None, // it has fallen silent
-    }
+    let accepted = service.handshakes.run(tls.accept(stream)).await?;
+    accepted.inspect_err(|error| tracing::info!(%error, "a client is not let in")).ok()
 }
 
 /// Tells a client that speaks HTTP in plain text what is wrong, in its own language.

@@ -2,7 +2,7 @@
 
 mod harness;
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use harness::{Cluster, PATIENCE, client::Client, runtime};
 use kontiki_server::{
@@ -101,6 +101,27 @@ fn clients_and_servers_with_certificates_meet() {
     });
 }
 
+#[test]
+fn a_handshake_that_stands_still_does_not_hold_up_a_shutdown() {
+    runtime().block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = of(&certificates(dir.path()));
+        let cluster = Cluster::configured(1, |_| {});
+        let mut options = ServerOptions::default();
+        (options.client_tls, options.peer_tls) = (tls.clone(), tls.clone());
+        let server = Server::start_with(secured(&cluster.config(0)), options).await.unwrap();
+        let to = server.client_addresses()[0];
+        let mut stalled = TcpStream::connect(to).await.unwrap();
+        stalled.write_all(&[0x16, 3]).await.unwrap();
+        ask(&tls, to, VERSION).await.unwrap(); // the first handshake has begun by now
+        // Half of the time after which the handshake would be given up anyway.
+        let closed = time::timeout(Duration::from_secs(5), stalled.read_u8());
+        let (stopped, closed) = tokio::join!(server.shutdown(), closed);
+        stopped.unwrap();
+        closed.unwrap().unwrap_err();
+    });
+}
+
 /// Members move one after the other: those that have not still meet those that have.
 #[test]
 fn a_cluster_moves_to_tls_one_server_at_a_time() {
@@ -140,7 +161,7 @@ fn a_cluster_moves_to_tls_one_server_at_a_time() {
         let path = "/etcdserverpb.Cluster/MemberAdd";
         let added: pb::MemberAddResponse = client.call(path, add).await.unwrap();
         assert_eq!(added.members.len(), 4);
-        let waited = time::timeout(time::Duration::from_secs(2), Server::start(joiner)).await;
+        let waited = time::timeout(Duration::from_secs(2), Server::start(joiner)).await;
         assert!(waited.is_err(), "it is not even told who it is");
         cluster.stop_all().await;
     });
