@@ -1,8 +1,8 @@
 //! Memory for what clients make a server hold: requests on their way in, answers on their way out.
 //!
-//! There is one budget for all, and each connection may take a part of it, and each user, over all his
-//! connections. What is taken is given back when the bytes have left, or their connection has ended. Requests that are small do not wait
-//! for large ones: they have a budget of their own.
+//! There is one budget for all. Each connection may take a part of it, and so may each user over all
+//! connections. What is taken is given back when the bytes have left, or their connection has ended.
+//! Small requests do not wait for large ones: they have a pool of their own, also within a user's part.
 
 use std::{
     sync::{
@@ -41,7 +41,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// A client that takes nothing of its answers for this long loses its connection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The memory of a whole server.
+/// The memory of a whole server, or the part of it that one user may take.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: usize,
@@ -55,13 +55,13 @@ pub(crate) struct Share {
     budget: Arc<Budget>,
     own: Arc<Semaphore>,
     /// That of the user who has made the call, where servers ask for users.
-    user: Option<Arc<Semaphore>>,
+    user: Option<Arc<Budget>>,
     answers: Arc<Answers>,
 }
 
 /// What a user may take over all his connections. It is sized when he makes his first call.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UserMemory(Arc<OnceLock<Arc<Semaphore>>>);
+pub(crate) struct UserMemory(Arc<OnceLock<Arc<Budget>>>);
 
 /// The answers of one connection that have not left completely.
 #[derive(Debug)]
@@ -94,6 +94,10 @@ impl Budget {
         })
     }
 
+    fn pool(&self, is_small: bool) -> Arc<Semaphore> {
+        Arc::clone(if is_small { &self.small } else { &self.large })
+    }
+
     /// How much there is, and how much of it is taken.
     pub(crate) fn usage(&self) -> (usize, usize) {
         let free = self.small.available_permits() + self.large.available_permits();
@@ -111,8 +115,8 @@ impl Budget {
 impl Share {
     /// The same share, for a call of a user.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
-        let units = self.budget.bytes_max / PARTS * USER_PARTS / UNIT_BYTES;
-        let user = memory.0.get_or_init(|| Arc::new(Semaphore::new(units)));
+        let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
+        let user = memory.0.get_or_init(|| Budget::with_bytes(bytes_max));
         Self { user: Some(Arc::clone(user)), ..self.clone() }
     }
 
@@ -133,18 +137,18 @@ impl Share {
     ///
     /// When there is none for too long.
     pub(crate) async fn take(&self, bytes: usize) -> Result<Charge, Refusal> {
-        let all = if bytes <= SMALL_BYTES_MAX { &self.budget.small } else { &self.budget.large };
-        let all_max = self.budget.bytes_max / PARTS * if bytes <= SMALL_BYTES_MAX { 1 } else { 3 };
+        let is_small = bytes <= SMALL_BYTES_MAX;
+        let all_max = self.budget.bytes_max / PARTS * if is_small { 1 } else { 3 };
         let (own_units, all_units) = (self.own_units(bytes), units(bytes.min(all_max)));
         // Its own first: so it never keeps from others what it cannot use yet.
         let taken = time::timeout(PATIENCE, async {
             let own = Arc::clone(&self.own).acquire_many_owned(own_units).await.ok()?;
             // No connection may take more than a user.
             let user = match &self.user {
-                Some(user) => Some(Arc::clone(user).acquire_many_owned(own_units).await.ok()?),
+                Some(user) => Some(user.pool(is_small).acquire_many_owned(own_units).await.ok()?),
                 None => None,
             };
-            let all = Arc::clone(all).acquire_many_owned(all_units).await.ok()?;
+            let all = self.budget.pool(is_small).acquire_many_owned(all_units).await.ok()?;
             Some(Charge { all, own, user })
         });
         taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
@@ -152,24 +156,23 @@ impl Share {
 
     /// As [`take`](Self::take), if nobody has to wait.
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Charge> {
-        let all = if bytes <= SMALL_BYTES_MAX { &self.budget.small } else { &self.budget.large };
-        self.try_take_of(all, bytes)
+        self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes)
     }
 
     /// The same for a part of a stream, which lies here for as long as its client takes nothing. However
     /// many do that, what is small finds memory.
     pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
-        self.try_take_of(&self.budget.large, bytes)
+        self.try_take_of(false, bytes)
     }
 
-    fn try_take_of(&self, all: &Arc<Semaphore>, bytes: usize) -> Option<Charge> {
+    fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
         let own_units = self.own_units(bytes);
         let own = Arc::clone(&self.own).try_acquire_many_owned(own_units).ok()?;
         let user = match &self.user {
-            Some(user) => Some(Arc::clone(user).try_acquire_many_owned(own_units).ok()?),
+            Some(user) => Some(user.pool(is_small).try_acquire_many_owned(own_units).ok()?),
             None => None,
         };
-        let all = Arc::clone(all).try_acquire_many_owned(units(bytes)).ok()?;
+        let all = self.budget.pool(is_small).try_acquire_many_owned(units(bytes)).ok()?;
         Some(Charge { all, own, user })
     }
 
@@ -319,10 +322,23 @@ mod tests {
         let (budget, ann, bob) = (budget(), UserMemory::default(), UserMemory::default());
         let connections: Vec<Share> = (0..4).map(|_| budget.share()).collect();
         let of_ann: Vec<Share> = connections.iter().map(|share| share.of_user(&ann)).collect();
-        let _taken = [of_ann[0].take(20 * MIB).await, of_ann[1].take(20 * MIB).await];
+        let _taken =
+            (of_ann[0].take(20 * MIB).await.unwrap(), of_ann[1].take(10 * MIB).await.unwrap());
         assert_eq!(of_ann[2].take(3 * MIB).await.unwrap_err(), Refusal::TooManyRequests);
+        let _small: Vec<_> = std::iter::from_fn(|| of_ann[2].try_take(MIB)).collect();
         assert!(of_ann[3].try_take(1).is_none());
-        assert!(connections[2].of_user(&bob).take(20 * MIB).await.is_ok());
+        assert_eq!(budget.usage().1, 40 * MIB);
+        assert!(connections[3].of_user(&bob).take(20 * MIB).await.is_ok());
+        assert!(connections[3].of_user(&bob).take(MIB).await.is_ok());
+    }
+
+    /// All API servers of a Kubernetes cluster are one user.
+    #[tokio::test(start_paused = true)]
+    async fn small_calls_of_a_user_do_not_wait_for_large_ones() {
+        let (budget, ann) = (budget(), UserMemory::default());
+        let connect = || budget.share().of_user(&ann);
+        let _lists: Vec<_> = std::iter::from_fn(|| connect().try_take(10 * MIB)).collect();
+        assert!(connect().take(SMALL_BYTES_MAX).await.is_ok());
     }
 
     /// Otherwise it could never be answered.
