@@ -9,15 +9,15 @@
 //!   name/32a1c0ff   created at 9, waits for the one above
 //! ```
 
-use std::{sync::Arc, time::Duration};
+mod changes;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_store::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest,
-    Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, Told, TxnRequest, TxnResponse,
-    WatchRequest,
+    Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
 };
-use tokio::{sync::Notify, time};
 use tonic::Status;
 
 use crate::{
@@ -29,15 +29,10 @@ use crate::{
     status::{Failure, Refusal},
     to_wire,
 };
+use changes::{Change, Changes};
 
 /// The lease of a lock that is asked for without one, in seconds, as in etcd. Nobody renews it.
 const LEASE_TTL: i64 = 60;
-
-/// How much is taken at a time of what has changed below a name.
-const CHANGES_BYTES: usize = 1 << 20;
-
-/// Even if no change was heard of, it is looked again.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A place in the queue below a name.
 struct Place {
@@ -154,48 +149,15 @@ async fn look(
     service.beside(read).await
 }
 
-/// Hears of changes below a name.
-struct Changes {
-    notify: Arc<Notify>,
-    stream: kontiki_store::WatchStream,
-}
-
-impl Changes {
-    async fn below(service: &Arc<Service>, name: &Bytes) -> Result<Self, Failure> {
-        let notify = Arc::new(Notify::new());
-        let woken = Arc::clone(&notify);
-        let wake_ups = Arc::clone(&service.wake_ups);
-        let stream = service.store.open_watch_stream(Arc::new(move || wake_ups.add(0, &woken)));
-        let (key, range_end) = below(name);
-        let request = WatchRequest { key, range_end, ..WatchRequest::default() };
-        let add = move |service: &Service, _: &dyn Fn() -> bool| {
-            service.store.watch(&stream, &request)?;
-            Ok(stream)
-        };
-        Ok(Self { stream: service.beside(add).await?, notify })
-    }
-
-    /// Returns when there may have been one.
-    async fn next(&self) {
-        loop {
-            match self.stream.take(CHANGES_BYTES) {
-                Some(Told::Events(..) | Told::Behind(_)) => return,
-                // After a restore, or of a watcher that was too slow, nothing more is told.
-                None if time::timeout(LOOK_INTERVAL, self.notify.notified()).await.is_err() => {
-                    return;
-                }
-                None => {}
-            }
-        }
-    }
-}
-
 /// Waits until nobody below `name` was there before this place.
 async fn wait_for_turn(service: &Arc<Service>, name: &Bytes, place: &Place) -> Result<(), Failure> {
     let mut waiting = Waiting { service: Arc::clone(service), key: Some(place.key.clone()) };
-    let changes = Changes::below(service, name).await?;
-    while look(service, name, Some(place.created)).await?.is_some() {
-        changes.next().await;
+    let mut changes = Changes::below(service, name).await?;
+    while let Some(ahead) = look(service, name, Some(place.created)).await? {
+        // Only the key right ahead matters: a release makes one waiter read the queue, not all.
+        while let Change::Events(events) = changes.next().await?
+            && events.iter().all(|event| event.kv.key != ahead.key)
+        {}
     }
     waiting.key = None;
     // The lease may have ended meanwhile, and the place with it.
@@ -338,18 +300,55 @@ async fn tell_leaders(
     let Some(request) = requests.next().await? else { return Ok(()) };
     auth::check(service, caller, &request).await?;
     let name = request.name;
-    let changes = Changes::below(service, &name).await?;
-    let mut told = 0;
+    let mut changes = Changes::below(service, &name).await?;
+    let mut observer = Observer { service, answers, told: 0 };
     loop {
-        if let Some(kv) = look(service, &name, None).await?
-            && kv.mod_revision != told
-        {
-            told = kv.mod_revision;
-            let frame = grpc::encode_answer(&led(service, kv))?;
-            if answers.send(Ok(frame)).await.is_err() {
-                return Ok(());
+        match look(service, &name, None).await? {
+            Some(leader) => observer.follow(&leader, &mut changes).await?,
+            None => drop(changes.next().await?),
+        }
+    }
+}
+
+/// The client of `Election.Observe`.
+struct Observer<'a> {
+    service: &'a Service,
+    answers: &'a Answers,
+    /// The revision of the last value that it was sent.
+    told: i64,
+}
+
+impl Observer<'_> {
+    /// Sends a leader's value and each that it proclaims, until another may lead.
+    async fn follow(&mut self, leader: &KeyValue, changes: &mut Changes) -> Result<(), Failure> {
+        if leader.mod_revision != self.told {
+            self.tell(leader).await?;
+        }
+        loop {
+            match changes.next().await? {
+                Change::Events(events) => {
+                    for event in events {
+                        if event.kv.key != leader.key || event.kv.mod_revision <= self.told {
+                            continue;
+                        }
+                        if event.is_deletion() {
+                            return Ok(());
+                        }
+                        self.tell(&event.kv).await?;
+                    }
+                }
+                Change::Gap => return Ok(()),
+                // Fails on a server that is cut off, so that the client asks another.
+                Change::Quiet => self.service.read_barrier().await?,
             }
         }
-        changes.next().await;
+    }
+
+    async fn tell(&mut self, kv: &KeyValue) -> Result<(), Failure> {
+        self.told = kv.mod_revision;
+        let frame = grpc::encode_answer(&led(self.service, kv.clone()))?;
+        // `observe` ends by itself when the client has gone.
+        drop(self.answers.send(Ok(frame)).await);
+        Ok(())
     }
 }

@@ -7,8 +7,8 @@ mod harness;
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Client, LeaseGrantOptions, LeaseTimeToLiveOptions, LockOptions, ProclaimOptions, PutOptions,
-    ResignOptions, WatchOptions,
+    Client, LeaseGrantOptions, LeaseTimeToLiveOptions, LockOptions, ObserveStream, ProclaimOptions,
+    PutOptions, ResignOptions, WatchOptions,
 };
 use harness::{Cluster, PATIENCE, runtime};
 
@@ -149,7 +149,7 @@ fn an_election_has_one_winner_whom_others_can_see() {
         let won = one.campaign("e", "one", lease).await.unwrap();
         let leader = won.leader().unwrap().clone();
         let mut observed = two.observe("e").await.unwrap();
-        let value = async |observed: &mut etcd_client::ObserveStream| {
+        let value = async |observed: &mut ObserveStream| {
             let seen = observed.message().await.unwrap().unwrap();
             String::from_utf8(seen.kv().unwrap().value().to_vec()).unwrap()
         };
@@ -171,5 +171,54 @@ fn an_election_has_one_winner_whom_others_can_see() {
         assert_eq!(value(&mut observed).await, "three");
         let refused = one.proclaim("uno", of(&leader)).await.unwrap_err().to_string();
         assert!(refused.contains("election: not leader"), "{refused}");
+    });
+}
+
+/// An observer of the election `e`, and a client that has won it and then proclaimed `count` values of a
+/// megabyte, of which the observer has read none. All bytes of a value are its number.
+async fn observer_behind(cluster: &Cluster, count: u8) -> (ObserveStream, Client, ProclaimOptions) {
+    let mut winner = client(cluster, 0).await;
+    let lease = winner.lease_grant(600, None).await.unwrap().id();
+    let leader = winner.campaign("e", [0], lease).await.unwrap().take_leader().unwrap();
+    let as_leader = ProclaimOptions::new().with_leader(leader);
+    let mut observer = client(cluster, 0).await.observe("e").await.unwrap();
+    assert_eq!(next_number(&mut observer).await, 0);
+    for number in 1..=count {
+        winner.proclaim(vec![number; 1_000_000], Some(as_leader.clone())).await.unwrap();
+    }
+    (observer, winner, as_leader)
+}
+
+async fn next_number(observer: &mut ObserveStream) -> u8 {
+    let seen = tokio::time::timeout(PATIENCE, observer.message()).await.unwrap();
+    seen.unwrap().unwrap().kv().unwrap().value()[0]
+}
+
+/// There are more than the server keeps in memory for watchers.
+#[test]
+fn a_slow_observer_hears_every_proclamation() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let (mut observer, ..) = observer_behind(&cluster, 50).await;
+        for number in 1..=50 {
+            assert_eq!(next_number(&mut observer).await, number);
+        }
+    });
+}
+
+#[test]
+fn an_observer_goes_on_when_what_it_has_missed_is_compacted() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let (mut observer, mut winner, as_leader) = observer_behind(&cluster, 50).await;
+        let revision = winner.put("other", "", None).await.unwrap().header().unwrap().revision();
+        winner.compact(revision, None).await.unwrap();
+        while next_number(&mut observer).await != 50 {}
+        for number in 51..60 {
+            winner.proclaim([number], Some(as_leader.clone())).await.unwrap();
+        }
+        for number in 51..60 {
+            assert_eq!(next_number(&mut observer).await, number);
+        }
     });
 }
