@@ -129,6 +129,11 @@ pub(crate) async fn move_leader(
     if target != service.roster.me().id {
         let member = service.roster.member(target).filter(|member| !member.is_learner);
         let member = member.ok_or(Refusal::BadLeaderTransferee)?;
+        // Raft hands over to no full server: the call would only time out.
+        let full = pb::AlarmMember { member_id: target, alarm: pb::AlarmType::Nospace.into() };
+        if service.roster.alarms().contains(&full) {
+            return Err(status::transferee_is_full(target).into());
+        }
         let transferred = service.raft.transfer_leadership(Some(member.node)).await;
         transferred.map_err(|error| status::of_transfer(&error))?;
     }

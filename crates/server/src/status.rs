@@ -246,6 +246,14 @@ pub(crate) fn of_transfer(error: &TransferError) -> Failure {
     .into()
 }
 
+/// Says that a member cannot take over the leadership for lack of space.
+pub(crate) fn transferee_is_full(id: u64) -> Status {
+    Status::failed_precondition(format!(
+        "{}: {id:x} has a full disk; make room there, or choose another member",
+        Refusal::BadLeaderTransferee.message()
+    ))
+}
+
 /// Says that a member can have one peer URL only. etcd takes several.
 pub(crate) fn one_peer_url() -> Status {
     let text = "more than one for a member is not supported yet";
