@@ -75,6 +75,7 @@ pub(crate) async fn watch(
         next_id: 0,
         outbox: Outbox::default(),
         behind: VecDeque::new(),
+        may_read_history: true,
         wants_progress: false,
     };
     session.run(requests, answers, needs_leader).await;
@@ -96,6 +97,9 @@ struct Session {
     outbox: Outbox,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
+    /// The outbox has had room since history was last put into it. Otherwise a slow client would have a
+    /// part of the history waiting for each of its watchers.
+    may_read_history: bool,
     /// The client has asked how far it is, and is not answered yet.
     wants_progress: bool,
 }
@@ -157,6 +161,7 @@ impl Session {
                 is_idle = !self.collect();
             }
             if reading.is_none()
+                && self.may_read_history
                 && let Some(watcher) = self.behind.pop_front()
             {
                 reading = Some(Box::pin(read_missed(Arc::clone(&service), watcher)));
@@ -200,6 +205,7 @@ impl Session {
     /// Takes what there is for the watchers out of the store, as much as is sent together. False if
     /// there is nothing.
     fn collect(&mut self) -> bool {
+        self.may_read_history |= self.outbox.has_room();
         while self.outbox.has_room() {
             match self.stream.take(ANSWER_BYTES) {
                 Some(Told::Events(watchers, events)) => self.tell(&watchers, &events),
@@ -376,6 +382,7 @@ impl Session {
             Ok(missed) => {
                 self.tell(&[watcher], &missed.events);
                 self.stream.go_on(watcher, &missed);
+                self.may_read_history = false;
             }
             Err(StoreError::Compacted) => {
                 self.remove(id);

@@ -336,12 +336,27 @@ impl Store {
             ControlFlow::Continue(())
         })?;
         if wants_prev {
-            for event in &mut found.events {
-                let prev_kv = self.before(&event.kv)?;
-                *event = Arc::new(WatchEvent::new(event.kv.clone(), prev_kv));
-            }
+            self.add_previous(&mut found, bytes_max)?;
         }
         Ok(found)
+    }
+
+    /// Adds the previous values to events. These can be far larger than the events, so the revisions
+    /// beyond `bytes_max` are left for the next read.
+    fn add_previous(&self, found: &mut MissedEvents, bytes_max: usize) -> Result<(), StoreError> {
+        let (mut bytes, mut last) = (0, 0);
+        for event in std::mem::take(&mut found.events) {
+            let revision = event.kv.mod_revision;
+            if bytes_max <= bytes && last != revision {
+                found.rest = Some(revision);
+                break;
+            }
+            let event = WatchEvent::new(event.kv.clone(), self.before(&event.kv)?);
+            bytes += event.cost();
+            last = revision;
+            found.events.push(Arc::new(event));
+        }
+        Ok(())
     }
 
     /// What a key was before a write, unless that is compacted.

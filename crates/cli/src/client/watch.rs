@@ -22,7 +22,8 @@ pub(super) const EXAMPLES: &str = "Examples:
   kontiki watch user/ --prefix --prev-kv
   kontiki watch hello --rev 7               and what was written since revision 7
   kontiki watch config -- ./reload.sh       run a command for each event; ETCD_WATCH_KEY,
-                                            ETCD_WATCH_VALUE and others tell it what happened";
+                                            ETCD_WATCH_VALUE and others tell it what happened,
+                                            in double quotes, as with etcdctl";
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {

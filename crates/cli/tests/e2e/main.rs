@@ -29,5 +29,6 @@ mod raw;
 mod rebuild;
 mod released;
 mod servers;
+mod slow_watchers;
 mod tls;
 mod worlds;

@@ -317,6 +317,31 @@ fn watchers_are_counted_by_how_far_they_are() {
     assert_eq!((counts.behind, counts.pending_events), (0, 0));
 }
 
+/// A deletion is small in the history, and large with the value that it has deleted.
+#[test]
+fn previous_values_count_towards_the_size_of_a_history_read() {
+    let mut world = World::new(1);
+    for number in 10..50 {
+        let (key, value) = (format!("k{number}").into(), vec![0; 1_000].into());
+        world.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+    }
+    let start_revision = world.store.revision() + 1;
+    for tens in 1..5 {
+        let (key, range_end) = (format!("k{tens}").into(), format!("k{}", tens + 1).into());
+        world.apply(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
+    }
+    let mut client = Client::new(&world.store);
+    let (key, range_end) = ("k".into(), "l".into());
+    client.watch(&world.store, WatchRequest { key, range_end, start_revision, prev_kv: true });
+    let mut counts = Vec::new();
+    while let Some(Told::Behind(id)) = client.stream.take(15_000) {
+        let missed = world.store.read_missed(id, 15_000).unwrap();
+        counts.push(missed.events.len());
+        client.stream.go_on(id, &missed);
+    }
+    assert_eq!(counts, [10; 4], "each read is one whole revision");
+}
+
 #[test]
 fn what_is_compacted_is_not_told() {
     let mut world = World::new(2);
