@@ -109,6 +109,11 @@ pub(crate) fn is_for(path: &str) -> bool {
     path.starts_with("/v3/")
 }
 
+/// Whether a call of this path may last until its client cancels it.
+pub(crate) fn may_wait_for_ever(path: &str) -> bool {
+    matches!(path, "/v3/watch" | "/v3/lock/lock" | "/v3/election/campaign" | "/v3/election/observe")
+}
+
 /// Answers one request.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     let page = call.headers().get(ORIGIN).filter(|origin| is_allowed(service, origin)).cloned();
@@ -275,7 +280,9 @@ impl http_body::Body for Lines {
         if let Err(status) = added {
             self.answered = None;
             let http = http_status(status.code());
+            // Newer clients read `code`, those of etcd 3.5 `grpc_code`.
             let error = json!({ "error": {
+                "code": i32::from(status.code()),
                 "grpc_code": i32::from(status.code()),
                 "http_code": http.as_u16(),
                 "message": status.message(),

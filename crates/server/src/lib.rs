@@ -33,7 +33,7 @@
 //! }
 //! ```
 //!
-//! Inside: `sockets` binds the addresses, `protection` knows which are encrypted, `listener` serves connections, `handshakes` has those of TLS take turns, `http2_fields` lets through
+//! Inside: `sockets` binds the addresses, `protection` knows which are encrypted, `listener` serves connections, `handshakes` has those of TLS take turns, `hang_up` notices HTTP/1 clients that have gone, `http2_fields` lets through
 //! what etcd's clients send and HTTP/2 forbids, `write_buffer` gathers what they are sent, `routes` knows which method is answered where,
 //! `service` is what they share, `grpc` turns bytes into messages and back, `kv`, `watch`, `leases`, `locks`, `cluster`, `maintenance` and `health` answer, `gateway`
 //! speaks JSON to them, `http` and `metrics` answer what is not gRPC, `page` is the live page, `trace` knows what each call is about and where its time goes, and
@@ -61,6 +61,7 @@ mod from_wire;
 mod gateway;
 mod grpc;
 mod handshakes;
+mod hang_up;
 mod health;
 mod heavy_hitters;
 mod http;

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use hyper::service::service_fn;
+use hyper::{Version, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
@@ -37,7 +37,9 @@ use crate::{
     auth::CommonName,
     budget::Share,
     connections::{Connection, Connections, OpenCall},
+    gateway,
     grpc::{self, Body, Request, Response},
+    hang_up::HangUpReader,
     http,
     http2_fields::{FIELDS_BYTES_MAX, Tolerant},
     routes,
@@ -219,10 +221,14 @@ async fn converse(
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();
-    let stream = tokio::io::join(Tolerant::new(received), sent);
+    let received = &HangUpReader::new(received);
+    let stream = tokio::io::join(Tolerant::new(received.share()), sent);
     let (client, share) = (&client, Arc::new(service.budget.share()));
     let of_calls = Arc::clone(&share);
     let answer = service_fn(move |mut call: Request| {
+        if call.version() < Version::HTTP_2 {
+            received.set_armed(gateway::may_wait_for_ever(call.uri().path()));
+        }
         if let Some(name) = &common_name {
             call.extensions_mut().insert(name.clone());
         }
@@ -246,6 +252,7 @@ async fn converse(
     let ended = tokio::select! {
         biased;
         ended = &mut turns => ended,
+        () = received.hung_up() => return,
         () = client.must_go() => {
             turns.connection().graceful_shutdown();
             time::timeout(GOODBYE_TIMEOUT, turns).await.unwrap_or(Ok(()))

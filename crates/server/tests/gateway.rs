@@ -13,8 +13,8 @@ use harness::{Cluster, PATIENCE, runtime};
 use kontiki_server::{Server, ServerOptions};
 use serde_json::{Value, json};
 
-/// The head of an answer, and where its body comes from.
-fn begin(to: SocketAddr, path: &str, more: &str, body: &str) -> (u16, BufReader<TcpStream>) {
+/// Sends a request, with `more` header lines.
+fn send(to: SocketAddr, path: &str, more: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(to).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let length = body.len();
@@ -23,7 +23,12 @@ fn begin(to: SocketAddr, path: &str, more: &str, body: &str) -> (u16, BufReader<
          {more}\r\n{body}"
     );
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = BufReader::new(stream);
+    stream
+}
+
+/// The head of an answer, and where its body comes from.
+fn begin(to: SocketAddr, path: &str, more: &str, body: &str) -> (u16, BufReader<TcpStream>) {
+    let mut answer = BufReader::new(send(to, path, more, body));
     let (mut status, mut line) = (0, String::new());
     while answer.read_line(&mut line).unwrap() != 0 && line != "\r\n" {
         if line.starts_with("HTTP/") {
@@ -175,5 +180,66 @@ fn a_web_page_that_is_allowed_may_read_the_answer() {
             assert!(!other.contains("access-control-allow-origin"), "{other}");
         }
         server.shutdown().await.unwrap();
+    });
+}
+
+/// `curl --max-time`, say.
+#[test]
+fn a_waiter_that_hangs_up_leaves_the_queue() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let until_queued = async |count: &str| {
+            let all = json!({"key": "AA==", "range_end": "AA==", "count_only": true});
+            let queued =
+                async { while post(to, "/v3/kv/range", all.clone()).await.1["count"] != count {} };
+            tokio::time::timeout(PATIENCE, queued).await.unwrap();
+        };
+        for id in [1, 2] {
+            assert_eq!(post(to, "/v3/lease/grant", json!({"ID": id, "TTL": 600})).await.0, 200);
+        }
+        assert_eq!(post(to, "/v3/lock/lock", json!({"name": "cQ==", "lease": 1})).await.0, 200);
+        for path in ["/v3/lock/lock", "/v3/election/campaign"] {
+            let waiter = send(to, path, "", r#"{"name": "cQ==", "lease": 2}"#);
+            until_queued("2").await;
+            // Writes are answered in order: after this one the waiter knows of its key.
+            post(to, "/v3/lease/grant", json!({"TTL": 600})).await;
+            drop(waiter);
+            until_queued("1").await;
+        }
+    });
+}
+
+#[test]
+fn a_quiet_stream_ends_when_its_client_hangs_up() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let hang_up = move || {
+            for (path, body) in [
+                ("/v3/watch", r#"{"create_request": {"key": "YQ=="}}"#),
+                ("/v3/election/observe", r#"{"name": "YQ=="}"#),
+            ] {
+                let (status, mut answer) = begin(to, path, "", body);
+                assert_eq!(status, 200);
+                answer.get_ref().shutdown(std::net::Shutdown::Write).unwrap();
+                assert!(answer.read_to_end(&mut Vec::new()).is_ok(), "{path} stays open");
+            }
+        };
+        tokio::task::spawn_blocking(hang_up).await.unwrap();
+    });
+}
+
+#[test]
+fn the_error_that_ends_a_stream_has_its_code() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let observe = move || begin(to, "/v3/election/observe", "", r#"{"name": "YQ=="}"#);
+        let (_, answer) = tokio::task::spawn_blocking(observe).await.unwrap();
+        cluster.stop(0).await;
+        let line = answer.lines().map_while(Result::ok).find(|line| line.starts_with('{')).unwrap();
+        let error = &serde_json::from_str::<Value>(&line).unwrap()["error"];
+        assert_eq!((&error["code"], &error["grpc_code"]), (&json!(14), &json!(14)));
     });
 }
