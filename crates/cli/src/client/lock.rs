@@ -35,8 +35,8 @@ pub(crate) struct LockArgs {
     ttl: i64,
 
     /// A command to run while the lock is held; its exit code is passed on. If the lock is lost it is
-    /// killed
-    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    /// killed. Put `--` before a command that has flags of its own
+    #[arg(value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 

@@ -164,6 +164,9 @@ fn leases_and_locks_are_commands_too() {
         let done = kontiki(&args);
         let told = String::from_utf8(done.stdout).unwrap();
         assert!(done.status.code() == Some(7) && told.starts_with("backup/"), "{told}");
+        // As with etcdctl, flags after the command are ours unless `--` comes first.
+        let echoed = kontiki(&["lock", "backup", "--endpoints", at, "echo", "mine", "--ttl", "9"]);
+        assert_eq!(echoed.stdout, b"mine\n");
         let failed = kontiki(&["lock", "backup", "--endpoints", at, "--", "/there/is/none"]);
         let told = String::from_utf8(failed.stderr).unwrap();
         assert!(told.starts_with("Error: cannot run /there/is/none: "), "{told}");
