@@ -111,12 +111,17 @@ impl Shared {
         let has_leases = self.state.read().leases.are_used();
         let (due, mark, complete_seq) = {
             let mut flushed = self.flushed.lock();
-            let is_begun = has_leases && flushed.told.segment_seq < flushed.mark.segment_seq;
+            let is_begun =
+                has_leases && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
             if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
                 self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
             }
-            let known = if has_leases { flushed.told } else { flushed.mark };
-            (flushed.told_compact_revision, flushed.mark, known.segment_seq)
+            let complete_seq = if has_leases {
+                flushed.told.last_frame_segment()
+            } else {
+                flushed.mark.segment_seq
+            };
+            (flushed.told_compact_revision, flushed.mark, complete_seq)
         };
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();

@@ -23,7 +23,7 @@ use kontiki_disk::{ByteReader, Disk, DiskError, DiskLock, SmallFile};
 
 use crate::{
     error::{Fatal, OpenError},
-    segment::SegmentHeader,
+    segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
 
 const LOCK: &str = "LOCK";
@@ -48,6 +48,14 @@ pub(crate) struct DurableMark {
     pub(crate) offset: u64,
     /// The last frame in it.
     pub(crate) frame_seq: u64,
+}
+
+impl DurableMark {
+    /// The last segment that has a frame. After a crash the very last one may be a header alone.
+    pub(crate) fn last_frame_segment(&self) -> u64 {
+        let is_empty = self.offset <= SEGMENT_HEADER_BYTES as u64;
+        self.segment_seq.saturating_sub(u64::from(is_empty))
+    }
 }
 
 /// The files of one epoch. Clones are the same files.

@@ -469,6 +469,14 @@ pub(crate) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
+        name: "count on a segment without a frame to have all leases",
+        file: "crates/store/src/files.rs",
+        patches: &[(
+            "self.offset <= SEGMENT_HEADER_BYTES as u64;",
+            "self.offset < SEGMENT_HEADER_BYTES as u64;",
+        )],
+    },
+    Mutant {
         name: "leave out of a snapshot what is not on disk",
         file: "crates/store/src/history.rs",
         patches: &[(

@@ -7,7 +7,8 @@ use crate::support::{
 };
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_store::{
-    Fatal, OpenError, RangeRequest, Request, Response, Store, StoreError, StoreOptions,
+    Fatal, LeaseCommand, OpenError, RangeRequest, Request, Response, Store, StoreCommand,
+    StoreError, StoreOptions,
 };
 
 const DIR: &str = "/kv";
@@ -259,4 +260,36 @@ fn a_dropped_store_opens_at_what_was_flushed() {
     assert_eq!(store.applied(), (400, 2));
     let old = RangeRequest { revision: 100, ..range("k", "l") };
     assert_eq!(read(&store, &old).count, 99);
+}
+
+/// The first failure may leave a new segment without its first frame, which was to repeat all leases. The
+/// second comes after compaction has run, and before anything is flushed.
+#[test]
+fn leases_survive_two_power_failures_with_compaction_between() {
+    let lease = |store: &Store, command| {
+        let index = store.applied().0 + 1;
+        store.apply_commands(&[(index, 1, StoreCommand::Lease(command))], (index, 1)).unwrap();
+    };
+    for seed in 0..400 {
+        let disk = MemoryDisk::default();
+        let store = open(&disk).unwrap();
+        lease(&store, LeaseCommand::Grant { id: 7, ttl: 60 });
+        apply_put(&store, "k", &"dead".repeat(500));
+        support::apply_compact(&store, apply_put(&store, "k", "alive")).unwrap();
+        store.flush().unwrap();
+        (0..30).for_each(|_| lease(&store, LeaseCommand::Renew { ids: vec![7] }));
+        disk.fail_after(i64::try_from(seed % 16).unwrap());
+        drop(store.flush()); // fails at one call after the other
+
+        let mut rng = Rng::new(seed);
+        let disk = disk.crash(&mut rng);
+        let restarted = open(&disk).unwrap();
+        assert_eq!(restarted.leases().len(), 1);
+        while restarted.compact_step().unwrap() {}
+        assert_eq!(
+            open(&disk.crash(&mut rng)).unwrap().leases(),
+            restarted.leases(),
+            "seed {seed}"
+        );
+    }
 }
