@@ -155,7 +155,10 @@ async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
     assert_ne!(at(&first.unwrap(), &a).id, at(&second.unwrap(), &b).id);
     let status = eventually("both are there", || async {
         let status = nodes[0].status().await.unwrap();
-        (status.membership.members.len() == 5).then_some(status)
+        let members = &status.membership.members;
+        // The leader records the data directories of the founders by changes of its own.
+        let recorded = members.iter().filter(|member| member.store.is_some()).count();
+        (members.len() == 5 && recorded == 3).then_some(status)
     })
     .await;
 
