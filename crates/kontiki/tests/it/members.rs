@@ -156,9 +156,9 @@ async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
     let status = eventually("both are there", || async {
         let status = nodes[0].status().await.unwrap();
         let members = &status.membership.members;
-        // The leader records the data directories of the founders by changes of its own.
+        // The leader records the data directories of its two peers by changes of its own.
         let recorded = members.iter().filter(|member| member.store.is_some()).count();
-        (members.len() == 5 && recorded == 3).then_some(status)
+        (members.len() == 5 && 2 <= recorded).then_some(status)
     })
     .await;
 

@@ -313,18 +313,22 @@ async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
     for _ in 0..5 {
         nodes[0].propose("lost").await.unwrap();
     }
+    let first = nodes[0].watch();
     shut_down(nodes).await;
+    let lost_term = first.borrow().term;
     for id in [2, 3] {
         fs::remove_dir_all(dir(id)).unwrap();
         fs::rename(copy(id), dir(id)).unwrap();
     }
-    // They may take the same term again. In a later one the entries have other ids for certain.
-    for _ in 0..2 {
+    // They may take the same terms again. In a later one the entries have other ids for certain, and
+    // the first node cannot win an election.
+    let _others = loop {
         let others = vec![cluster.start(2).await, cluster.start(3).await];
-        others[0].propose("after").await.unwrap();
+        if lost_term < others[0].propose("after").await.unwrap().at.term {
+            break others;
+        }
         shut_down(others).await;
-    }
-    let _others = [cluster.start(2).await, cluster.start(3).await];
+    };
     let node = cluster.start(1).await;
     let fault = tokio::time::timeout(PATIENCE, node.stopped()).await.expect("it stops");
     assert!(matches!(fault, Fault::Contradicted { .. }), "{fault}");
