@@ -154,9 +154,11 @@ impl Witness {
             let mut with_tried = self.clone();
             for pending in std::mem::take(&mut with_tried.tried) {
                 with_tried.acknowledge(&pending)?;
-            }
-            if with_tried.is_durable(&found, state) {
-                *self = with_tried;
+                // An earlier attempt may have reached the disk, and the later ones not.
+                if with_tried.is_durable(&found, state) {
+                    *self = with_tried;
+                    break;
+                }
             }
         }
         let mut is_torn = !self.record.is_empty();
