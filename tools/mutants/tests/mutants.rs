@@ -1,7 +1,7 @@
 //! The mutants fit the sources. That the tests notice them is shown by the example `mutants`,
 //! which takes minutes.
 
-#[path = "../examples/mutants/list.rs"]
+#[path = "../src/list.rs"]
 mod list;
 
 use std::{collections::BTreeSet, fs, path::Path};
@@ -23,7 +23,7 @@ fn every_mutant_still_fits_the_sources() {
 
 #[test]
 fn the_copied_crates_need_no_others_of_ours() {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
     for name in list::CRATES {
         let manifest = crates.join(name).join("Cargo.toml");
         let manifest = fs::read_to_string(manifest).expect("the manifest of a crate");

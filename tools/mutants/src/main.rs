@@ -1,8 +1,8 @@
 //! Are the tests awake? Breaks one rule at a time in a copy of the sources, and asks the tests.
 //!
 //! ```text
-//! cargo run -p kontiki-sim --example mutants -- [PART-OF-A-NAME-OR-FILE] [--seeds N] [--write-docs]
-//! cargo run -p kontiki-sim --example mutants -- [PART-OF-A-NAME-OR-FILE] [--seeds N] --worlds
+//! cargo run -p kontiki-mutants -- [PART-OF-A-NAME-OR-FILE] [--seeds N] [--write-docs]
+//! cargo run -p kontiki-mutants -- [PART-OF-A-NAME-OR-FILE] [--seeds N] --worlds
 //! ```
 //!
 //! All mutants are built into one copy, where a variable of the environment says which of them is
