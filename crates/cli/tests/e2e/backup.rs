@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use crate::servers::{KONTIKI, Running, alone, directory, free_ports, kontiki, run, until};
+use crate::servers::{Running, alone, binary, directory, free_ports, kontiki, run, until};
 
 fn says(endpoints: &str, line: &str) -> String {
     let mut args: Vec<&str> = line.split(' ').collect();
@@ -19,7 +19,7 @@ fn says(endpoints: &str, line: &str) -> String {
 /// Three servers with these names and data directories.
 fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
     let start = |number: usize| {
-        let mut command = Command::new(KONTIKI);
+        let mut command = Command::new(binary());
         command.args(["serve", "--heartbeat-interval=50", "--election-timeout=500"]);
         command.args(["--name", &format!("n{number}"), "--initial-cluster", peers, "--data-dir"]);
         command.arg(dir.join(format!("n{number}")));

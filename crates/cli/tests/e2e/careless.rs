@@ -8,7 +8,7 @@ use etcd_client::{Client, CompactionOptions, GetOptions, Txn, TxnOp};
 
 use crate::{
     raw::{ask_for_everything, ask_for_json, metric},
-    servers::{KONTIKI, Servers, alone, run, until},
+    servers::{Servers, alone, binary, run, until},
 };
 
 /// Files that a server may have open at a time.
@@ -17,7 +17,7 @@ const FILES_MAX: usize = 256;
 /// A program that starts `kontiki` with a limit of the system.
 fn limited(servers: &Servers, limit: &str) -> PathBuf {
     let path = servers.dir.path().join("limited");
-    fs::write(&path, format!("#!/bin/sh\nulimit {limit} && exec '{KONTIKI}' \"$@\"\n")).unwrap();
+    fs::write(&path, format!("#!/bin/sh\nulimit {limit} && exec '{}' \"$@\"\n", binary())).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path
 }

@@ -11,7 +11,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::servers::{KONTIKI, Servers, alone, end_of, kontiki, run, signal, until};
+use crate::servers::{Servers, alone, binary, end_of, kontiki, run, signal, until};
 
 /// Runs a client command and returns what it prints.
 fn ask(endpoint: &str, args: &[&str]) -> String {
@@ -182,7 +182,7 @@ fn who_watches_is_told_of_writes_and_of_leaders() {
         let servers = Servers::three().await;
         let at = &servers.endpoint(0)[..];
         let lines = |args: &[&str]| {
-            let command = Command::new(KONTIKI).args(args).stdout(Stdio::piped()).spawn();
+            let command = Command::new(binary()).args(args).stdout(Stdio::piped()).spawn();
             Running(command.unwrap())
         };
         ask(at, &["put", "user/1", "a"]);
@@ -219,7 +219,7 @@ fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
         let all = servers.endpoints().join(",");
         let lock = |more: &[&str]| {
             let args = [&["lock", "job", "--ttl", "3", "--endpoints"], more].concat();
-            let mut command = Command::new(KONTIKI);
+            let mut command = Command::new(binary());
             Running(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap())
         };
         let script = "trap 'echo end; exit 3' TERM; echo begin; while :; do sleep 0.1; done";
@@ -259,7 +259,7 @@ fn several_keys_are_watched_at_once_with_what_is_typed() {
         let mut servers = Servers::unstarted();
         servers.start_all().await;
         let at = servers.endpoint(0);
-        let mut command = Command::new(KONTIKI);
+        let mut command = Command::new(binary());
         command.args(["watch", "-i", "--endpoints", &at]).stdin(Stdio::piped());
         let mut watch = Running(command.stdout(Stdio::piped()).spawn().unwrap());
         for key in ["a", "b", "b"] {
@@ -432,7 +432,7 @@ fn a_transaction_is_read_from_stdin() {
         let servers = Servers::three().await;
         let endpoint = servers.endpoint(2);
         ask(&endpoint, &["put", "k", "a b"]);
-        let mut child = Command::new(KONTIKI)
+        let mut child = Command::new(binary())
             .args(["txn", "--endpoints", &endpoint])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

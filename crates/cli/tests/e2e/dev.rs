@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::servers::{KONTIKI, alone, directory, end_of, free_ports, kontiki, run, signal, until};
+use crate::servers::{alone, binary, directory, end_of, free_ports, kontiki, run, signal, until};
 
 /// A development cluster; it goes with its lifeline when the test ends.
 struct Dev {
@@ -31,7 +31,7 @@ impl Drop for Dev {
 impl Dev {
     fn start(output: &Path, args: &[&str]) -> Self {
         let file = File::create(output).unwrap();
-        let child = Command::new(KONTIKI)
+        let child = Command::new(binary())
             .arg("dev")
             .args(args)
             .stdin(Stdio::null())

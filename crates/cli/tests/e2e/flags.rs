@@ -5,11 +5,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::servers::{KONTIKI, directory, free_ports, kontiki};
+use crate::servers::{binary, directory, free_ports, kontiki};
 
 /// Runs a command that must be refused; returns what it says.
 fn refused(args: &[&str], environment: &[(&str, &str)]) -> String {
-    let output = Command::new(KONTIKI)
+    let output = Command::new(binary())
         .args(args)
         .envs(environment.iter().copied())
         .stdin(Stdio::null())
@@ -191,7 +191,7 @@ fn a_variable_that_is_empty_is_not_set() {
 
 #[test]
 fn flags_of_etcd_that_change_nothing_here_are_taken() {
-    let output = Command::new(KONTIKI)
+    let output = Command::new(binary())
         .args(["serve", "--data-dir", "/dev/null/nowhere", "-snapshot-count=10000", "--pre-vote"])
         .args(["--strict-reconfig-check=false", "--logger", "zap", "--initial-cluster"])
         .arg("default=http://localhost:2380, ")
@@ -208,7 +208,7 @@ fn flags_of_etcd_that_change_nothing_here_are_taken() {
 
 #[test]
 fn a_variable_of_ours_that_is_not_known_is_told_of() {
-    let output = Command::new(KONTIKI)
+    let output = Command::new(binary())
         .args(["serve", "--data-dir", "/dev/null/nowhere"])
         .env("KONTIKI_ELECTION_TIMOUT", "2000")
         .stdin(Stdio::null())
@@ -227,7 +227,7 @@ fn a_port_that_is_taken_is_told_with_its_flag() {
     ] {
         let holder = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = holder.local_addr().unwrap();
-        let output = Command::new(KONTIKI)
+        let output = Command::new(binary())
             .args(["serve", flag, &format!("http://{taken}")])
             .args([other, &format!("http://127.0.0.1:{}", free_ports(1)[0])])
             .arg("--data-dir")
@@ -261,13 +261,13 @@ fn help_and_version_are_there() {
         "alarm",
         "rebuild",
     ] {
-        let output = Command::new(KONTIKI).args([command, "--help"]).output().unwrap();
+        let output = Command::new(binary()).args([command, "--help"]).output().unwrap();
         assert!(output.status.success());
         assert!(String::from_utf8(output.stdout).unwrap().contains("Usage: kontiki "));
     }
-    let output = Command::new(KONTIKI).arg("--help").output().unwrap();
+    let output = Command::new(binary()).arg("--help").output().unwrap();
     assert!(String::from_utf8(output.stdout).unwrap().contains("kontiki dev "));
-    let output = Command::new(KONTIKI).arg("--version").output().unwrap();
+    let output = Command::new(binary()).arg("--version").output().unwrap();
     let version = format!("kontiki {}\n", env!("CARGO_PKG_VERSION"));
     assert_eq!(String::from_utf8(output.stdout).unwrap(), version);
 }

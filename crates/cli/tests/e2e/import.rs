@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::servers::{
-    KONTIKI, alone, client_of, directory, end_of, free_ports, kontiki, run, signal, until,
+    alone, binary, client_of, directory, end_of, free_ports, kontiki, run, signal, until,
 };
 
 /// A server by itself.
@@ -39,7 +39,7 @@ impl Drop for Server {
 
 fn serve(dir: &Path, [client, peer]: [u16; 2], flags: &[&str]) -> Child {
     let scheme = if flags.contains(&"--auto-tls") { "https" } else { "http" };
-    let mut command = Command::new(KONTIKI);
+    let mut command = Command::new(binary());
     command.args(["serve", "--heartbeat-interval=50", "--election-timeout=500"]);
     command.args(["--log-segment-bytes=1048576", "--bcrypt-cost=4", "--data-dir"]).arg(dir);
     command.arg(format!("--listen-client-urls={scheme}://127.0.0.1:{client}"));
@@ -121,7 +121,7 @@ impl Running {
     fn start(args: &[&str]) -> Self {
         let dir = directory();
         let open = |name: &str| File::create(dir.path().join(name)).unwrap();
-        let mut command = Command::new(KONTIKI);
+        let mut command = Command::new(binary());
         command.args(args).stdin(Stdio::null()).stdout(open("out")).stderr(open("err"));
         let child = command.spawn().unwrap();
         Self { child, dir }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     failing_disk::FailingDisk,
-    servers::{KONTIKI, Servers, alone, run, until},
+    servers::{Servers, alone, binary, run, until},
 };
 
 /// The lines of the log that tell of slow requests.
@@ -64,7 +64,7 @@ fn top_shows_who_asks_for_the_most() {
         client.get("users/ann", None).await.unwrap();
         let endpoints = servers.endpoints().join(",");
         let top = |args: &[&str]| {
-            let output = Command::new(KONTIKI)
+            let output = Command::new(binary())
                 .args(["top", "--once", "--endpoints", &endpoints])
                 .args(args)
                 .output()

@@ -14,7 +14,7 @@ use etcd_client::PutOptions;
 use crate::{
     chaos::{CLIENTS, GAP_MAX},
     load::Load,
-    servers::{KONTIKI, Servers, alone, end_of, kontiki, run, until},
+    servers::{Servers, alone, binary, end_of, kontiki, run, until},
 };
 
 /// The directories of three servers, and in `seen` what their clients saw. They hold a history,
@@ -84,7 +84,7 @@ fn servers_of_033d645_open_with_all_that_they_stored() {
 #[test]
 fn servers_are_upgraded_one_by_one_and_back_under_load() {
     let _alone = alone();
-    let new = Path::new(KONTIKI);
+    let new = Path::new(binary());
     let old = env::var_os("RELEASED_KONTIKI").map_or_else(|| new.to_owned(), PathBuf::from);
     run(async {
         let mut servers = Servers::unstarted();

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        LazyLock, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU16, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -19,8 +19,11 @@ use tonic::transport::Endpoint;
 
 use crate::proxy::Links;
 
-/// The program under test.
-pub(crate) const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+/// The binary under test: `E2E_KONTIKI` if that variable is set, otherwise the one Cargo built.
+pub(crate) fn binary() -> &'static str {
+    static OVERRIDE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("E2E_KONTIKI").ok());
+    OVERRIDE.as_deref().unwrap_or(env!("CARGO_BIN_EXE_kontiki"))
+}
 
 /// Times of `kontiki dev`: leaders are replaced well within the two seconds that are promised.
 const TIMES: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
@@ -103,7 +106,7 @@ pub(crate) async fn end_of(child: &mut Child, what: &str) -> ExitStatus {
 
 /// Runs a command to its end.
 pub(crate) fn kontiki(args: &[&str]) -> Output {
-    Command::new(KONTIKI).args(args).stdin(Stdio::null()).output().unwrap()
+    Command::new(binary()).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
 pub(crate) fn signal(child: &Child, signal: Signal) {
@@ -200,7 +203,7 @@ impl Servers {
         let ports = free_ports(2);
         self.nodes.push(Node {
             name: format!("n{}", index + 1),
-            program: KONTIKI.into(),
+            program: binary().into(),
             client_port: ports[0],
             peer_port: ports[1],
             advertised_port: ports[1],
@@ -397,7 +400,7 @@ impl Servers {
 
 /// Starts a server with a lifeline: it stops when the test's process is gone.
 pub(crate) fn spawn(flags: &[String], log: File) -> Child {
-    spawn_with(Path::new(KONTIKI), flags, &[], log)
+    spawn_with(Path::new(binary()), flags, &[], log)
 }
 
 fn spawn_with(

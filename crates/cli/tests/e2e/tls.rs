@@ -4,12 +4,12 @@ use std::{path::Path, process::Command};
 
 use kontiki_server::tls::{SelfMade, make_certificates};
 
-use crate::servers::{KONTIKI, Running, alone, directory, free_ports, kontiki, run, until};
+use crate::servers::{Running, alone, binary, directory, free_ports, kontiki, run, until};
 
 /// A server by itself, with `flags` that may say more about TLS.
 fn serve(dir: &Path, port: u16, scheme: &str, flags: &[&str]) -> Running {
     let peer = format!("http://127.0.0.1:{}", free_ports(1)[0]);
-    let mut command = Command::new(KONTIKI);
+    let mut command = Command::new(binary());
     command.args(["serve", "--listen-peer-urls", &peer, "--data-dir"]).arg(dir.join("data"));
     command.args(["--listen-client-urls", &format!("{scheme}://127.0.0.1:{port}")]).args(flags);
     Running::start(&mut command)
