@@ -1,14 +1,11 @@
 //! Servers in this process, and etcd's own clients as their clients.
 
-mod harness;
-
 use std::{collections::BTreeSet, time::Instant};
 
 use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp,
     TxnOpResponse,
 };
-use harness::{Cluster, PATIENCE};
 use kontiki_server::{
     Server, ServerConfig, ServerOptions, StartError,
     proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
@@ -19,9 +16,11 @@ use tonic_health::pb::{
     health_client::HealthClient,
 };
 
+use crate::harness::{Cluster, PATIENCE};
+
 /// Runs a story on the runtime that servers are made for.
 fn run(story: impl Future<Output = ()>) {
-    harness::runtime().block_on(story);
+    crate::harness::runtime().block_on(story);
 }
 
 async fn etcd_client(endpoint: String) -> etcd_client::Client {
@@ -106,10 +105,11 @@ fn a_downgrade_is_possible_until_the_feature_level_rises() {
             options.feature_level_max = level_max;
             let server = Server::start_with(cluster.config(0), options).await.unwrap();
             assert!(server.ready().await);
-            let client = harness::client::Client::connect(server.client_addresses()[0]).await;
+            let client =
+                crate::harness::client::Client::connect(server.client_addresses()[0]).await;
             (server, client)
         };
-        let ask = async |client: &mut harness::client::Client,
+        let ask = async |client: &mut crate::harness::client::Client,
                          action: DowngradeAction,
                          to: &str| {
             let request = pb::DowngradeRequest { action: action.into(), version: to.to_owned() };

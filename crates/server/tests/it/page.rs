@@ -1,9 +1,5 @@
 //! The live page as a browser gets it: its files, their policy, and who may see what a server does.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
 use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader, Read, Write},
@@ -11,9 +7,10 @@ use std::{
     time::Instant,
 };
 
-use harness::{Cluster, PATIENCE, runtime};
 use kontiki_server::{Server, ServerOptions, page::WebPage};
 use serde_json::{Value, json};
+
+use crate::harness::{Cluster, PATIENCE, runtime};
 
 /// The head of an answer: its status and its headers in lower case.
 struct Head(u16, BTreeMap<String, String>);
@@ -128,7 +125,7 @@ fn a_page_can_be_off_or_for_reading() {
             let dir = tempfile::tempdir().unwrap();
             let mut options = ServerOptions::default();
             options.web_page = kind;
-            let server = Server::start_with(harness::alone(&dir), options).await.unwrap();
+            let server = Server::start_with(crate::harness::alone(&dir), options).await.unwrap();
             let to = server.client_addresses()[0];
             assert_eq!(ask(to, "GET /", "", "").await.0.0, status, "{kind:?}");
             if let Some(can_write) = can_write {

@@ -1,16 +1,13 @@
 //! Leases, locks and elections through an unchanged client.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
 use std::time::{Duration, Instant};
 
 use etcd_client::{
     Client, LeaseGrantOptions, LeaseTimeToLiveOptions, LockOptions, ObserveStream, ProclaimOptions,
     PutOptions, ResignOptions, WatchOptions,
 };
-use harness::{Cluster, PATIENCE, runtime};
+
+use crate::harness::{Cluster, PATIENCE, runtime};
 
 async fn client(cluster: &Cluster, at: usize) -> Client {
     let endpoint = cluster.server(at).client_addresses()[0].to_string();

@@ -1,12 +1,5 @@
 //! Changes of the members, as etcd's clients ask for them.
 
-mod harness;
-
-use harness::{
-    Cluster, PATIENCE,
-    client::{Client, Refused},
-    free_ports,
-};
 use kontiki_server::{
     Server,
     proto::{etcdserverpb as pb, kontikipb},
@@ -14,8 +7,14 @@ use kontiki_server::{
 use tokio::time::{self, Instant};
 use tonic::Code;
 
+use crate::harness::{
+    Cluster, PATIENCE,
+    client::{Client, Refused},
+    free_ports,
+};
+
 fn run(story: impl Future<Output = ()>) {
-    harness::runtime().block_on(story);
+    crate::harness::runtime().block_on(story);
 }
 
 fn free_url() -> String {

@@ -1,9 +1,5 @@
 //! Servers whose store is damaged fetch its data anew, and say so while they do.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -11,7 +7,6 @@ use std::{
 };
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions};
-use harness::{Cluster, PATIENCE};
 use kontiki_server::{
     Rebuild, RecoverError, RepairError, Server, ServerConfig, ServerFault, StartError,
 };
@@ -22,8 +17,10 @@ use tokio::{
     time::timeout,
 };
 
+use crate::harness::{Cluster, PATIENCE};
+
 fn run(story: impl Future<Output = ()>) {
-    harness::runtime().block_on(story);
+    crate::harness::runtime().block_on(story);
 }
 
 /// Asks `question` until it is answered with something.
@@ -165,7 +162,7 @@ fn a_damaged_store_is_fetched_from_the_others() {
 #[test]
 fn a_server_that_nobody_can_connect_to_gets_its_snapshot() {
     run(async {
-        let listen = format!("http://127.0.0.1:{}", harness::free_ports(1)[0]);
+        let listen = format!("http://127.0.0.1:{}", crate::harness::free_ports(1)[0]);
         let mut cluster = Cluster::configured(3, |config| {
             forgetful(config);
             if config.name == "n3" {

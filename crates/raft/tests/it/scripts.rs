@@ -1,9 +1,7 @@
 //! The scripts: each file under `tests/scripts` tells one story about one rule.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p kontiki-raft --test scripts` writes what is observed into
+//! `UPDATE_GOLDENFILES=1 cargo test -p kontiki-raft --test it scripts` writes what is observed into
 //! them, to be read and judged before it is committed.
-
-mod harness;
 
 use std::{
     fs,
@@ -46,7 +44,7 @@ fn play(topic: &str) {
     let mut failures = Vec::new();
     for path in sorted(&scripts().join(topic)) {
         let name = path.strip_prefix(scripts()).expect("it is below").display().to_string();
-        match catch_unwind(AssertUnwindSafe(|| harness::run(&path))) {
+        match catch_unwind(AssertUnwindSafe(|| crate::harness::run(&path))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => failures.push(format!("{name}: {error}")),
             Err(panic) => {

@@ -4,10 +4,8 @@
 //! from a real etcd and are compared with ours, revision by revision. To record them anew:
 //!
 //! ```text
-//! KONTIKI_RECORD_FROM=$(which etcd) UPDATE_GOLDENFILES=1 cargo test -p kontiki-server --test conformance
+//! KONTIKI_RECORD_FROM=$(which etcd) UPDATE_GOLDENFILES=1 cargo test -p kontiki-server --test it conformance
 //! ```
-
-mod harness;
 
 use std::{
     env,
@@ -19,16 +17,17 @@ use std::{
 };
 
 use goldenscript::{Context, Runner};
-use harness::{
+use kontiki_server::proto::etcdserverpb as pb;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+use tonic::Status;
+
+use crate::harness::{
     Cluster, PATIENCE,
     client::Client,
     free_ports,
     language::{self, Call},
 };
-use kontiki_server::proto::etcdserverpb as pb;
-use tempfile::TempDir;
-use tokio::runtime::Runtime;
-use tonic::Status;
 
 /// Who answers.
 enum Target {
@@ -53,7 +52,7 @@ struct Session {
 
 impl Session {
     fn start() -> Self {
-        let runtime = harness::runtime();
+        let runtime = crate::harness::runtime();
         let (target, address) = match env::var("KONTIKI_RECORD_FROM") {
             Ok(etcd) => start_etcd(&etcd),
             Err(_) => {

@@ -1,17 +1,14 @@
 //! The API as JSON, as scripts and Patroni use it.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
 };
 
-use harness::{Cluster, PATIENCE, runtime};
 use kontiki_server::{Server, ServerOptions};
 use serde_json::{Value, json};
+
+use crate::harness::{Cluster, PATIENCE, runtime};
 
 /// Sends a request, with `more` header lines.
 fn send(to: SocketAddr, path: &str, more: &str, body: &str) -> TcpStream {
@@ -164,7 +161,7 @@ fn a_web_page_that_is_allowed_may_read_the_answer() {
         let dir = tempfile::tempdir().unwrap();
         let mut options = ServerOptions::default();
         options.cors = vec!["https://a.example".into()];
-        let server = Server::start_with(harness::alone(&dir), options).await.unwrap();
+        let server = Server::start_with(crate::harness::alone(&dir), options).await.unwrap();
         assert!(server.ready().await);
         let to = server.client_addresses()[0];
         for method in ["OPTIONS", "POST"] {

@@ -5,8 +5,6 @@
 //! the quickest way from a broken rule of the core to a seed; the simulator runs the same
 //! properties over whole nodes and real logs.
 
-mod random;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
@@ -20,7 +18,7 @@ use kontiki_raft::{
     ReadMode, ReadOutcome, Role, Session, SnapshotEffect, SnapshotMeta, StoreId, Term, Timestamp,
 };
 
-use random::{Disk, memberships, place};
+use crate::random::{Disk, memberships, place};
 
 const STEPS: u64 = 10_000;
 

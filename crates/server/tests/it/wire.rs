@@ -1,17 +1,11 @@
 //! What a server answers to bytes that no honest client sends.
 
-mod harness;
-
 use std::{
     io::{ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpStream},
 };
 
 use bytes::Bytes;
-use harness::{
-    Cluster, PATIENCE,
-    client::{Client, Raw},
-};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_server::proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -21,8 +15,13 @@ use prost::{
 };
 use tonic::Code;
 
+use crate::harness::{
+    Cluster, PATIENCE,
+    client::{Client, Raw},
+};
+
 fn run(story: impl Future<Output = ()>) {
-    harness::runtime().block_on(story);
+    crate::harness::runtime().block_on(story);
 }
 
 async fn assert_alive(client: &mut Client) {

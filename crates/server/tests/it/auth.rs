@@ -1,16 +1,15 @@
 //! Users and roles through an unchanged client of etcd.
 
-mod harness;
-
 use std::{path::Path, time::Duration};
 
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, Permission, Txn, TxnOp,
     WatchOptions,
 };
-use harness::{Cluster, PATIENCE, runtime};
 use kontiki_server::{JwtOptions, Server, ServerOptions, proto::etcdserverpb as pb};
 use tokio::time;
+
+use crate::harness::{Cluster, PATIENCE, runtime};
 
 fn told<T>(result: Result<T, Error>) -> String {
     match result.err().expect("it is refused") {
@@ -132,12 +131,14 @@ fn tokens_are_jwt_where_there_are_keys() {
         let refused = told(as_user(1, "ann", "r").await.map(drop));
         assert_eq!(refused, "auth: token signing attempted with verify-only key");
 
-        let mut http = harness::client::Client::connect(servers[0].client_addresses()[0]).await;
+        let mut http =
+            crate::harness::client::Client::connect(servers[0].client_addresses()[0]).await;
         let ann = pb::AuthenticateRequest { name: "ann".to_owned(), password: "r".to_owned() };
         let answer: pb::AuthenticateResponse = http.ask("Auth/Authenticate", ann).await.unwrap();
         assert_eq!(answer.token.split('.').count(), 3, "{}", answer.token);
         let token: &'static str = answer.token.leak();
-        let mut other = harness::client::Client::connect(servers[1].client_addresses()[0]).await;
+        let mut other =
+            crate::harness::client::Client::connect(servers[1].client_addresses()[0]).await;
         let mut list = async || -> Result<pb::AuthUserListResponse, _> {
             let path = "/etcdserverpb.Auth/UserList";
             other.call_saying(("token", token), path, pb::AuthUserListRequest {}).await

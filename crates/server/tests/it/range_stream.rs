@@ -1,13 +1,10 @@
 //! Ranges in pieces.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
-use harness::{Cluster, client::Client, runtime};
 use kontiki_server::proto::etcdserverpb::{self as pb, range_request::SortOrder};
 use prost::Message as _;
 use tonic::{Code, Status};
+
+use crate::harness::{Cluster, client::Client, runtime};
 
 /// A page of 1 MiB, and a value more.
 const MESSAGE_BYTES_MAX: usize = (1 << 20) + (1 << 17);

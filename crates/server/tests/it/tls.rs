@@ -1,10 +1,7 @@
 //! Servers that speak TLS to clients and to each other, and the move there.
 
-mod harness;
-
 use std::{path::Path, time::Duration};
 
-use harness::{Cluster, PATIENCE, client::Client, runtime};
 use kontiki_server::{
     Server, ServerConfig, ServerOptions, StartError,
     proto::etcdserverpb as pb,
@@ -15,6 +12,8 @@ use tokio::{
     net::TcpStream,
     time,
 };
+
+use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
 
 fn certificates(dir: &Path) -> SelfMade {
     make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
@@ -171,7 +170,7 @@ fn a_cluster_moves_to_tls_one_server_at_a_time() {
 fn a_server_makes_its_own_certificate_when_it_is_told_to() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let config = secured(&harness::alone(&dir));
+        let config = secured(&crate::harness::alone(&dir));
         let error = Server::start(config.clone()).await.unwrap_err();
         let told = "--listen-client-urls: https://127.0.0.1:0 asks for TLS, which needs --cert-file \
                     and --key-file, or --auto-tls";

@@ -1,12 +1,7 @@
 //! Watchers as etcd's clients know them, over a real connection.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-
-mod harness;
-
 use std::time::Duration;
 
-use harness::{Cluster, PATIENCE, client::Client, runtime};
 use kontiki_server::{
     Server, ServerOptions,
     proto::{
@@ -15,6 +10,8 @@ use kontiki_server::{
     },
 };
 use tonic::Code;
+
+use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
 
 async fn put(client: &mut Client, key: &'static str, value: &'static str) -> i64 {
     let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
@@ -198,7 +195,7 @@ fn a_quiet_watcher_hears_how_far_it_is() {
         let dir = tempfile::tempdir().unwrap();
         let mut options = ServerOptions::default();
         options.watch_progress_notify_interval = Some(Duration::from_millis(20));
-        let server = Server::start_with(harness::alone(&dir), options).await.unwrap();
+        let server = Server::start_with(crate::harness::alone(&dir), options).await.unwrap();
         assert!(server.ready().await);
         let mut client = Client::connect(server.client_addresses()[0]).await;
         let mut watching = client.watch(&[]).await;

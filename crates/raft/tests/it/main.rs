@@ -1,0 +1,17 @@
+//! Integration tests of the Raft core: scripts, models and randomized clusters.
+
+mod harness;
+mod hostile;
+mod lossy_elections;
+mod mixed_settings;
+mod priority;
+mod purged_leader;
+mod quorum_model;
+mod random;
+mod random_cluster;
+mod recovered;
+mod roles;
+mod round_trip;
+mod scripts;
+mod slow_link;
+mod stored_reads;

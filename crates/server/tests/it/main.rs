@@ -1,0 +1,21 @@
+//! Integration tests that run servers in this process.
+//!
+//! `http.rs` and `dashboards.rs` install the global metrics recorder, so each is a separate binary.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+#[path = "../harness/mod.rs"]
+mod harness;
+
+mod auth;
+mod cluster;
+mod conformance;
+mod damage;
+mod gateway;
+mod leases;
+mod members;
+mod page;
+mod range_stream;
+mod tls;
+mod watch;
+mod wire;

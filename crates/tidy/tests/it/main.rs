@@ -1,0 +1,5 @@
+//! Repository checks: crate dependencies, source rules and documentation.
+
+mod crates;
+mod docs;
+mod sources;
