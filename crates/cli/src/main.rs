@@ -6,12 +6,10 @@ mod client;
 mod dev;
 mod duration;
 mod failure;
-mod labs;
 mod opener;
 mod rebuild;
-mod run_files;
 mod serve;
-mod sim;
+mod simulator;
 mod size;
 mod supervisor;
 mod text_file;
@@ -27,6 +25,7 @@ use mimalloc::MiMalloc;
 
 use client::ClientCommand;
 use failure::Failure;
+use simulator::{labs, sim};
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;

@@ -16,7 +16,7 @@ use kontiki_sim::{
 
 use crate::{
     failure::Failure,
-    run_files::{RunFileArgs, RunFiles, draw_failure, make_dir},
+    simulator::run_files::{RunFileArgs, RunFiles, draw_failure, make_dir},
 };
 
 /// A bar that moves more often than this cannot be followed, and costs time.

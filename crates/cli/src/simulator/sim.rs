@@ -19,7 +19,7 @@ use kontiki_sim::{
 
 use crate::{
     failure::Failure,
-    run_files::{RunFileArgs, draw_failure, make_dir},
+    simulator::run_files::{RunFileArgs, draw_failure, make_dir},
 };
 
 /// A bar that moves more often than this cannot be followed, and costs time.
@@ -57,7 +57,7 @@ pub(crate) struct SimArgs {
     seed: u64,
 
     /// Worlds that run at the same time; by default one a processor
-    #[arg(long, value_name = "COUNT", value_parser = crate::labs::jobs)]
+    #[arg(long, value_name = "COUNT", value_parser = super::labs::jobs)]
     jobs: Option<usize>,
 
     /// Kinds of trouble that every world has
