@@ -71,7 +71,7 @@ fn a_flag_wins_over_our_variable_and_that_over_etcds() {
 }
 
 /// The flags of etcd 3.7.4, but for `--config-file`, which is read before all others.
-/// `crates/cli/tests/clients/flags` compares with a real one.
+/// `tests/clients/flags` compares with a real one.
 const FLAGS_OF_ETCD: &str = "\
     advertise-client-urls auth-token auth-token-ttl auto-compaction-mode \
     auto-compaction-retention auto-tls backend-batch-interval backend-batch-limit \
