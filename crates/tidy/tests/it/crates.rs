@@ -255,7 +255,7 @@ fn only_the_disk_crate_touches_files() {
         "crates/store/",
         "crates/sim/",
         "crates/tidy/",
-        "crates/cli/src/client/snapshot.rs", // a backup is no data of a server
+        "crates/cli/src/client/commands/snapshot.rs", // a backup is no data of a server
     ];
     for file in files("crates", "rs") {
         let code = File { text: file.without_tests().to_owned(), ..file.clone() };

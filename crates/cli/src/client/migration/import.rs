@@ -9,19 +9,20 @@ use tokio::{
     task::{self, LocalSet},
 };
 
-use super::{
-    ClientArgs,
-    copy::{
-        Compared, Copy, FENCE, Follower, Leases, OPS_MAX, Progress, Pulse, Scope, Side, Stop, Task,
-        Users, Writer, below, copy_users, is_alive,
-    },
-    kv::after_prefix,
-    output::{Answer, visible},
-    tls::TlsArgs,
+use super::copy::{
+    Compared, Copy, FENCE, Follower, Leases, OPS_MAX, Progress, Pulse, Scope, Side, Stop, Task,
+    Users, Writer, below, copy_users, is_alive,
 };
-use crate::failure::Failure;
+use crate::{
+    client::{
+        ClientArgs, TlsArgs,
+        commands::kv::after_prefix,
+        output::{Answer, visible},
+    },
+    failure::Failure,
+};
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::client) const EXAMPLES: &str = "\
 Copies keys, leases, users and roles, then follows what clients go on writing to the source.
 To change over, stop the writers and press Ctrl-C: the rest is copied, both clusters are
 compared key by key, and the clients can be started with the new addresses.
@@ -106,7 +107,7 @@ impl SourceArgs {
     }
 }
 
-pub(super) async fn import(
+pub(in crate::client) async fn import(
     args: ImportArgs,
     client: &ClientArgs,
     stdout: &mut dyn io::Write,

@@ -14,11 +14,11 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::{
-    super::{ClientArgs, Connection, RETRY_PAUSE, describe},
-    Progress,
+use super::Progress;
+use crate::{
+    client::{ClientArgs, Connection, describe, transport::RETRY_PAUSE},
+    failure::Failure,
 };
-use crate::failure::Failure;
 
 /// For so long another server is tried. A cluster that elects a leader or is restarted is back by then.
 const PATIENCE: Duration = Duration::from_secs(300);

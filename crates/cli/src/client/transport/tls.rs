@@ -54,7 +54,7 @@ impl TlsArgs {
     }
 
     /// For a cluster that has flags of its own.
-    pub(super) fn new(
+    pub(in crate::client) fn new(
         cacert: Option<PathBuf>,
         cert: Option<PathBuf>,
         key: Option<PathBuf>,
@@ -63,14 +63,16 @@ impl TlsArgs {
         Self { cacert, cert, key, insecure_skip_tls_verify, loaded: OnceLock::new() }
     }
 
-    pub(super) fn is_given(&self) -> bool {
+    pub(in crate::client) fn is_given(&self) -> bool {
         let is_named = [&self.cacert, &self.cert, &self.key].into_iter().any(Option::is_some);
         is_named || self.insecure_skip_tls_verify
     }
 
     /// What makes connections, with all files read, and what tells of the first one whether the server
     /// takes it.
-    pub(super) fn connector(&self) -> Result<(Connector, oneshot::Receiver<Answered>), Failure> {
+    pub(in crate::client) fn connector(
+        &self,
+    ) -> Result<(Connector, oneshot::Receiver<Answered>), Failure> {
         let tls = match self.loaded.get() {
             Some(tls) => tls.clone(),
             None => {
@@ -83,7 +85,7 @@ impl TlsArgs {
     }
 
     /// For connections that speak this protocol.
-    pub(super) fn load(&self, protocol: &str) -> Result<Tls, Failure> {
+    pub(in crate::client) fn load(&self, protocol: &str) -> Result<Tls, Failure> {
         let mut options = TlsOptions::default();
         options.trusted_ca_file.clone_from(&self.cacert);
         options.cert_file.clone_from(&self.cert);
@@ -95,11 +97,11 @@ impl TlsArgs {
 }
 
 /// Whether a server has answered, or why it has not.
-pub(super) type Answered = Result<(), String>;
+pub(in crate::client) type Answered = Result<(), String>;
 
 /// Makes connections for gRPC.
 #[derive(Debug)]
-pub(super) struct Connector {
+pub(in crate::client) struct Connector {
     tls: Tls,
     /// For the first one.
     first: Option<oneshot::Sender<Answered>>,
@@ -133,7 +135,7 @@ impl Service<Uri> for Connector {
 /// client when the client has done its part already, and refuses it in place of that answer; the HTTP
 /// library keeps the reason to itself.
 #[derive(Debug)]
-pub(super) struct Observed {
+pub(in crate::client) struct Observed {
     stream: Stream,
     first: Option<oneshot::Sender<Answered>>,
 }

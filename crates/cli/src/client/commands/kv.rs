@@ -13,8 +13,10 @@ use kontiki_server::proto::etcdserverpb::{
 };
 use tonic::Status;
 
-use super::{ClientArgs, Connection};
-use crate::failure::Failure;
+use crate::{
+    client::{ClientArgs, Connection},
+    failure::Failure,
+};
 
 #[derive(Args, Debug)]
 pub(crate) struct PutArgs {
@@ -246,7 +248,7 @@ pub(super) fn range(
 }
 
 /// The first key after all that begin with `prefix`: its last byte that can grow, grown.
-pub(super) fn after_prefix(prefix: &[u8]) -> Vec<u8> {
+pub(in crate::client) fn after_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if let Some(next) = last.checked_add(1) {

@@ -13,11 +13,11 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{
-    super::{Connection, lease::renewal_interval},
-    side::Side,
+use super::side::Side;
+use crate::{
+    client::{Connection, commands::lease::renewal_interval},
+    failure::Failure,
 };
-use crate::failure::Failure;
 
 /// Seconds after which it is certain that an import has died. It is renewed so often that the whole
 /// seconds that are left to it go up again and again.

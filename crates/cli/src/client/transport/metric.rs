@@ -8,11 +8,11 @@ use tokio::{
     time,
 };
 
-use super::{ClientArgs, locate};
-use crate::failure::Failure;
+use super::locate;
+use crate::{client::ClientArgs, failure::Failure};
 
 /// Asks the server at `endpoint` for the first series of this name.
-pub(super) async fn metric(
+pub(in crate::client) async fn metric(
     endpoint: &str,
     name: &str,
     client: &ClientArgs,

@@ -20,8 +20,8 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::{super::lease::renewal_interval, side::Side};
-use crate::failure::Failure;
+use super::side::Side;
+use crate::{client::commands::lease::renewal_interval, failure::Failure};
 
 /// How often it is looked who needs to be renewed. No server grants a life of less than a second.
 const TICK: Duration = Duration::from_millis(200);
@@ -170,7 +170,7 @@ impl Leases {
             return Ok(());
         }
         let asked = Instant::now();
-        let renew = async |mut server: super::super::Connection| {
+        let renew = async |mut server: crate::client::Connection| {
             let (requests, queued) = mpsc::channel(ids.len());
             for &id in &ids {
                 let sent = requests.send(pb::LeaseKeepAliveRequest { id }).await;

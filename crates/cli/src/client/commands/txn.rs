@@ -4,8 +4,8 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 use clap::Args;
 
-use super::{ClientArgs, txn_text};
-use crate::{failure::Failure, text_file};
+use super::txn_text;
+use crate::{client::ClientArgs, failure::Failure, text_file};
 
 #[derive(Args, Debug)]
 pub(crate) struct TxnArgs {

@@ -5,8 +5,10 @@ use std::io;
 use clap::{Args, Subcommand};
 use kontiki_server::proto::etcdserverpb::{DowngradeRequest, downgrade_request::DowngradeAction};
 
-use super::{ClientArgs, output::Answer};
-use crate::failure::Failure;
+use crate::{
+    client::{ClientArgs, output::Answer},
+    failure::Failure,
+};
 
 const HELP: &str = "\
 Servers can go back to the version before as long as the feature level of the cluster has not risen.

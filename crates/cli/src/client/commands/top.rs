@@ -13,8 +13,12 @@ use serde::Serialize;
 use tokio::time;
 use tonic::Code;
 
-use super::{ClientArgs, Connection, Format, cluster};
-use crate::{duration, failure::Failure};
+use super::status;
+use crate::{
+    client::{ClientArgs, Connection, Format},
+    duration,
+    failure::Failure,
+};
 
 const EXAMPLES: &str = "\
 What is shown is of the last seconds, at most 10, of the servers that are asked, without what this
@@ -260,7 +264,7 @@ pub(super) async fn top(
     let term = Term::stdout();
     let is_live = !args.once && client.write_out != Format::Json && term.features().is_attended();
     let endpoints = if args.cluster {
-        let members = cluster::members(client).await?;
+        let members = status::members(client).await?;
         members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect()
     } else {
         client.endpoints.clone()
@@ -349,7 +353,7 @@ async fn ask(
                         Err("this server does not tell: it is an etcd, or of an older version"
                             .to_owned())
                     }
-                    Ok(Err(status)) => Err(super::describe(&status)),
+                    Ok(Err(status)) => Err(crate::client::describe(&status)),
                     Err(_) => Err(format!("no answer within {:?}", client.command_timeout)),
                 }
             }

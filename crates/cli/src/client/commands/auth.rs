@@ -10,12 +10,14 @@ use kontiki_server::proto::{
 };
 use tonic::Status;
 
-use super::{
-    ClientArgs,
-    kv::after_prefix,
-    output::{Answer, OnePermission, quoted, visible},
+use super::kv::after_prefix;
+use crate::{
+    client::{
+        ClientArgs,
+        output::{Answer, OnePermission, quoted, visible},
+    },
+    failure::Failure,
 };
-use crate::failure::Failure;
 
 /// Whoever has this role may do everything.
 const ROOT: &str = "root";
@@ -146,7 +148,7 @@ impl Keys {
 }
 
 /// The password for `what`: as it is typed, twice if it is new, or a line of stdin.
-pub(super) fn ask_password(what: &str, is_new: bool) -> Result<String, Failure> {
+pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String, Failure> {
     let term = Term::stderr();
     if !term.features().is_attended() {
         let mut line = String::new();

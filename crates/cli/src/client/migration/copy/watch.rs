@@ -13,7 +13,8 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::{super::kv::after_prefix, Copy, Stop, batch::Batch, side::is_passing, writer::Change};
+use super::{Copy, Stop, batch::Batch, side::is_passing, writer::Change};
+use crate::client::commands::kv::after_prefix;
 
 /// How often the leases of the source are looked at.
 const LEASES_PAUSE: Duration = Duration::from_secs(5);

@@ -11,11 +11,11 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_server::{BackupError, BackupSummary, proto::etcdserverpb::SnapshotRequest};
 
-use super::{
-    ClientArgs, describe,
-    restore::{RestoreArgs, restore},
+use super::restore::{RestoreArgs, restore};
+use crate::{
+    client::{ClientArgs, describe},
+    failure::{Failure, with_causes},
 };
-use crate::failure::{Failure, with_causes};
 
 const EXAMPLES: &str = "\
 A backup has all keys as they are, with leases, users and roles. etcdutl reads it, and `restore` reads

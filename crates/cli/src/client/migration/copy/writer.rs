@@ -216,7 +216,7 @@ impl Writer {
     }
 
     async fn apply_one(&self, change: &Change) -> Result<(), Status> {
-        let once = async |mut server: super::super::Connection| match change.request() {
+        let once = async |mut server: crate::client::Connection| match change.request() {
             Request::RequestPut(put) => server.put(put).await.map(drop),
             Request::RequestDeleteRange(delete) => server.delete_range(delete).await.map(drop),
             _ => Ok(()),

@@ -6,8 +6,11 @@ use clap::{Args, Subcommand, value_parser};
 use kontiki_server::proto::etcdserverpb as pb;
 use tokio::time::{self, Instant};
 
-use super::{ClientArgs, Connection, RETRY_PAUSE, kv::parse_lease, output::Answer};
-use crate::failure::Failure;
+use super::kv::parse_lease;
+use crate::{
+    client::{ClientArgs, Connection, output::Answer, transport::RETRY_PAUSE},
+    failure::Failure,
+};
 
 /// The longest life of a lease that servers take, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -149,6 +152,6 @@ pub(super) async fn renew(
 }
 
 /// Two renewals may be lost before the lease is.
-pub(super) fn renewal_interval(ttl: i64) -> Duration {
+pub(in crate::client) fn renewal_interval(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }

@@ -26,41 +26,41 @@ use tonic::Status;
 use crate::failure::Failure;
 use writer::Change;
 
-pub(super) use batch::OPS_MAX;
-pub(super) use leases::Leases;
-pub(super) use pass::{Compared, Task};
-pub(super) use progress::Progress;
-pub(super) use pulse::{Pulse, is_alive};
-pub(super) use side::{Side, is_passing};
-pub(super) use users::{Users, copy_users};
-pub(super) use watch::Follower;
-pub(super) use writer::Writer;
+pub(in crate::client) use batch::OPS_MAX;
+pub(in crate::client) use leases::Leases;
+pub(in crate::client) use pass::{Compared, Task};
+pub(in crate::client) use progress::Progress;
+pub(in crate::client) use pulse::{Pulse, is_alive};
+pub(in crate::client) use side::{Side, is_passing};
+pub(in crate::client) use users::{Users, copy_users};
+pub(in crate::client) use watch::Follower;
+pub(in crate::client) use writer::Writer;
 
 /// The name of the key that an import puts at the destination, behind the prefix that it copies.
-pub(super) const FENCE: &[u8] = b"kontiki-import";
+pub(in crate::client) const FENCE: &[u8] = b"kontiki-import";
 
 /// Which keys are copied, and what becomes of their names.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Scope {
+pub(in crate::client) struct Scope {
     /// Keys of the source begin with this,
-    pub(super) from: Vec<u8>,
+    pub(in crate::client) from: Vec<u8>,
     /// and those of the destination with that instead.
-    pub(super) to: Vec<u8>,
+    pub(in crate::client) to: Vec<u8>,
 }
 
 /// Two clusters, and what is copied from one to the other.
-pub(super) struct Copy {
-    pub(super) from: Rc<Side>,
-    pub(super) to: Rc<Side>,
-    pub(super) scope: Scope,
-    pub(super) writer: Rc<Writer>,
+pub(in crate::client) struct Copy {
+    pub(in crate::client) from: Rc<Side>,
+    pub(in crate::client) to: Rc<Side>,
+    pub(in crate::client) scope: Scope,
+    pub(in crate::client) writer: Rc<Writer>,
     /// Whether the destination may have keys of its own, which stay.
-    pub(super) is_additive: bool,
-    pub(super) progress: Rc<Progress>,
+    pub(in crate::client) is_additive: bool,
+    pub(in crate::client) progress: Rc<Progress>,
 }
 
 /// Why a copy does not go on.
-pub(super) enum Stop {
+pub(in crate::client) enum Stop {
     /// The source has forgotten revisions that are needed, or keys have gone at the destination. Another
     /// pass helps.
     Behind,
@@ -99,6 +99,6 @@ impl Copy {
 }
 
 /// A prefix, and a name behind it.
-pub(super) fn below(prefix: &[u8], name: &[u8]) -> Vec<u8> {
+pub(in crate::client) fn below(prefix: &[u8], name: &[u8]) -> Vec<u8> {
     [prefix, name].concat()
 }

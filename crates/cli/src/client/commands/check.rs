@@ -12,11 +12,13 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{
-    ClientArgs, Connection, copy::is_passing, describe, endpoint::defragment, kv::after_prefix,
-    metric::metric,
+use super::{endpoint::defragment, kv::after_prefix};
+use crate::{
+    client::{
+        ClientArgs, Connection, describe, migration::copy::is_passing, transport::metric::metric,
+    },
+    failure::Failure,
 };
-use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "\
 Each writes keys below a prefix of its own, and deletes them.

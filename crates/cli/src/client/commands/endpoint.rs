@@ -12,8 +12,11 @@ use kontiki_server::proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::{ClientArgs, cluster::members, describe, output::Health};
-use crate::failure::Failure;
+use super::status::members;
+use crate::{
+    client::{ClientArgs, describe, output::Health},
+    failure::Failure,
+};
 
 pub(super) const EXAMPLES: &str = "Examples:
   kontiki endpoint health --cluster          whether each member can write

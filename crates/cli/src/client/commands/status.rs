@@ -7,8 +7,10 @@ use kontiki_server::proto::etcdserverpb::{
     Member, MemberListRequest, StatusRequest, StatusResponse,
 };
 
-use super::{ClientArgs, output::visible};
-use crate::failure::Failure;
+use crate::{
+    client::{ClientArgs, output::visible},
+    failure::Failure,
+};
 
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {

@@ -5,8 +5,7 @@ use std::io;
 use clap::{Args, Subcommand};
 use kontiki_server::proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
 
-use super::ClientArgs;
-use crate::failure::Failure;
+use crate::{client::ClientArgs, failure::Failure};
 
 const EXAMPLES: &str = "\
 An alarm says what is wrong with a member, and ends with it: NOSPACE while a disk is full, CORRUPT

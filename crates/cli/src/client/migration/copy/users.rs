@@ -14,8 +14,8 @@ use kontiki_server::proto::{
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Code, Status};
 
-use super::{super::Connection, side::Side};
-use crate::failure::Failure;
+use super::side::Side;
+use crate::{client::Connection, failure::Failure};
 
 /// May do everything, and cannot be changed.
 const ROOT: &str = "root";

@@ -14,8 +14,11 @@ use kontiki_server::proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{ClientArgs, Connection, kv, output::event_variables, txn_text::words};
-use crate::failure::Failure;
+use super::{kv, txn_text::words};
+use crate::{
+    client::{ClientArgs, Connection, output::event_variables},
+    failure::Failure,
+};
 
 pub(super) const EXAMPLES: &str = "Examples:
   kontiki watch hello

@@ -10,14 +10,13 @@ use tokio::{
     time,
 };
 
-use super::{
-    ClientArgs,
-    copy::{Copy, Follower, OPS_MAX, Progress, Scope, Side, Stop, Task, Writer, below},
-    tls::TlsArgs,
+use super::copy::{Copy, Follower, OPS_MAX, Progress, Scope, Side, Stop, Task, Writer, below};
+use crate::{
+    client::{ClientArgs, TlsArgs},
+    failure::Failure,
 };
-use crate::failure::Failure;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::client) const EXAMPLES: &str = "\
 Copies the values of all keys to the destination, and then repeats every change, until Ctrl-C.
 Every 30 seconds it prints how many there were. Other keys of the destination stay, and leases
 are left out: `kontiki import` makes an equal cluster, of an etcd too.
@@ -111,7 +110,7 @@ impl MakeMirrorArgs {
     }
 }
 
-pub(super) async fn make_mirror(
+pub(in crate::client) async fn make_mirror(
     args: MakeMirrorArgs,
     client: &ClientArgs,
     stdout: &mut dyn io::Write,

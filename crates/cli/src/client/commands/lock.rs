@@ -18,8 +18,14 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{ClientArgs, Connection, RETRY_PAUSE, describe, is_passing, lease::renew};
-use crate::failure::Failure;
+use super::lease::renew;
+use crate::{
+    client::{
+        ClientArgs, Connection, describe,
+        transport::{RETRY_PAUSE, is_passing},
+    },
+    failure::Failure,
+};
 
 pub(super) const LOCK_EXAMPLES: &str = "Examples:
   kontiki lock backup                     hold it until Ctrl-C

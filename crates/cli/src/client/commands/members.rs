@@ -11,8 +11,11 @@ use kontiki_server::proto::{
     kontikipb::MemberReplaceRequest,
 };
 
-use super::{ClientArgs, Connection, Format, cluster::status_of, output::visible};
-use crate::failure::Failure;
+use super::status::status_of;
+use crate::{
+    client::{ClientArgs, Connection, Format, output::visible},
+    failure::Failure,
+};
 
 const EXAMPLES: &str = "\
 A server is known by its name or by its id, as `kontiki members` lists them.

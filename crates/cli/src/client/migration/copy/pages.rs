@@ -7,10 +7,8 @@ use kontiki_server::proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use tokio::{sync::mpsc, task, time::Instant};
 use tonic::{Code, Status};
 
-use super::{
-    super::kv::after_prefix,
-    side::{Side, is_passing},
-};
+use super::side::{Side, is_passing};
+use crate::client::commands::kv::after_prefix;
 
 /// A page has about so much.
 const PAGE_BYTES: usize = 4 << 20;

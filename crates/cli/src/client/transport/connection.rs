@@ -28,7 +28,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(channel: Channel) -> Self {
+    pub(in crate::client) fn new(channel: Channel) -> Self {
         let grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         Self { grpc, token: None }
     }
@@ -45,12 +45,12 @@ impl Connection {
     }
 
     /// Whether the server has given a token, which it does only where it asks for users.
-    pub(super) fn is_logged_in(&self) -> bool {
+    pub(in crate::client) fn is_logged_in(&self) -> bool {
         self.token.is_some()
     }
 
     /// Refuses an answer before it is in memory if it is very large.
-    pub(super) fn with_small_answers(self) -> Self {
+    pub(in crate::client) fn with_small_answers(self) -> Self {
         Self { grpc: self.grpc.max_decoding_message_size(SMALL_ANSWER_BYTES_MAX), ..self }
     }
 

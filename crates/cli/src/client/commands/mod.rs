@@ -1,0 +1,151 @@
+//! The client subcommands and their dispatch.
+
+mod alarm;
+pub(super) mod auth;
+mod check;
+mod downgrade;
+mod endpoint;
+pub(super) mod kv;
+pub(super) mod lease;
+mod lock;
+mod members;
+mod restore;
+mod snapshot;
+mod status;
+mod top;
+mod txn;
+mod txn_text;
+mod watch;
+
+use std::io;
+
+use clap::{Args, Subcommand};
+
+use super::{
+    ClientArgs,
+    migration::{import, make_mirror},
+};
+use crate::failure::Failure;
+
+/// The client commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClientCommand {
+    /// Put a key; the value may come from stdin
+    #[command(after_help = "Examples:\n  kontiki put hello world\n  kontiki put config < file")]
+    Put(Call<kv::PutArgs>),
+    /// Get a key, a range of keys or all keys with a prefix
+    #[command(after_help = GET_EXAMPLES)]
+    Get(Call<kv::GetArgs>),
+    /// Delete a key, a range of keys or all keys with a prefix
+    Del(Call<kv::DelArgs>),
+    /// Run a transaction that is read from stdin
+    #[command(after_help = txn_text::HELP)]
+    Txn(Call<txn::TxnArgs>),
+    /// Forget the history before a revision
+    #[command(visible_alias = "compaction")]
+    Compact(Call<kv::CompactArgs>),
+    /// Print what is written to a key, a range of keys or all keys with a prefix
+    #[command(after_help = watch::EXAMPLES)]
+    Watch(Call<watch::WatchArgs>),
+    /// Grant, revoke, renew and list leases
+    Lease(Call<lease::LeaseArgs>),
+    /// Hold a lock, or run a command while it is held
+    #[command(after_help = lock::LOCK_EXAMPLES)]
+    Lock(Call<lock::LockArgs>),
+    /// Lead an election, or see who does
+    #[command(after_help = lock::ELECT_EXAMPLES)]
+    Elect(Call<lock::ElectArgs>),
+    /// Show role, term and index of each endpoint
+    Status(Call<status::StatusArgs>),
+    /// Show which keys, clients and users take the most of the servers
+    Top(Call<top::TopArgs>),
+    /// Show health, status or hash of each endpoint, as etcdctl does
+    #[command(after_help = endpoint::EXAMPLES)]
+    Endpoint(Call<endpoint::EndpointArgs>),
+    /// Measure whether a cluster is fast enough, or how much memory keys take
+    #[command(after_help = check::EXAMPLES)]
+    Check(Call<check::CheckArgs>),
+    /// Have servers give back the space of what is deleted
+    Defrag(Call<endpoint::DefragArgs>),
+    /// List the members of the cluster; add, replace or remove one
+    #[command(alias = "member", args_conflicts_with_subcommands = false)]
+    Members(Call<members::MembersArgs>),
+    /// Have another server lead
+    MoveLeader(Call<members::MoveLeaderArgs>),
+    /// List what is wrong with members
+    Alarm(Call<alarm::AlarmArgs>),
+    /// See whether servers can go back to the version before, and keep it so
+    Downgrade(Call<downgrade::DowngradeArgs>),
+    /// Save all keys to a file, and make a new cluster of one
+    Snapshot(Call<snapshot::SnapshotArgs>),
+    /// Copy a running etcd to this cluster, and follow it until the clients change over
+    #[command(after_help = import::EXAMPLES)]
+    Import(Call<import::ImportArgs>),
+    /// Repeat all writes of this cluster in another
+    #[command(after_help = make_mirror::EXAMPLES)]
+    MakeMirror(Call<make_mirror::MakeMirrorArgs>),
+    /// Make users and give them roles
+    User(Call<auth::UserArgs>),
+    /// Make roles and say what they allow
+    Role(Call<auth::RoleArgs>),
+    /// Have servers ask who somebody is
+    Auth(Call<auth::AuthArgs>),
+}
+
+const GET_EXAMPLES: &str = "Examples:
+  kontiki get hello
+  kontiki get a f                        keys in [a, f)
+  kontiki get user/ --prefix --keys-only
+  kontiki get hello --rev 7              as it was at revision 7
+  kontiki get user/ --prefix --sort-by modify --order descend --limit 10";
+
+/// A command's own flags and those of its connection.
+#[derive(Args, Debug)]
+pub(crate) struct Call<T: Args> {
+    #[command(flatten)]
+    call: T,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl ClientCommand {
+    /// Runs the command; what it prints goes to `stdout`.
+    pub(crate) async fn run(self, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+        match self {
+            Self::Put(Call { call, client }) => kv::put(&call, &client, stdout).await,
+            Self::Get(Call { call, client }) => kv::get(&call, &client, stdout).await,
+            Self::Del(Call { call, client }) => kv::del(&call, &client, stdout).await,
+            Self::Txn(Call { call, client }) => txn::txn(&call, &client, stdout).await,
+            Self::Compact(Call { call, client }) => kv::compact(&call, &client, stdout).await,
+            Self::Watch(Call { call, client }) => watch::watch(call, &client, stdout).await,
+            Self::Lease(Call { call, client }) => lease::lease(&call, &client, stdout).await,
+            Self::Lock(Call { call, client }) => Box::pin(lock::lock(&call, &client, stdout)).await,
+            Self::Elect(Call { call, client }) => lock::elect(&call, &client, stdout).await,
+            Self::Top(Call { call, client }) => top::top(&call, &client, stdout).await,
+            Self::Status(Call { call, client }) => status::status(&call, &client, stdout).await,
+            Self::Endpoint(Call { call, client }) => {
+                endpoint::endpoint(&call, &client, stdout).await
+            }
+            Self::Check(Call { call, client }) => check::check(&call, &client, stdout).await,
+            Self::Defrag(Call { call, client }) => endpoint::defrag(&call, &client, stdout).await,
+            Self::Members(Call { call, client }) => members::members(call, &client, stdout).await,
+            Self::Alarm(Call { call, client }) => alarm::alarm(&call, &client, stdout).await,
+            Self::Downgrade(Call { call, client }) => {
+                downgrade::downgrade(call, &client, stdout).await
+            }
+            Self::Snapshot(Call { call, client }) => {
+                snapshot::snapshot(call, &client, stdout).await
+            }
+            Self::Import(Call { call, client }) => import::import(call, &client, stdout).await,
+            Self::MakeMirror(Call { call, client }) => {
+                make_mirror::make_mirror(call, &client, stdout).await
+            }
+            Self::User(Call { call, client }) => auth::user(call, &client, stdout).await,
+            Self::Role(Call { call, client }) => auth::role(call, &client, stdout).await,
+            Self::Auth(Call { call, client }) => auth::auth(&call, &client, stdout).await,
+            Self::MoveLeader(Call { call, client }) => {
+                members::move_leader(&call, &client, stdout).await
+            }
+        }
+    }
+}

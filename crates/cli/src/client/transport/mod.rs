@@ -1,0 +1,231 @@
+//! Connection handling: endpoint selection, login, timeouts and error descriptions.
+
+mod connection;
+pub(super) mod metric;
+mod tls;
+
+use std::{error::Error as _, time::Duration};
+
+use http::{Uri, uri::Authority};
+use kontiki_server::proto::etcdserverpb as pb;
+use tokio::time;
+use tonic::{Code, Status, transport::Endpoint};
+
+use super::{ClientArgs, commands::auth};
+use crate::failure::Failure;
+
+pub(crate) use connection::Connection;
+pub(crate) use tls::TlsArgs;
+
+impl ClientArgs {
+    /// A connection to the first endpoint that answers.
+    pub(super) async fn connect(&self) -> Result<Connection, Failure> {
+        self.connect_at(0).await
+    }
+
+    /// The same for the given attempt: each begins with the next endpoint.
+    pub(super) async fn connect_at(&self, attempt: usize) -> Result<Connection, Failure> {
+        let mut reasons = Vec::new();
+        let count = self.endpoints.len();
+        for endpoint in self.endpoints.iter().cycle().skip(attempt % count.max(1)).take(count) {
+            match self.reach(endpoint).await {
+                Ok(server) => return Ok(server),
+                Err(failure) if failure.is_usage() => return Err(failure),
+                Err(failure) => reasons.push(failure.to_string()),
+            }
+        }
+        Err(Failure::new(reasons.join("\n       ")))
+    }
+
+    /// Connects to a server. Where there are others, it has to answer as well: one that hangs accepts
+    /// connections, too.
+    pub(super) async fn reach(&self, endpoint: &str) -> Result<Connection, Failure> {
+        let mut server = self.dial(endpoint).await?;
+        if 1 < self.endpoints.len() {
+            let answer = server.status(pb::StatusRequest {});
+            if time::timeout(self.dial_timeout, answer).await.is_err() {
+                let time = self.dial_timeout;
+                return Err(Failure::new(format!("{endpoint} does not answer within {time:?}")));
+            }
+        }
+        Ok(server)
+    }
+
+    /// The password of a user, asked for once.
+    fn asked_password(&self, user: &str) -> Result<String, Failure> {
+        if let Some(known) = self.asked.get() {
+            return Ok(known.clone());
+        }
+        let password = auth::ask_password(user, false)?;
+        Ok(self.asked.get_or_init(|| password).clone())
+    }
+
+    /// Connects to one server, as the user who is named.
+    pub(super) async fn dial(&self, endpoint: &str) -> Result<Connection, Failure> {
+        let mut server = connect(endpoint, self.dial_timeout, &self.tls).await?;
+        let Some(user) = &self.user else { return Ok(server) };
+        let (name, password) = match (user.split_once(':'), &self.password) {
+            (Some((name, password)), _) => (name, password.to_owned()),
+            (None, Some(password)) => (&**user, password.clone()),
+            (None, None) => (&**user, self.asked_password(user)?),
+        };
+        self.within_time(server.log_in(name, &password)).await?;
+        Ok(server)
+    }
+
+    /// Connects to another server after one has ended a stream, however long that takes. Fails if
+    /// all would say the same.
+    pub(super) async fn go_on(
+        &self,
+        attempt: usize,
+        ended: &Status,
+    ) -> Result<Connection, Failure> {
+        if !is_passing(ended) {
+            return Err(Failure::new(describe(ended)));
+        }
+        loop {
+            time::sleep(RETRY_PAUSE).await;
+            if let Ok(server) = self.connect_at(attempt).await {
+                return Ok(server);
+            }
+        }
+    }
+
+    /// Waits for `call`, at most the command's time.
+    pub(super) async fn within_time<T>(
+        &self,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Failure> {
+        self.answered(call, "it may or may not have been done, now or later; ").await
+    }
+
+    /// As [`within_time`](Self::within_time), for a call that changes nothing.
+    pub(super) async fn read_within_time<T>(
+        &self,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Failure> {
+        self.answered(call, "").await
+    }
+
+    async fn answered<T>(
+        &self,
+        call: impl Future<Output = Result<T, Status>>,
+        outcome: &str,
+    ) -> Result<T, Failure> {
+        match time::timeout(self.command_timeout, call).await {
+            Ok(answer) => answer.map_err(|error| Failure::new(describe(&error))),
+            Err(_) => Err(Failure::new(format!(
+                "no answer within {:?} (--command-timeout); {outcome}kontiki status --cluster says \
+                 whether there is a leader",
+                self.command_timeout
+            ))),
+        }
+    }
+}
+
+/// How often a connection that is in use is tried. An etcd ends those that try more often than every 5 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(6);
+
+/// A server that does not answer that in time has gone, however long a call may take.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The port of an endpoint that is a name alone. A URL without a port means what URLs mean.
+const DEFAULT_PORT: u16 = 2379;
+
+/// How long to wait before another server is asked.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(300);
+
+/// Whether another server may know better.
+pub(super) fn is_passing(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown | Code::Cancelled)
+}
+
+/// Where an endpoint is, named `host:port` or by a URL. `https` means TLS.
+fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
+    let (scheme, address) = match endpoint.split_once("://") {
+        None => (if tls.is_given() { "https" } else { "http" }, endpoint),
+        Some((scheme @ ("http" | "https"), address)) => (scheme, address),
+        Some((scheme, _)) => {
+            return Err(Failure::usage(format!(
+                "--endpoints {endpoint}: `{scheme}` is not supported, only http and https"
+            )));
+        }
+    };
+    let bad = |error: &dyn std::fmt::Display| {
+        Failure::usage(format!("--endpoints {endpoint}: not HOST:PORT ({error})"))
+    };
+    let parse = |text: String| text.parse::<Uri>().map_err(|error| bad(&error));
+    let uri = parse(format!("{scheme}://{address}"))?;
+    let authority = uri.authority().map_or("", Authority::as_str);
+    match uri.port() {
+        None if uri.host() != Some(authority) => Err(bad(&"that is no port")),
+        None if !endpoint.contains("://") => {
+            parse(format!("{scheme}://{authority}:{DEFAULT_PORT}"))
+        }
+        _ => Ok(uri),
+    }
+}
+
+/// Connects to one server.
+pub(crate) async fn connect(
+    endpoint: &str,
+    dial_timeout: Duration,
+    tls: &TlsArgs,
+) -> Result<Connection, Failure> {
+    let uri = locate(endpoint, tls)?;
+    let patient = |endpoint: Endpoint| {
+        endpoint
+            .connect_timeout(dial_timeout)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+    };
+    let failed = |why: String| Failure::new(format!("cannot reach {endpoint}: {}", advised(why)));
+    if uri.scheme_str() != Some("https") {
+        let channel = patient(uri.into()).connect().await;
+        return Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?));
+    }
+    // tonic is given a connection that has TLS already, and the URL that the server is asked for.
+    let plain = uri.to_string().replacen("https", "http", 1);
+    let plain = plain.parse::<Uri>().map_err(Failure::usage)?;
+    let (connector, answered) = tls.connector()?;
+    let channel = patient(plain.into()).origin(uri).connect_with_connector(connector).await;
+    // A server that says nothing is for the calls to tell of.
+    if let Ok(Ok(Err(why))) = time::timeout(dial_timeout, answered).await {
+        return Err(failed(why));
+    }
+    Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?))
+}
+
+/// The server's own words, or what happened to the connection.
+pub(crate) fn describe(status: &Status) -> String {
+    if status.source().is_some() {
+        format!("{}: {}", status.message(), advised(root_cause(status)))
+    } else if status.message().ends_with("user name is empty") {
+        format!("{}: the servers ask who you are, give --user NAME", status.message())
+    } else {
+        status.message().to_owned()
+    }
+}
+
+/// The innermost error: `connection refused` says more than `transport error`.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+/// Adds what to do about a certificate.
+fn advised(said: String) -> String {
+    let advice = if said.contains("wants to see a certificate") {
+        ": give --cert and --key"
+    } else if said.contains("refuses our certificate") {
+        "; give another one by --cert and --key"
+    } else if said.contains("no authority that this machine trusts") {
+        "; name the authority by --cacert"
+    } else {
+        ""
+    };
+    said + advice
+}
