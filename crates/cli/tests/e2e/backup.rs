@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use crate::servers::{Running, alone, binary, directory, free_ports, kontiki, run, until};
+use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
 
 fn says(endpoints: &str, line: &str) -> String {
     let mut args: Vec<&str> = line.split(' ').collect();
@@ -58,7 +58,7 @@ fn restore(file: &str, dir: &Path, ports: &[u16], peers: &str) {
 /// One command makes all directories, and they may be moved.
 #[test]
 fn one_command_restores_a_whole_cluster() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let (old, made, new) =
@@ -111,7 +111,7 @@ fn one_command_restores_a_whole_cluster() {
 
 #[test]
 fn a_cluster_begins_with_a_backup_of_another() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));

@@ -9,14 +9,14 @@ use std::{
 use crate::{
     chaos::{CLIENTS, pause},
     load::Load,
-    servers::{Servers, alone, run, until},
+    servers::{Servers, run, shared, until},
 };
 
 /// Pitfall D7: a flipped bit in what was acknowledged is not taken for a torn write. The server
 /// starts and says so; it has no vote until its peers have filled the hole; then it has one.
 #[test]
 fn a_flipped_byte_in_the_log_is_found_and_repaired() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let load = Load::start(&servers, CLIENTS).await;

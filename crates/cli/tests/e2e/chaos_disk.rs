@@ -6,14 +6,14 @@ use crate::{
     chaos::{CLIENTS, GAP_MAX, pause},
     failing_disk::FailingDisk,
     load::Load,
-    servers::{Servers, alone, end_of, kontiki, run, until},
+    servers::{Servers, end_of, kontiki, run, shared, until},
 };
 
 /// Pitfall D4: a failed fsync is final. The server says so and ends; nothing that it had not
 /// made durable was promised. With its disk mended it comes back.
 #[test]
 fn a_server_whose_fsync_fails_ends_and_comes_back() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
@@ -51,7 +51,7 @@ fn a_server_whose_fsync_fails_ends_and_comes_back() {
 /// before the last disk is full may leave nobody who can write down a vote.
 #[test]
 fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();

@@ -6,7 +6,7 @@ use crate::{
     chaos::{CLIENTS, pause},
     load::Load,
     proxy::Links,
-    servers::{Servers, alone, run},
+    servers::{Servers, run, shared},
 };
 
 /// Within this, a cluster with two servers that hear each other must write again. A leader that
@@ -17,7 +17,7 @@ const GAP_MAX: Duration = Duration::from_secs(4);
 /// heard, a follower in either position, and a ring in which everyone hears one other.
 #[test]
 fn one_way_partitions_neither_stop_nor_split_the_cluster() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let links = Links::default();
         let servers = Servers::behind(&links).await;

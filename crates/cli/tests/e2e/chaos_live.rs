@@ -16,7 +16,7 @@ use tokio::{task::JoinHandle, time};
 use crate::{
     chaos::{CLIENTS, pause},
     load::Load,
-    servers::{Servers, alone, client_of, run, until},
+    servers::{Servers, client_of, run, shared, until},
 };
 
 /// What one request may take before the next server is asked.
@@ -218,7 +218,7 @@ async fn revision(servers: &Servers) -> i64 {
 
 #[test]
 fn watchers_miss_nothing_while_servers_die() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let start = revision(&servers).await;
@@ -251,7 +251,7 @@ fn watchers_miss_nothing_while_servers_die() {
 
 #[test]
 fn leases_and_locks_hold_while_servers_die() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let (start, endpoints) = (revision(&servers).await, servers.endpoints());

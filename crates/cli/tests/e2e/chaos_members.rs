@@ -8,14 +8,14 @@ use std::{
 use crate::{
     chaos::{CLIENTS, GAP_MAX, pause},
     load::Load,
-    servers::{Servers, alone, run},
+    servers::{Servers, run, shared},
 };
 
 /// First a follower is replaced, then the leader: each time a new server is added, catches up,
 /// gets its vote, and the old one is removed. Clients notice at most a change of leader.
 #[test]
 fn servers_are_replaced_under_load() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let mut load = Load::start(&servers, CLIENTS).await;
@@ -40,7 +40,7 @@ fn servers_are_replaced_under_load() {
 /// added again with an id of its own; then it is as good as any.
 #[test]
 fn a_wiped_server_is_added_again_under_load() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let load = Load::start(&servers, CLIENTS).await;

@@ -9,14 +9,14 @@ use std::{
 use crate::{
     chaos::{CLIENTS, pause},
     load::Load,
-    servers::{Servers, alone, kontiki, run, until},
+    servers::{Servers, kontiki, run, shared, until},
 };
 
 /// The store is damaged while the server is down. It comes up by itself, says so, serves nothing
 /// of what is damaged, and is as good as any when the others have given it all back.
 #[test]
 fn flipped_bytes_in_the_store_are_found_and_its_data_fetched_anew() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         // So little that the log does not reach back to its beginning.

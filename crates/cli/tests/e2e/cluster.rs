@@ -9,11 +9,11 @@ use std::{
 use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};
 use rustix::process::Signal;
 
-use crate::servers::{Servers, alone, end_of, run, signal, spawn, until};
+use crate::servers::{Servers, alone, end_of, run, shared, signal, spawn, until};
 
 #[test]
 fn every_server_puts_gets_ranges_transacts_and_compacts() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         for index in 0..3 {
@@ -87,7 +87,7 @@ fn sigterm_hands_the_leadership_over_and_exits_with_0() {
 /// Pitfall M7: a server that lost its disk has forgotten its votes and its log.
 #[test]
 fn a_server_whose_disk_was_wiped_is_refused_and_told_what_to_do() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.client(0).await.put("k", "v", None).await.unwrap();
@@ -108,7 +108,7 @@ fn a_server_whose_disk_was_wiped_is_refused_and_told_what_to_do() {
 
 #[test]
 fn a_second_process_on_a_data_directory_is_refused() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let ports = crate::servers::free_ports(2);
@@ -135,7 +135,7 @@ fn a_second_process_on_a_data_directory_is_refused() {
 /// Its stderr is a pipe that is full, and nobody reads.
 #[test]
 fn a_server_does_not_wait_for_who_reads_its_log() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.kill(0);

@@ -11,7 +11,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::servers::{Servers, alone, binary, end_of, kontiki, run, signal, until};
+use crate::servers::{Servers, alone, binary, end_of, kontiki, run, shared, signal, until};
 
 /// Runs a client command and returns what it prints.
 fn ask(endpoint: &str, args: &[&str]) -> String {
@@ -23,7 +23,7 @@ fn ask(endpoint: &str, args: &[&str]) -> String {
 
 #[test]
 fn the_client_commands_print_what_etcdctl_prints() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let (first, second) = (&servers.endpoint(0)[..], &servers.endpoint(1)[..]);
@@ -68,7 +68,7 @@ fn the_client_commands_print_what_etcdctl_prints() {
 
 #[test]
 fn each_endpoint_is_asked_in_the_words_of_etcdctl() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let at = &servers.endpoint(0)[..];
@@ -137,7 +137,7 @@ fn a_check_ends_when_nothing_is_written_any_more() {
 
 #[test]
 fn leases_and_locks_are_commands_too() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let at = &servers.endpoint(0)[..];
@@ -177,7 +177,7 @@ fn leases_and_locks_are_commands_too() {
 
 #[test]
 fn who_watches_is_told_of_writes_and_of_leaders() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let at = &servers.endpoint(0)[..];
@@ -213,7 +213,7 @@ fn who_watches_is_told_of_writes_and_of_leaders() {
 /// there is none.
 #[test]
 fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let all = servers.endpoints().join(",");
@@ -254,7 +254,7 @@ fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
 /// Lines on stdin say what is watched. One that the server refuses ends nothing else.
 #[test]
 fn several_keys_are_watched_at_once_with_what_is_typed() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         servers.start_all().await;
@@ -287,7 +287,7 @@ fn several_keys_are_watched_at_once_with_what_is_typed() {
 /// A process that hangs takes connections, too.
 #[test]
 fn a_server_that_says_nothing_is_passed_over() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         servers.start_all().await;
@@ -329,7 +329,7 @@ impl Drop for Running {
 /// One of three is back after a power cut: all that it knows is shown, and that it is not enough.
 #[test]
 fn a_lost_quorum_is_shown_and_logged() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.set_flag("--log-level=warn");
@@ -361,7 +361,7 @@ fn a_lost_quorum_is_shown_and_logged() {
 /// As systemd sees it: told when a server has started, and not to start it again once it is removed.
 #[test]
 fn a_removed_server_ends_as_it_was_asked_to() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         let socket = servers.dir.path().join("notify");
@@ -383,7 +383,7 @@ fn a_removed_server_ends_as_it_was_asked_to() {
 
 #[test]
 fn a_new_member_has_a_name_of_its_own() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let endpoint = &servers.endpoint(0)[..];
@@ -405,7 +405,7 @@ fn a_new_member_has_a_name_of_its_own() {
 /// Whoever names the wrong one of two would stop the cluster with the next step.
 #[test]
 fn who_is_needed_is_not_replaced_unless_that_is_meant() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.kill(2);
@@ -427,7 +427,7 @@ fn who_is_needed_is_not_replaced_unless_that_is_meant() {
 
 #[test]
 fn a_transaction_is_read_from_stdin() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let servers = Servers::three().await;
         let endpoint = servers.endpoint(2);

@@ -10,7 +10,9 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::servers::{alone, binary, directory, end_of, free_ports, kontiki, run, signal, until};
+use crate::servers::{
+    alone, binary, directory, end_of, free_ports, kontiki, run, shared, signal, until,
+};
 
 /// A development cluster; it goes with its lifeline when the test ends.
 struct Dev {
@@ -73,15 +75,9 @@ fn is_alive(pid: i32) -> bool {
     test_kill_process(Pid::from_raw(pid).unwrap()).is_ok()
 }
 
-/// Ports for `count` servers in a row as dev lays them out, free at this moment.
-fn free_base_port(count: u16) -> u16 {
-    loop {
-        let base = free_ports(1)[0];
-        let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if (0..count).all(|index| is_free(base + 10 * index) && is_free(base + 10 * index + 1)) {
-            return base;
-        }
-    }
+/// Reserves ports for `count` servers, which `kontiki dev` places ten ports apart.
+fn free_base_port(count: usize) -> u16 {
+    free_ports(10 * count)[0]
 }
 
 #[test]
@@ -163,7 +159,7 @@ fn assert_fails_to_start(name: &str, data_dir: &str) {
 
 #[test]
 fn servers_come_and_go_while_dev_runs() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let data_dir = dir.path().join("data");
@@ -217,7 +213,7 @@ fn servers_come_and_go_while_dev_runs() {
 /// README's tour: the leader dies, a server is added, and another one is to be replaced.
 #[test]
 fn no_order_takes_the_majority() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let data_dir = dir.path().join("data");
@@ -255,7 +251,7 @@ fn no_order_takes_the_majority() {
 
 #[test]
 fn servers_do_not_outlive_a_dev_that_is_killed() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let base_port = free_base_port(3).to_string();

@@ -3,7 +3,7 @@
 
 use etcd_client::{Client, CompactionOptions, Txn, TxnOp};
 
-use crate::servers::{Servers, alone, kontiki, run, until};
+use crate::servers::{Servers, alone, kontiki, run, shared, until};
 
 /// More than any disk has: what is free is the reserve.
 const FULL: &str = "--disk-reserve-bytes=1152921504606846976";
@@ -74,7 +74,7 @@ fn full_servers_take_deletions_and_compaction() {
 
 #[test]
 fn old_history_is_forgotten_by_itself() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         servers.set_flag("--auto-compaction-retention=300ms");

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::servers::{
-    alone, binary, client_of, directory, end_of, free_ports, kontiki, run, signal, until,
+    alone, binary, client_of, directory, end_of, free_ports, kontiki, run, shared, signal, until,
 };
 
 /// A server by itself.
@@ -277,7 +277,7 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
 
 #[test]
 fn keys_that_are_there_are_not_touched_without_a_word() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let from = Server::start(dir.path().join("from"), &[]).await;
@@ -309,7 +309,7 @@ fn keys_that_are_there_are_not_touched_without_a_word() {
 
 #[test]
 fn clusters_with_tls_and_users_are_copied_too() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let from = Server::start(dir.path().join("from"), &["--auto-tls"]).await;
@@ -367,7 +367,7 @@ async fn without(method: &'static str, behind: u16) -> u16 {
 
 #[test]
 fn an_older_source_asks_for_users_too() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let from = Server::start(dir.path().join("from"), &[]).await;
@@ -397,7 +397,7 @@ fn an_older_source_asks_for_users_too() {
 
 #[test]
 fn a_mirror_repeats_what_is_written() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let from = Server::start(dir.path().join("from"), &[]).await;

@@ -2,7 +2,7 @@
 
 mod identity;
 
-use crate::servers::{Servers, alone, kontiki, run, until};
+use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// As soon as the server answers.
 async fn cluster_id(servers: &Servers, index: usize) -> u64 {
@@ -15,7 +15,7 @@ async fn cluster_id(servers: &Servers, index: usize) -> u64 {
 
 #[test]
 fn one_survivor_becomes_a_cluster_of_its_own() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let mut client = servers.client(0).await;

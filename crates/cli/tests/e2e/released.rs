@@ -14,7 +14,7 @@ use etcd_client::PutOptions;
 use crate::{
     chaos::{CLIENTS, GAP_MAX},
     load::Load,
-    servers::{Servers, alone, binary, end_of, kontiki, run, until},
+    servers::{Servers, binary, end_of, kontiki, run, shared, until},
 };
 
 /// The directories of three servers, and in `seen` what their clients saw. They hold a history,
@@ -39,7 +39,7 @@ fn ask(endpoint: &str, args: &[&str]) -> String {
 /// Each server goes on alone, for the three knew each other by ports that may be taken here.
 #[test]
 fn servers_of_033d645_open_with_all_that_they_stored() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         servers.set_flag("--initial-cluster-token=formats");
@@ -83,7 +83,7 @@ fn servers_of_033d645_open_with_all_that_they_stored() {
 /// both are the one of this build, and servers are restarted one after the other.
 #[test]
 fn servers_are_upgraded_one_by_one_and_back_under_load() {
-    let _alone = alone();
+    let _shared = shared();
     let new = Path::new(binary());
     let old = env::var_os("RELEASED_KONTIKI").map_or_else(|| new.to_owned(), PathBuf::from);
     run(async {
@@ -159,7 +159,7 @@ async fn outlive_restarts(servers: &mut Servers) {
 /// A server that is told to stay at the first level stands for a version that knows no other.
 #[test]
 fn the_feature_level_rises_with_the_last_server_and_there_is_no_way_back() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
         let set = |servers: &mut Servers, index, level: &str| {

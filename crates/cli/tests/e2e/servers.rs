@@ -2,17 +2,14 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
-    sync::{
-        LazyLock, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU16, Ordering::Relaxed},
-    },
+    sync::{LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::{Duration, Instant},
 };
 
 use etcd_client::{Channel, Client};
+pub(crate) use kontiki_test_support::free_ports;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::Endpoint;
@@ -31,10 +28,17 @@ const TIMES: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 /// How long anything may take that is not measured.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Lets one test with servers run at a time: they measure time, and the machine is small.
-pub(crate) fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+static MACHINE: RwLock<()> = RwLock::new(());
+
+/// Excludes all other tests that run servers. For tests that saturate the CPU or the disk, or that
+/// measure latency without a wide margin.
+pub(crate) fn alone() -> RwLockWriteGuard<'static, ()> {
+    MACHINE.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs a test concurrently with others, except those that hold [`alone`].
+pub(crate) fn shared() -> RwLockReadGuard<'static, ()> {
+    MACHINE.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs a test's future on one thread.
@@ -46,18 +50,6 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
 /// A directory on the disk of the build, where fsync means something.
 pub(crate) fn directory() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
-
-/// Ports that nobody listens on; no two calls in a process get the same. They are below those that the
-/// system gives to outgoing connections: one of them could take the port of a server that is just
-/// being started again.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let of_process = u16::try_from(std::process::id() % 200).unwrap() * 100;
-    std::iter::repeat_with(|| 12_000 + (of_process + NEXT.fetch_add(1, Relaxed)) % 20_000)
-        .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .take(count)
-        .collect()
 }
 
 /// A client of one server, which connects when it is used, and again when it must.

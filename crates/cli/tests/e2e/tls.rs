@@ -4,7 +4,7 @@ use std::{path::Path, process::Command};
 
 use kontiki_server::tls::{SelfMade, make_certificates};
 
-use crate::servers::{Running, alone, binary, directory, free_ports, kontiki, run, until};
+use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
 
 /// A server by itself, with `flags` that may say more about TLS.
 fn serve(dir: &Path, port: u16, scheme: &str, flags: &[&str]) -> Running {
@@ -21,7 +21,7 @@ fn told(args: &[&str]) -> String {
 
 #[test]
 fn commands_speak_tls_and_say_what_is_wrong_with_it() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let ports = free_ports(2);
@@ -61,7 +61,7 @@ fn commands_speak_tls_and_say_what_is_wrong_with_it() {
 /// In TLS 1.3 the client has done its part before the server looks at its certificate.
 #[test]
 fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let make = |name: &str| {
@@ -133,7 +133,7 @@ fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
 /// Over TLS, as it should be.
 #[test]
 fn users_are_made_and_asked_for() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let dir = directory();
         let port = free_ports(1)[0];

@@ -5,13 +5,10 @@
 pub(crate) mod client;
 pub(crate) mod language;
 
-use std::{
-    net::{Ipv4Addr, TcpListener},
-    sync::atomic::{AtomicU16, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
 use kontiki_server::{RunningServer, Server, ServerConfig};
+pub(crate) use kontiki_test_support::free_ports;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
@@ -141,16 +138,4 @@ pub(crate) fn alone(dir: &TempDir) -> ServerConfig {
         listen_peer_urls: vec!["http://127.0.0.1:0".to_owned()],
         ..ServerConfig::default()
     }
-}
-
-/// Ports that nobody listens on; no two calls in a process get the same. They are below those that the
-/// system gives to outgoing connections.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let of_process = u16::try_from(std::process::id() % 200).expect("it is less than 200") * 100;
-    std::iter::repeat_with(|| of_process + NEXT.fetch_add(1, Ordering::Relaxed))
-        .map(|offset| 12_000 + offset % 20_000)
-        .filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
-        .take(count)
-        .collect()
 }

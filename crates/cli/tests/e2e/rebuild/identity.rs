@@ -5,7 +5,7 @@ use std::fs;
 
 use etcd_client::Client;
 
-use crate::servers::{Servers, alone, kontiki, run, until};
+use crate::servers::{Servers, kontiki, run, shared, until};
 
 async fn peer_urls(client: &mut Client) -> Vec<String> {
     let list = client.member_list().await.unwrap();
@@ -15,7 +15,7 @@ async fn peer_urls(client: &mut Client) -> Vec<String> {
 
 #[test]
 fn a_server_that_has_moved_tells_the_cluster_itself() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.stop(1).await;
@@ -41,7 +41,7 @@ fn a_server_that_has_moved_tells_the_cluster_itself() {
 /// Two of three: the quorum itself has to be found again.
 #[test]
 fn most_servers_may_move_at_once() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         for index in [0, 1] {
@@ -66,7 +66,7 @@ fn most_servers_may_move_at_once() {
 /// What an operator has said later counts, though the flags still say the old address.
 #[test]
 fn an_address_that_was_updated_is_not_taken_back_by_old_flags() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         let endpoint = servers.endpoint(0);
@@ -87,7 +87,7 @@ fn an_address_that_was_updated_is_not_taken_back_by_old_flags() {
 /// As in a `StatefulSet`: nobody can change the flags of one server.
 #[test]
 fn one_command_line_brings_back_a_server_that_was_replaced() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.client(0).await.put("hello", "world", None).await.unwrap();
@@ -121,7 +121,7 @@ fn one_command_line_brings_back_a_server_that_was_replaced() {
 
 #[test]
 fn one_command_line_brings_back_a_cluster_that_was_rebuilt() {
-    let _alone = alone();
+    let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
         servers.client(0).await.put("hello", "world", None).await.unwrap();

@@ -1,0 +1,75 @@
+//! Loopback TCP ports that no concurrent test uses.
+//!
+//! Servers restart on the same port, so a port must stay reserved while nothing listens on it. A
+//! process reserves a block of TCP ports by binding the *UDP* port at the start of the block. The
+//! kernel releases the reservation when the process exits.
+
+use std::{
+    net::{Ipv4Addr, TcpListener, UdpSocket},
+    ops::Range,
+    sync::{Mutex, PoisonError},
+};
+
+/// Below the ephemeral range of outgoing connections and the default ports of `.ci/run`.
+const PORTS: Range<u16> = 12_000..23_000;
+const BLOCK: u16 = 50;
+
+struct Allocator {
+    reservations: Vec<UdpSocket>,
+    unused: Range<u16>,
+}
+
+impl Allocator {
+    const fn new() -> Self {
+        Self { reservations: Vec::new(), unused: 0..0 }
+    }
+
+    fn allocate(&mut self, count: usize) -> Vec<u16> {
+        assert!(count <= BLOCK.into(), "at most {BLOCK} ports can be allocated at once");
+        if self.unused.len() < count {
+            let (start, socket) =
+                PORTS.step_by(BLOCK.into()).find_map(reserve).expect("a block of ports is free");
+            self.reservations.push(socket);
+            self.unused = start..start + BLOCK;
+        }
+        self.unused.by_ref().take(count).collect()
+    }
+}
+
+/// Reserves a block, unless it is reserved already or another program listens in it.
+fn reserve(start: u16) -> Option<(u16, UdpSocket)> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, start)).ok()?;
+    (start..start + BLOCK).all(is_free).then_some((start, socket))
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+}
+
+/// Returns `count` consecutive ports, which stay reserved until this process exits.
+///
+/// # Panics
+///
+/// If `count` exceeds 50, or if no ports are left.
+pub fn free_ports(count: usize) -> Vec<u16> {
+    static ALLOCATOR: Mutex<Allocator> = Mutex::new(Allocator::new());
+    ALLOCATOR.lock().unwrap_or_else(PoisonError::into_inner).allocate(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn independent_allocators_never_share_a_port() {
+        let mut allocators = [Allocator::new(), Allocator::new()];
+        let mut seen = BTreeSet::new();
+        for round in 0..10 {
+            let ports = allocators[round % 2].allocate(20);
+            assert_eq!(ports[19], ports[0] + 19);
+            assert!(ports.into_iter().all(|port| seen.insert(port)));
+        }
+    }
+}
