@@ -5,11 +5,16 @@
 //! rule that makes the code worse in one place is broken there with an entry in its list of
 //! exceptions and a reason, never by deleting the rule.
 
+mod imports;
+mod manifests;
+
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
+
+pub use imports::{Import, imports};
+pub use manifests::{Manifest, manifests};
 
 /// The root of the repository.
 #[must_use]
@@ -93,73 +98,7 @@ fn walk(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
 /// The sources of all crates, tests included.
 #[must_use]
 pub fn sources() -> Vec<File> {
-    files("crates", "rs")
-}
-
-/// What a `Cargo.toml` says, as far as the rules ask.
-#[derive(Clone, Debug)]
-pub struct Manifest {
-    /// The directory below `crates`.
-    pub dir: String,
-    /// The file itself.
-    pub file: File,
-    sections: BTreeMap<String, Vec<String>>,
-}
-
-impl Manifest {
-    fn read(dir: &str) -> Self {
-        let file = File::read(&format!("crates/{dir}/Cargo.toml"));
-        let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut section = String::new();
-        for line in file.text.lines() {
-            if let Some(name) = line.strip_prefix('[') {
-                name.trim_end().trim_end_matches(']').clone_into(&mut section);
-                sections.entry(section.clone()).or_default();
-            } else {
-                sections.entry(section.clone()).or_default().push(line.to_owned());
-            }
-        }
-        Self { dir: dir.to_owned(), file, sections }
-    }
-
-    /// The lines of a section, comments included. Empty if there is none.
-    #[must_use]
-    pub fn section(&self, name: &str) -> &[String] {
-        self.sections.get(name).map_or(&[], Vec::as_slice)
-    }
-
-    /// Whether there is such a section.
-    #[must_use]
-    pub fn has_section(&self, name: &str) -> bool {
-        self.sections.contains_key(name)
-    }
-
-    /// The names of the dependencies in a section, in order.
-    #[must_use]
-    pub fn dependencies(&self, section: &str) -> Vec<&str> {
-        self.section(section)
-            .iter()
-            .filter(|line| line.starts_with(|first: char| first.is_ascii_alphabetic()))
-            .filter_map(|line| line.split(['.', ' ', '=']).next())
-            .collect()
-    }
-}
-
-/// The manifests of all crates, by directory.
-///
-/// # Panics
-///
-/// When `crates` cannot be read.
-#[must_use]
-pub fn manifests() -> Vec<Manifest> {
-    let entries = fs::read_dir(root().join("crates")).expect("the repository has crates");
-    let mut dirs: Vec<String> = entries
-        .flatten()
-        .filter(|entry| entry.path().join("Cargo.toml").is_file())
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .collect();
-    dirs.sort();
-    dirs.iter().map(|dir| Manifest::read(dir)).collect()
+    [files("crates", "rs"), files("tools/mutants", "rs")].concat()
 }
 
 /// What stands between single backticks in a page, outside of fenced blocks, without repetition.

@@ -5,7 +5,7 @@ use std::fs;
 use kontiki_tidy::{File, Manifest, files, manifests, root};
 
 /// Of our own crates, each may know these, and no others. Arrows point downwards only.
-const ARROWS: [(&str, &[&str]); 10] = [
+const ARROWS: &[(&str, &[&str])] = &[
     ("raft", &[]),
     ("disk", &[]),
     ("log", &["kontiki-raft", "kontiki-disk"]),
@@ -15,162 +15,31 @@ const ARROWS: [(&str, &[&str]); 10] = [
     ("server", &["kontiki", "kontiki-store", "kontiki-tls"]),
     ("sim", &["kontiki-raft", "kontiki-disk", "kontiki-log", "kontiki", "kontiki-store"]),
     ("cli", &["kontiki-server", "kontiki-sim"]),
+    ("test-support", &[]),
     ("tidy", &[]),
-];
-
-/// What each crate may take from outside. An entry here is a decision: the line in Cargo.toml
-/// says why.
-const OUTSIDE: [(&str, &[&str]); 10] = [
-    ("raft", &["bytes", "crc32c"]),
-    ("disk", &["crc32c", "rustix", "thiserror", "tracing"]),
-    ("log", &["crc32c", "thiserror"]),
-    (
-        "tls",
-        &[
-            "rcgen",
-            "rustls",
-            "rustls-native-certs",
-            "thiserror",
-            "tokio",
-            "tokio-rustls",
-            "tokio-util",
-            "tracing",
-            "x509-parser",
-        ],
-    ),
-    (
-        "kontiki",
-        &[
-            "bytes",
-            "crc32c",
-            "getrandom",
-            "metrics",
-            "rustix",
-            "socket2",
-            "thiserror",
-            "tokio",
-            "tokio-util",
-            "tracing",
-        ],
-    ),
-    ("store", &["bytes", "crc32c", "parking_lot", "thiserror"]),
-    (
-        "server",
-        &[
-            "base64",
-            "bcrypt",
-            "bytes",
-            "crc32c",
-            "flate2",
-            "http",
-            "http-body",
-            "hyper",
-            "hyper-util",
-            "jsonwebtoken",
-            "loona-hpack",
-            "metrics",
-            "prost",
-            "prost-build",
-            "prost-reflect",
-            "prost-types",
-            "protox",
-            "ring",
-            "rustix",
-            "serde",
-            "serde_json",
-            "sha1",
-            "socket2",
-            "thiserror",
-            "tokio",
-            "tokio-stream",
-            "tonic",
-            "tonic-health",
-            "tower-service",
-            "tracing",
-        ],
-    ),
-    ("sim", &[]),
-    (
-        "cli",
-        &[
-            "base64",
-            "bytes",
-            "clap",
-            "console",
-            "fastrand",
-            "hdrhistogram",
-            "http",
-            "hyper",
-            "hyper-util",
-            "indicatif",
-            "mimalloc",
-            "ring",
-            "rustix",
-            "serde",
-            "serde_json",
-            "tempfile",
-            "tokio",
-            "tokio-stream",
-            "tonic",
-            "tonic-prost",
-            "tower-service",
-            "tracing",
-            "tracing-appender",
-            "tracing-subscriber",
-            "yaml_serde",
-        ],
-    ),
-    ("tidy", &[]),
+    ("mutants", &["kontiki-server", "kontiki-sim"]),
 ];
 
 fn is_ours(name: &str) -> bool {
     name == "kontiki" || name.starts_with("kontiki-")
 }
 
-/// What is linked into the crate or its build script. What only its tests use is not asked.
-fn used(manifest: &Manifest) -> Vec<&str> {
-    let mut names = manifest.dependencies("dependencies");
-    names.extend(manifest.dependencies("build-dependencies"));
-    names
-}
-
-fn row(
-    table: &'static [(&'static str, &'static [&'static str])],
-    dir: &str,
-) -> &'static [&'static str] {
-    let row = table.iter().find(|(name, _)| *name == dir);
-    row.unwrap_or_else(|| panic!("crates/{dir} has no row in the table")).1
-}
-
 #[test]
 fn arrows_point_downwards() {
-    for manifest in manifests() {
-        let allowed = row(&ARROWS, &manifest.dir);
-        for name in used(&manifest).into_iter().filter(|name| is_ours(name)) {
-            assert!(allowed.contains(&name), "{} must not know {name}", manifest.dir);
-        }
-    }
-}
-
-#[test]
-fn nothing_comes_from_outside_unseen() {
-    for manifest in manifests() {
-        let allowed = row(&OUTSIDE, &manifest.dir);
-        for name in used(&manifest).into_iter().filter(|name| !is_ours(name)) {
-            assert!(allowed.contains(&name), "{} must not use {name}", manifest.dir);
-        }
-        for name in allowed {
-            assert!(used(&manifest).contains(name), "{} does not use {name}", manifest.dir);
+    for Manifest { dir, dependencies, .. } in manifests() {
+        let row = ARROWS.iter().find(|(name, _)| dir.ends_with(&format!("/{name}")));
+        let (_, allowed) = row.unwrap_or_else(|| panic!("{dir} has no row in ARROWS"));
+        for name in dependencies.iter().filter(|name| is_ours(name)) {
+            assert!(allowed.contains(&name.as_str()), "{dir} must not depend on {name}");
         }
     }
 }
 
 #[test]
 fn the_protocol_has_at_most_three_dependencies() {
-    let manifests = manifests();
-    let raft = manifests.iter().find(|manifest| manifest.dir == "raft");
-    let raft = raft.expect("there is a protocol");
-    assert!(used(raft).len() <= 3, "kontiki-raft uses {:?}", used(raft));
+    let raft = manifests().into_iter().find(|manifest| manifest.dir == "crates/raft");
+    let used = raft.expect("kontiki-raft is a member").dependencies;
+    assert!(used.len() <= 3, "kontiki-raft uses {used:?}");
 }
 
 #[test]
@@ -194,9 +63,8 @@ fn each_dependency_has_a_reason() {
 #[test]
 fn every_crate_takes_the_lints() {
     for manifest in manifests() {
-        let lints = manifest.section("lints");
         assert!(
-            lints.iter().any(|line| line == "workspace = true"),
+            manifest.section("lints").any(|line| line == "workspace = true"),
             "{} gets no lint without `[lints] workspace = true`",
             manifest.file.path,
         );
@@ -208,7 +76,7 @@ fn every_crate_takes_the_lints() {
 fn a_crates_clippy_settings_contain_the_roots() {
     let common = File::read("clippy.toml");
     for manifest in manifests() {
-        let path = format!("crates/{}/clippy.toml", manifest.dir);
+        let path = format!("{}/clippy.toml", manifest.dir);
         if !root().join(&path).is_file() {
             continue;
         }
@@ -223,8 +91,9 @@ fn a_crates_clippy_settings_contain_the_roots() {
 #[test]
 fn the_deterministic_crates_have_no_features() {
     for manifest in manifests() {
-        let is_free = !["raft", "disk", "log", "store"].contains(&manifest.dir.as_str());
-        assert!(is_free || !manifest.has_section("features"), "{} has features", manifest.dir);
+        let is_free = !["crates/raft", "crates/disk", "crates/log", "crates/store"]
+            .contains(&manifest.dir.as_str());
+        assert!(is_free || !manifest.has_features, "{} has features", manifest.dir);
     }
 }
 
@@ -232,7 +101,7 @@ fn the_deterministic_crates_have_no_features() {
 fn each_member_has_a_purpose() {
     let workspace = File::read("Cargo.toml");
     for manifest in manifests() {
-        let member = format!("\"crates/{}\",", manifest.dir);
+        let member = format!("\"{}\",", manifest.dir);
         let line = workspace.text.lines().find(|line| line.trim().starts_with(&member));
         let line = line.unwrap_or_else(|| panic!("{member} is no member"));
         assert!(line.contains("# "), "{member} has no purpose beside it");

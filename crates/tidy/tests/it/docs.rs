@@ -1,6 +1,6 @@
 //! What the pages say about the tree is so.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, env, fs};
 
 use kontiki_tidy::{File, files, has_word, quoted, root, sources};
 
@@ -76,14 +76,31 @@ fn every_name_in_the_map_of_the_protocol_exists() {
     }
 }
 
-/// A script that no rule points to is a story that nobody finds.
+/// The generated index lists the scripts that no rule cites, so the page names every script.
 #[test]
 fn every_script_of_the_protocol_is_on_the_map() {
+    const MARKER: &str = "<!-- Generated: UPDATE_GOLDENFILES=1 cargo test -p kontiki-tidy -->\n";
+    const SCRIPTS: &str = "crates/raft/tests/scripts/";
     let page = File::read("docs/protocol.md");
-    for script in files("crates/raft/tests/scripts", "txt") {
-        let name = script.path.trim_start_matches("crates/raft/tests/scripts/");
-        let name = name.trim_end_matches(".txt");
-        assert!(page.text.contains(&format!("`{name}`")), "docs/protocol.md lacks {name}");
+    let (rules, index) = page.text.split_once(MARKER).expect("the page ends with the index");
+    let scripts = files(SCRIPTS, "txt");
+    let mut topics: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for script in &scripts {
+        let name = script.path.trim_start_matches(SCRIPTS).trim_end_matches(".txt");
+        let (topic, _) = name.split_once('/').expect("each script is in a topic directory");
+        topics.entry(topic).or_default().push(format!("`{name}`"));
+    }
+    let mut expected = String::from("\n");
+    for (topic, names) in topics {
+        expected += &format!("- [{topic}](../{SCRIPTS}{topic})\n");
+        for name in names.iter().filter(|name| !rules.contains(*name)) {
+            expected += &format!("  - {name}\n");
+        }
+    }
+    if env::var_os("UPDATE_GOLDENFILES").is_some() {
+        fs::write(root().join(&page.path), [rules, MARKER, &expected].concat()).unwrap();
+    } else {
+        assert_eq!(index, expected, "the script index is stale; rerun with UPDATE_GOLDENFILES=1");
     }
 }
 
@@ -111,25 +128,29 @@ fn deviations_are_listed() {
     listed.iter().for_each(|place| assert_place_exists(place));
 }
 
-/// Paths must exist; names of types and functions must occur in the code.
+/// Asserts that the paths in a page exist, and that its identifiers occur in the code.
+fn assert_names_exist(page: &str) {
+    let tree = tree() + &File::read(".ci/run").text;
+    let is_missing = |name: &String| {
+        if name.contains('/') && !name.contains(' ') {
+            return !root().join(name).exists() && !root().join("crates").join(name).exists();
+        }
+        name.chars().all(|c| c.is_alphanumeric() || "_:()".contains(c))
+            && name.contains(char::is_alphabetic)
+            && name.split("::").any(|part| !has_word(&tree, part.trim_end_matches("()")))
+    };
+    let missing: Vec<_> = quoted(&File::read(page).text).into_iter().filter(is_missing).collect();
+    assert!(missing.is_empty(), "{page} names {missing:?}, which do not exist");
+}
+
 #[test]
 fn every_name_in_the_architecture_exists() {
-    let tree = tree();
-    for name in quoted(&File::read("ARCHITECTURE.md").text) {
-        if name.contains('/') && !name.contains(' ') {
-            let path = name.trim_end_matches('/');
-            let is_there = root().join(path).exists() || root().join("crates").join(path).exists();
-            assert!(is_there, "ARCHITECTURE.md names {name}, which is not there");
-            continue;
-        }
-        let is_name = name.chars().all(|c| c.is_alphanumeric() || "_:()".contains(c));
-        if is_name && name.contains(|c: char| c.is_alphabetic()) {
-            for part in name.split("::") {
-                let part = part.trim_end_matches("()");
-                assert!(has_word(&tree, part), "ARCHITECTURE.md names {name}: no {part}");
-            }
-        }
-    }
+    assert_names_exist("ARCHITECTURE.md");
+}
+
+#[test]
+fn every_name_in_the_contributor_guide_exists() {
+    assert_names_exist("CONTRIBUTING.md");
 }
 
 #[test]
@@ -216,7 +237,6 @@ fn assert_test_exists(name: &str, tree: &str) {
 #[test]
 fn every_method_of_the_api_has_a_row_with_a_test() {
     let page = File::read("docs/compatibility.md").text;
-    let routes = File::read("crates/server/src/routes.rs").text;
     let tree = tree();
     let mut services = vec![("Health".to_owned(), Vec::new()), ("HTTP".to_owned(), Vec::new())];
     services.push(("etcdctl".to_owned(), Vec::new()));
@@ -235,7 +255,7 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
         let rows = table(&page, &format!("\n### {service}\n"));
         for row in &rows {
             let [what, state, tests] = row.as_slice() else { panic!("three cells: {row:?}") };
-            let is_known = ["works", "differs: ", "not yet"].iter().any(|it| state.starts_with(it));
+            let is_known = ["works", "differs: "].iter().any(|it| state.starts_with(it));
             assert!(is_known, "{service}, {what}: {state}");
             assert!(!quoted(tests).is_empty(), "{service}, {what}: no test");
             quoted(tests).iter().for_each(|name| assert_test_exists(name, &tree));
@@ -243,11 +263,6 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
         let listed: Vec<String> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
         let missing: Vec<_> = methods.iter().filter(|method| !listed.contains(method)).collect();
         assert!(missing.is_empty(), "docs/compatibility.md, {service}: no row for {missing:?}");
-        for row in rows.iter().filter(|row| row[1] == "not yet") {
-            let is_served = |method: &String| routes.contains(&format!(".{service}/{method}\""));
-            let served = quoted(&row[0]).into_iter().find(is_served);
-            assert_eq!(served, None, "{service}: this is there by now");
-        }
     }
 }
 

@@ -83,11 +83,12 @@ fn what_is_deterministic_has_no_world() {
         "await",
         "unsafe",
     ];
-    let node = ["crates/kontiki/src/replica.rs", "crates/kontiki/src/requests.rs"];
-    for file in sources() {
-        if !file.path.starts_with("crates/raft/src/") && !node.contains(&file.path.as_str()) {
-            continue;
-        }
+    let core = files("crates/raft/src", "rs");
+    let host = files("crates/kontiki/src/host", "rs");
+    assert!(!core.is_empty() && !host.is_empty(), "a deterministic directory has moved");
+    // Unit tests of the host may use the runtime's channels.
+    let host = host.into_iter().map(|file| File { text: file.without_tests().to_owned(), ..file });
+    for file in core.into_iter().chain(host) {
         for (number, line) in file.code_lines() {
             for word in banned {
                 assert!(!has_word(line, word), "{}:{number} knows {word}", file.path);
