@@ -36,6 +36,11 @@ impl Failure {
         Self { message: None, code }
     }
 
+    /// A signal ended the operation. As in a shell, the exit code is 128 plus the signal number.
+    pub(crate) fn signalled(signal: i32) -> Self {
+        Self::with_code(u8::try_from(128 + signal).unwrap_or(1))
+    }
+
     /// The same failure, once its message has been told.
     pub(crate) fn into_told(self) -> Self {
         Self { message: None, code: self.code }

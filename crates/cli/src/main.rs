@@ -6,6 +6,7 @@ mod client;
 mod dev;
 mod duration;
 mod failure;
+mod job;
 mod opener;
 mod rebuild;
 mod serve;
@@ -66,6 +67,10 @@ enum Command {
     Rebuild(rebuild::RebuildArgs),
     /// Print the version, and the commit that it was built from
     Version,
+    #[command(name = job::launcher::SUBCOMMAND, hide = true)]
+    Launcher(job::launcher::LauncherArgs),
+    #[command(name = job::watchdog::SUBCOMMAND, hide = true)]
+    Watchdog,
     #[command(flatten)]
     Client(Box<ClientCommand>),
 }
@@ -122,6 +127,8 @@ fn run(command: Command) -> Result<(), Failure> {
             stdout.write_all(report.as_bytes())?;
             Ok(stdout.flush()?)
         }
+        Command::Launcher(args) => job::launcher::run(&args),
+        Command::Watchdog => one_thread()?.block_on(job::watchdog::run()),
         Command::Version => Ok(writeln!(stdout, "kontiki {VERSION}")?),
         Command::Client(command) => {
             one_thread()?.block_on(command.run(&mut stdout))?;

@@ -21,6 +21,7 @@ mod flags;
 mod full_cluster;
 mod import;
 mod load;
+mod lock_signals;
 mod members;
 mod operation;
 #[expect(dead_code, reason = "measurements slow links down")]

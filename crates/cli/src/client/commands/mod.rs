@@ -10,6 +10,7 @@ pub(super) mod lease;
 mod lock;
 mod members;
 mod restore;
+mod session;
 mod snapshot;
 mod status;
 mod top;
@@ -120,7 +121,9 @@ impl ClientCommand {
             Self::Watch(Call { call, client }) => watch::watch(call, &client, stdout).await,
             Self::Lease(Call { call, client }) => lease::lease(&call, &client, stdout).await,
             Self::Lock(Call { call, client }) => Box::pin(lock::lock(&call, &client, stdout)).await,
-            Self::Elect(Call { call, client }) => lock::elect(&call, &client, stdout).await,
+            Self::Elect(Call { call, client }) => {
+                Box::pin(lock::elect(&call, &client, stdout)).await
+            }
             Self::Top(Call { call, client }) => top::top(&call, &client, stdout).await,
             Self::Status(Call { call, client }) => status::status(&call, &client, stdout).await,
             Self::Endpoint(Call { call, client }) => {
