@@ -76,7 +76,7 @@ impl ClientArgs {
     }
 
     /// The same for another cluster.
-    fn of_another(
+    fn for_cluster(
         &self,
         endpoints: Vec<String>,
         user: Option<String>,

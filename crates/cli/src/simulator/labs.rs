@@ -1,4 +1,4 @@
-//! `kontiki labs`: the lab scenarios of the Raft course, many times in simulated worlds.
+//! The `labs` command: runs the lab scenarios of the Raft course in the simulator.
 
 use std::{
     ffi::OsStr,
@@ -19,10 +19,10 @@ use crate::{
     simulator::run_files::{RunFileArgs, RunFiles, draw_failure, make_dir},
 };
 
-/// A bar that moves more often than this cannot be followed, and costs time.
+/// Limits the refresh rate of the progress bar.
 const DRAWS_PER_SECOND: u8 = 10;
 
-/// Of so many failed runs there are pictures. More of them tell the same.
+/// The maximum number of failed runs to visualize.
 const PICTURES_MAX: usize = 10;
 
 const HELP: &str = "\
@@ -47,7 +47,7 @@ pub(crate) struct LabsArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     runs: Option<u64>,
 
-    /// Worlds that run at the same time; by default one a processor
+    /// Concurrent runs; by default one per processor
     #[arg(long, value_name = "COUNT", value_parser = jobs)]
     jobs: Option<usize>,
 
@@ -62,11 +62,11 @@ pub(crate) struct LabsArgs {
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 
-    /// Where pictures of failed runs are written, if they are to be
+    /// Directory for visualizations of failed runs
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 
-    /// List the scenarios and do nothing
+    /// List the scenarios and exit
     #[arg(long)]
     list: bool,
 }
@@ -134,15 +134,14 @@ fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Draws a failed run, and says where.
+/// Visualizes a failed run and prints the path.
 fn draw(dir: &Path, name: &str, seed: u64) -> io::Result<String> {
     let page = dir.join(format!("{name}-{seed}.html"));
     let seed = seed.to_string();
     draw_failure(&["labs", name, "--seed", &seed].map(OsStr::new), &page)
 }
 
-/// A broken assertion ends this process where panics do not unwind. Before it does, the run is
-/// drawn by another one.
+/// A failed assertion aborts a release build. Before it does, a subprocess visualizes the run.
 fn draw_before_abort(dir: PathBuf) {
     if cfg!(panic = "unwind") {
         return;
@@ -158,7 +157,7 @@ fn draw_before_abort(dir: PathBuf) {
     }));
 }
 
-/// As what was asked for: `labs-2b-7`.
+/// A name derived from the arguments, such as `labs-2b-7`.
 fn picture_name(args: &LabsArgs) -> String {
     let names = args.names.iter().map(|name| format!("-{}", name.to_lowercase()));
     format!("labs{}-{}", names.collect::<String>(), args.seed.unwrap_or(1))

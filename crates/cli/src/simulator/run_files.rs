@@ -1,4 +1,4 @@
-//! What `labs` and `sim` leave of the runs that they tell of: a picture, a trace, a log for ShiViz.
+//! The output files of `labs` and `sim`: visualizations, traces and ShiViz logs.
 
 use std::{
     cell::RefCell,
@@ -36,7 +36,7 @@ pub(crate) struct RunFileArgs {
 
 /// Prints a line of a trace.
 fn tell(line: &str) {
-    // A reader that has gone is found out at the end.
+    // A closed pipe is detected at the end.
     drop(writeln!(io::stdout(), "{line}"));
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct RunFiles {
 }
 
 impl RunFileArgs {
-    /// Whether every event of a run is asked for, in whatever form.
+    /// Whether any output needs the events of a run.
     pub(crate) const fn is_any(&self) -> bool {
         self.open || self.picture.is_some() || self.trace.is_some() || self.shiviz.is_some()
     }
@@ -73,7 +73,7 @@ impl RunFileArgs {
         Some(name)
     }
 
-    /// Makes the files. `name` is that of the picture, where none is given.
+    /// Creates the files. `name` is the default name of the visualization.
     pub(crate) fn create(&self, name: &str) -> Result<RunFiles, Failure> {
         let mut made = RunFiles {
             listeners: Listeners::default(),
@@ -105,14 +105,14 @@ impl RunFileArgs {
     }
 }
 
-/// Makes the directory for what is left of failures.
+/// Creates the directory for failure artifacts.
 pub(crate) fn make_dir(dir: &Path) -> Result<(), Failure> {
     fs::create_dir_all(dir)
         .map_err(|error| Failure::usage(format!("cannot make {}: {error}", dir.display())))
 }
 
-/// Draws a failed run into a page, and says where that is. `run` are the arguments that play it.
-/// A process of its own does it, for a broken assertion ends the one that plays.
+/// Visualizes a failed run and reports the path. `run` holds the arguments that replay it. A
+/// subprocess does the replay, because a failed assertion aborts it.
 pub(crate) fn draw_failure(run: &[&OsStr], page: &Path) -> io::Result<String> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(run).arg("--picture").arg(page);
@@ -130,7 +130,7 @@ fn create(path: &Path) -> Result<BufWriter<File>, Failure> {
 }
 
 impl RunFiles {
-    /// Ends the files, names them and opens the picture, if that was asked for.
+    /// Finishes the files, prints their paths, and opens the visualization if requested.
     pub(crate) fn finish(self, stdout: &mut dyn Write) -> Result<(), Failure> {
         for (path, finish) in self.files {
             finish().map_err(|error| {

@@ -1,4 +1,4 @@
-//! alarm.
+//! The `alarm` command.
 
 use std::io;
 
@@ -27,7 +27,7 @@ pub(crate) struct AlarmArgs {
 enum Action {
     /// List the alarms of all members
     List,
-    /// Forget all alarms, and list which they were
+    /// Disarm all alarms and list them
     Disarm,
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn alarm(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
-    let all = client.within_time(server.alarm(AlarmRequest::default())).await?;
+    let all = client.with_timeout(server.alarm(AlarmRequest::default())).await?;
     match args.action {
         Action::List => client.output(stdout).alarms(&all)?,
         Action::Disarm => {
@@ -47,7 +47,7 @@ pub(super) async fn alarm(
                     member_id: alarm.member_id,
                     alarm: alarm.alarm,
                 };
-                let disarmed = client.within_time(server.alarm(disarm)).await?;
+                let disarmed = client.with_timeout(server.alarm(disarm)).await?;
                 client.output(stdout).alarms(&disarmed)?;
             }
         }

@@ -1,4 +1,4 @@
-//! user, role and auth, in the words of etcdctl.
+//! The `user`, `role` and `auth` commands, with etcdctl's output.
 
 use std::io::{self, BufRead as _};
 
@@ -10,7 +10,7 @@ use kontiki_server::proto::{
 };
 use tonic::Status;
 
-use super::kv::after_prefix;
+use super::kv::prefix_end;
 use crate::{
     client::{
         ClientArgs,
@@ -19,7 +19,7 @@ use crate::{
     failure::Failure,
 };
 
-/// Whoever has this role may do everything.
+/// The role that has all permissions.
 const ROOT: &str = "root";
 
 #[derive(Args, Debug)]
@@ -31,11 +31,11 @@ pub(crate) struct AuthArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum AuthAction {
-    /// Ask everybody who he is; needs the user root
+    /// Enable authentication; requires the user root
     Enable,
-    /// Let in everybody again
+    /// Disable authentication
     Disable,
-    /// Say whether users are asked for
+    /// Show whether authentication is enabled
     Status,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct UserArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum UserAction {
-    /// Make a user; the password is asked for
+    /// Add a user; prompts for the password
     Add {
         /// NAME, or NAME:PASSWORD
         #[arg(value_name = "NAME[:PASSWORD]")]
@@ -56,7 +56,7 @@ enum UserAction {
         /// Password, for scripts
         #[arg(long, value_name = "PASSWORD")]
         new_user_password: Option<String>,
-        /// Make a user who can only show a certificate
+        /// Add a user that can only authenticate with a certificate
         #[arg(long)]
         no_password: bool,
     },
@@ -66,15 +66,15 @@ enum UserAction {
     Get { name: String },
     /// List all users
     List,
-    /// Change the password of a user; the new one is asked for
+    /// Change the password of a user; prompts for the new one
     Passwd {
         /// NAME, or NAME:PASSWORD
         #[arg(value_name = "NAME[:PASSWORD]")]
         name: String,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole { name: String, role: String },
-    /// Take a role away from a user
+    /// Revoke a role from a user
     RevokeRole { name: String, role: String },
 }
 
@@ -87,15 +87,15 @@ pub(crate) struct RoleArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum RoleAction {
-    /// Make a role
+    /// Add a role
     Add { name: String },
-    /// Delete a role, and take it away from all users
+    /// Delete a role and revoke it from all users
     Delete { name: String },
-    /// Show what a role allows
+    /// Show the permissions of a role
     Get { name: String },
     /// List all roles
     List,
-    /// Allow something to whoever has a role
+    /// Grant a permission to a role
     GrantPermission {
         name: String,
         #[arg(value_enum)]
@@ -103,7 +103,7 @@ enum RoleAction {
         #[command(flatten)]
         keys: Keys,
     },
-    /// Take that back
+    /// Revoke a permission from a role
     RevokePermission {
         name: String,
         #[command(flatten)]
@@ -111,7 +111,7 @@ enum RoleAction {
     },
 }
 
-/// What may be done to keys. The variants have no docs, so that clap's help stays short.
+/// A permission type. The variants have no docs, so that clap's help stays short.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Kind {
     Read,
@@ -120,11 +120,11 @@ enum Kind {
     ReadWrite,
 }
 
-/// A key, or some of them.
+/// A key or a key range.
 #[derive(Args, Debug)]
 struct Keys {
     key: String,
-    /// The first key that is not meant any more
+    /// Exclusive end of the range
     range_end: Option<String>,
     /// All keys that begin with KEY
     #[arg(long, conflicts_with = "range_end")]
@@ -139,7 +139,7 @@ impl Keys {
         let key = self.key.clone().into_bytes();
         let end = match &self.range_end {
             Some(end) => end.clone().into_bytes(),
-            None if self.prefix => after_prefix(&key),
+            None if self.prefix => prefix_end(&key),
             None if self.from_key => vec![0],
             None => Vec::new(),
         };
@@ -147,7 +147,7 @@ impl Keys {
     }
 }
 
-/// The password for `what`: as it is typed, twice if it is new, or a line of stdin.
+/// Prompts for the password of `what`, twice if it is new, or reads a line from stdin.
 pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String, Failure> {
     let term = Term::stderr();
     if !term.features().is_attended() {
@@ -166,7 +166,7 @@ pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String
     Ok(password)
 }
 
-/// Parts NAME:PASSWORD.
+/// Splits NAME:PASSWORD.
 fn name_and_password(name: String) -> (String, Option<String>) {
     match name.split_once(':') {
         Some((name, password)) => (name.to_owned(), Some(password.to_owned())),
@@ -174,7 +174,7 @@ fn name_and_password(name: String) -> (String, Option<String>) {
     }
 }
 
-/// A script may have lost it on the way, and everybody would be let in.
+/// An empty password is usually a script error, and would let anyone log in.
 fn not_empty(password: String, advice: &str) -> Result<String, Failure> {
     if password.is_empty() {
         return Err(Failure::new(format!("empty password: nothing was changed; {advice}")));
@@ -195,22 +195,22 @@ pub(super) async fn auth(
     let mut server = client.connect().await?;
     match args.action {
         AuthAction::Enable => {
-            // As etcdctl does: nobody else could ever give him that role.
+            // As in etcdctl: no other user could grant the role later.
             let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
             let granted = server.user_grant_role(grant).await;
             let is_missing = |status: &Status| status.message().ends_with("user name not found");
             if granted.is_err_and(|status| is_missing(&status)) {
                 return Err(Failure::new("first make the user root: kontiki user add root"));
             }
-            client.within_time(server.auth_enable(pb::AuthEnableRequest {})).await?;
+            client.with_timeout(server.auth_enable(pb::AuthEnableRequest {})).await?;
             writeln!(stdout, "Authentication Enabled")?;
         }
         AuthAction::Disable => {
-            client.within_time(server.auth_disable(pb::AuthDisableRequest {})).await?;
+            client.with_timeout(server.auth_disable(pb::AuthDisableRequest {})).await?;
             writeln!(stdout, "Authentication Disabled")?;
         }
         AuthAction::Status => {
-            let status = client.within_time(server.auth_status(pb::AuthStatusRequest {})).await?;
+            let status = client.with_timeout(server.auth_status(pb::AuthStatusRequest {})).await?;
             let (enabled, revision) = (status.enabled, status.auth_revision);
             let words = format!("Authentication Status: {enabled}\nAuthRevision: {revision}");
             let answer = Answer::new(status.header, words)
@@ -244,22 +244,22 @@ pub(super) async fn user(
                 options: Some(UserAddOptions { no_password }),
                 hashed_password: String::new(),
             };
-            let done = client.within_time(server.user_add(add)).await?;
+            let done = client.with_timeout(server.user_add(add)).await?;
             Answer::new(done.header, format!("User {} created", visible(&name)))
         }
         UserAction::Delete { name } => {
             let delete = pb::AuthUserDeleteRequest { name: name.clone() };
-            let done = client.within_time(server.user_delete(delete)).await?;
+            let done = client.with_timeout(server.user_delete(delete)).await?;
             Answer::new(done.header, format!("User {} deleted", visible(&name)))
         }
         UserAction::Get { name } => {
             let get = pb::AuthUserGetRequest { name: name.clone() };
-            let user = client.within_time(server.user_get(get)).await?;
+            let user = client.with_timeout(server.user_get(get)).await?;
             let words = format!("User: {}\nRoles: {}", visible(&name), listed(&user.roles, " "));
             named(Answer::new(user.header, words), ("roles", "Roles"), &user.roles)
         }
         UserAction::List => {
-            let list = client.within_time(server.user_list(pb::AuthUserListRequest {})).await?;
+            let list = client.with_timeout(server.user_list(pb::AuthUserListRequest {})).await?;
             let answer = Answer::new(list.header, listed(&list.users, "\n"));
             named(answer, ("users", "Users"), &list.users)
         }
@@ -269,12 +269,12 @@ pub(super) async fn user(
             let password = not_empty(password, PASSWD_ADVICE)?;
             let hashed_password = String::new();
             let change = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
-            let done = client.within_time(server.user_change_password(change)).await?;
+            let done = client.with_timeout(server.user_change_password(change)).await?;
             Answer::new(done.header, "Password updated")
         }
         UserAction::GrantRole { name, role } => {
             let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: role.clone() };
-            let done = client.within_time(server.user_grant_role(grant)).await?;
+            let done = client.with_timeout(server.user_grant_role(grant)).await?;
             Answer::new(
                 done.header,
                 format!("Role {} is granted to user {}", visible(&role), visible(&name)),
@@ -282,7 +282,7 @@ pub(super) async fn user(
         }
         UserAction::RevokeRole { name, role } => {
             let revoke = pb::AuthUserRevokeRoleRequest { name: name.clone(), role: role.clone() };
-            let done = client.within_time(server.user_revoke_role(revoke)).await?;
+            let done = client.with_timeout(server.user_revoke_role(revoke)).await?;
             Answer::new(
                 done.header,
                 format!("Role {} is revoked from user {}", visible(&role), visible(&name)),
@@ -301,21 +301,21 @@ pub(super) async fn role(
     let answer = match args.action {
         RoleAction::Add { name } => {
             let add = pb::AuthRoleAddRequest { name: name.clone() };
-            let done = client.within_time(server.role_add(add)).await?;
+            let done = client.with_timeout(server.role_add(add)).await?;
             Answer::new(done.header, format!("Role {} created", visible(&name)))
         }
         RoleAction::Delete { name } => {
             let delete = pb::AuthRoleDeleteRequest { role: name.clone() };
-            let done = client.within_time(server.role_delete(delete)).await?;
+            let done = client.with_timeout(server.role_delete(delete)).await?;
             Answer::new(done.header, format!("Role {} deleted", visible(&name)))
         }
         RoleAction::Get { name } => {
             let get = pb::AuthRoleGetRequest { role: name.clone() };
-            let role = client.within_time(server.role_get(get)).await?;
+            let role = client.with_timeout(server.role_get(get)).await?;
             allowed(Answer::new(role.header, shown(&name, &role.perm)), &role.perm)
         }
         RoleAction::List => {
-            let list = client.within_time(server.role_list(pb::AuthRoleListRequest {})).await?;
+            let list = client.with_timeout(server.role_list(pb::AuthRoleListRequest {})).await?;
             let answer = Answer::new(list.header, listed(&list.roles, "\n"));
             named(answer, ("roles", "Roles"), &list.roles)
         }
@@ -329,7 +329,7 @@ pub(super) async fn role(
             let (key, range_end) = (key.into(), range_end.into());
             let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
             let grant = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
-            let done = client.within_time(server.role_grant_permission(grant)).await?;
+            let done = client.with_timeout(server.role_grant_permission(grant)).await?;
             Answer::new(done.header, format!("Role {} updated", visible(&name)))
         }
         RoleAction::RevokePermission { name, keys } => {
@@ -340,7 +340,7 @@ pub(super) async fn role(
                 key: key.into(),
                 range_end: range_end.into(),
             };
-            let done = client.within_time(server.role_revoke_permission(revoke)).await?;
+            let done = client.with_timeout(server.role_revoke_permission(revoke)).await?;
             Answer::new(
                 done.header,
                 format!("Permission of {shown} is revoked from role {}", visible(&name)),
@@ -354,13 +354,13 @@ fn listed(names: &[String], between: &str) -> String {
     names.iter().map(|name| visible(name)).collect::<Vec<_>>().join(between)
 }
 
-/// Adds names, under one of their own in `json` and `fields`.
+/// Adds a list of names, as a named field in `json` and `fields`.
 fn named(answer: Answer, (json, field): (&'static str, &str), names: &[String]) -> Answer {
     let line: Vec<String> = names.iter().map(|name| quoted(name.as_bytes())).collect();
     answer.with_line(field, line.join(" ")).with(json, &names)
 }
 
-/// Adds what a role allows.
+/// Adds the permissions of a role.
 fn allowed(mut answer: Answer, permissions: &[Permission]) -> Answer {
     for permission in permissions {
         answer = answer
@@ -380,7 +380,7 @@ fn range(key: &[u8], end: &[u8]) -> String {
     }
 }
 
-/// What a role allows, as etcdctl shows it.
+/// Formats the permissions of a role as etcdctl does.
 fn shown(name: &str, permissions: &[Permission]) -> String {
     let mut text = format!("Role {}", visible(name));
     for (title, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
@@ -388,7 +388,7 @@ fn shown(name: &str, permissions: &[Permission]) -> String {
         for permission in permissions.iter().filter(|it| it.perm_type() != other) {
             let Permission { key, range_end, .. } = permission;
             let shown = range(key, range_end).replace("key ", "").replace("range ", "");
-            let is_prefix = 1 < range_end.len() && after_prefix(key) == range_end[..];
+            let is_prefix = 1 < range_end.len() && prefix_end(key) == range_end[..];
             text += &format!("\n\t{shown}");
             if is_prefix {
                 text += &format!(" (prefix {})", String::from_utf8_lossy(key));

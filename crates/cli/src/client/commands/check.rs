@@ -1,5 +1,4 @@
-//! check: whether a cluster is fast enough for a load, and how much memory data takes, judged as etcdctl
-//! does and in its words.
+//! The `check` command: performance and memory checks with etcdctl's thresholds and output.
 
 use std::{cell::Cell, io, rc::Rc, time::Duration};
 
@@ -12,10 +11,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{endpoint::defragment, kv::after_prefix};
+use super::{endpoint::defragment, kv::prefix_end};
 use crate::{
     client::{
-        ClientArgs, Connection, describe, migration::copy::is_passing, transport::metric::metric,
+        ClientArgs, Connection, describe, migration::copy::is_transient, transport::metric::metric,
     },
     failure::Failure,
 };
@@ -28,10 +27,10 @@ Examples:
   kontiki check perf --load m      1000 writes/s of 200 clients
   kontiki check datascale          memory of the server for 10,000 keys";
 
-/// Clients of one connection.
+/// Clients per connection.
 const SHARING: usize = 64;
 
-/// For the deletion of all that was written.
+/// Timeout for deleting the written keys.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
 const RESIDENT: &str = "process_resident_memory_bytes";
@@ -45,17 +44,17 @@ pub(crate) struct CheckArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// Write at a steady rate for a minute, and judge throughput and latency
+    /// Write at a steady rate for a minute, and check throughput and latency
     Perf {
-        /// Where the keys are written
+        /// Prefix of the written keys
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
         #[command(flatten)]
         rest: Rest,
     },
-    /// Write keys as fast as possible, and say how much memory the first server takes for them
+    /// Write keys as fast as possible, and report the memory use of the first server
     Datascale {
-        /// Where the keys are written
+        /// Prefix of the written keys
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
         #[command(flatten)]
@@ -65,15 +64,15 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct Rest {
-    /// How much: small, medium, large or very large
+    /// Workload size: small, medium, large or very large
     #[arg(long, value_enum, default_value = "s")]
     load: Load,
 
-    /// Compact the history when it is over
+    /// Compact the history afterwards
     #[arg(long)]
     auto_compact: bool,
 
-    /// Have the servers give back the space when it is over
+    /// Defragment the servers afterwards
     #[arg(long)]
     auto_defrag: bool,
 }
@@ -92,7 +91,7 @@ enum Load {
 }
 
 impl Load {
-    /// Writes in a second, and clients.
+    /// Returns the writes per second and the number of clients.
     const fn perf(self) -> (u32, usize) {
         match self {
             Self::S => (150, 50),
@@ -102,7 +101,7 @@ impl Load {
         }
     }
 
-    /// Keys, and clients.
+    /// Returns the numbers of keys and clients.
     const fn datascale(self) -> (u32, usize) {
         match self {
             Self::S => (10_000, 50),
@@ -113,22 +112,22 @@ impl Load {
     }
 }
 
-/// What is written.
+/// The write workload.
 struct Plan {
     prefix: String,
     key_bytes: usize,
     value_bytes: usize,
     count: u32,
-    /// Between two writes; zero is as fast as possible.
+    /// Interval between writes; zero is unthrottled.
     pause: Duration,
-    /// Nothing begins later.
+    /// No write starts after this time.
     time: Option<Duration>,
     timeout: Duration,
-    /// An error has come that will not pass: nothing begins any more.
+    /// Set by a permanent error, which stops further writes.
     is_refused: Cell<bool>,
 }
 
-/// What came of it. Times are in seconds.
+/// The results. Times are in seconds.
 #[derive(Default)]
 struct Stats {
     count: u32,
@@ -136,7 +135,7 @@ struct Stats {
     squares: f64,
     slowest: f64,
     errors: std::collections::BTreeMap<String, u32>,
-    /// Not all was written, for an error would not have passed.
+    /// A permanent error ended the run early.
     is_refused: bool,
 }
 
@@ -157,7 +156,7 @@ impl Stats {
         (self.squares / count - mean * mean).max(0.0).sqrt()
     }
 
-    /// False if there were errors, which it tells.
+    /// Prints any errors, and returns false if there were some.
     fn tell_errors(&self, stdout: &mut dyn io::Write) -> io::Result<bool> {
         if !self.errors.is_empty() {
             writeln!(stdout, "FAIL: too many errors")?;
@@ -279,7 +278,7 @@ async fn write(
     write_then(plan, clients, rest, client, async || Ok(())).await
 }
 
-/// Writes, calls `look` while the keys are there, and deletes them however it ends.
+/// Writes the keys, calls `look`, and deletes the keys even after a failure.
 async fn write_then(
     plan: Plan,
     clients: usize,
@@ -289,14 +288,14 @@ async fn write_then(
 ) -> Result<Stats, Failure> {
     let mut server = client.connect().await?;
     let prefix = plan.prefix.clone();
-    let (key, range_end) = (prefix.clone().into_bytes(), after_prefix(prefix.as_bytes()));
+    let (key, range_end) = (prefix.clone().into_bytes(), prefix_end(prefix.as_bytes()));
     let all = pb::RangeRequest {
         key: key.clone().into(),
         range_end: range_end.clone().into(),
         count_only: true,
         ..pb::RangeRequest::default()
     };
-    if prefix.is_empty() || 0 < client.read_within_time(server.range(all)).await?.count {
+    if prefix.is_empty() || 0 < client.read_with_timeout(server.range(all)).await?.count {
         return Err(Failure::new(format!(
             "prefix \"{prefix}\" has keys. Delete with 'kontiki del --prefix {prefix}' first, or name \
              another --prefix"
@@ -329,7 +328,7 @@ async fn write_then(
     if rest.auto_compact {
         let revision = deleted.header.unwrap_or_default().revision;
         let compact = pb::CompactionRequest { revision, physical: true };
-        client.within_time(server.compact(compact)).await?;
+        client.with_timeout(server.compact(compact)).await?;
     }
     if rest.auto_defrag {
         for endpoint in &client.endpoints {
@@ -363,7 +362,7 @@ async fn write_all(
     Ok(stats)
 }
 
-/// One client: takes the next write when it has done one, but none before its time.
+/// Runs one client, which sends writes sequentially and never ahead of schedule.
 async fn write_some(
     mut server: Connection,
     plan: Rc<Plan>,
@@ -395,7 +394,7 @@ async fn write_some(
             }
             Ok(Err(status)) => {
                 *stats.errors.entry(describe(&status)).or_default() += 1;
-                if !is_passing(&status) {
+                if !is_transient(&status) {
                     plan.is_refused.set(true);
                 }
             }

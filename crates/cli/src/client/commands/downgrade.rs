@@ -1,4 +1,4 @@
-//! downgrade.
+//! The `downgrade` command.
 
 use std::io;
 
@@ -29,9 +29,9 @@ pub(crate) struct DowngradeArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// Say whether the servers can go back
+    /// Check whether a downgrade is possible
     Validate { target_version: String },
-    /// Keep the feature level where it is
+    /// Freeze the feature level
     Enable { target_version: String },
     /// Let the feature level rise again
     Cancel,
@@ -51,8 +51,8 @@ pub(super) async fn downgrade(
     };
     let mut server = client.connect().await?;
     let request = DowngradeRequest { action: action.into(), version };
-    let done = client.within_time(server.downgrade(request)).await?;
-    // etcdctl's words.
+    let done = client.with_timeout(server.downgrade(request)).await?;
+    // Matches etcdctl's output.
     let words = format!("Downgrade {name} success, cluster version {}", done.version);
     let answer = Answer::new(done.header, words).with("version", &done.version);
     Ok(client.output(stdout).answer(&answer.with_line("Version", format!("{:?}", done.version)))?)

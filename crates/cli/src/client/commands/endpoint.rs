@@ -1,4 +1,4 @@
-//! endpoint and defrag: one server at a time, in the words and shapes of etcdctl.
+//! The per-server commands `endpoint` and `defrag`, with etcdctl's output.
 
 use std::{
     io::{self, Write as _},
@@ -42,14 +42,14 @@ struct Which {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// Say whether each server can write, and how long that takes
+    /// Check the health and latency of each server
     Health,
     /// Show version, size, role, term and index of each server
     Status,
     /// Show a hash of all keys and their history for each server
     #[command(name = "hashkv")]
     HashKv {
-        /// Newest revision to take in; 0 is the newest that there is
+        /// Highest revision to hash; 0 is the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
         rev: i64,
     },
@@ -96,7 +96,7 @@ pub(super) async fn endpoint(
         Action::Status => {
             let ask = async |endpoint: &str| {
                 let mut server = client.dial(endpoint).await?;
-                client.read_within_time(server.status(StatusRequest {})).await
+                client.read_with_timeout(server.status(StatusRequest {})).await
             };
             let (rows, missed) = ask_each(&endpoints, "status", ask).await;
             client.output(stdout).endpoint_status(&rows)?;
@@ -105,7 +105,7 @@ pub(super) async fn endpoint(
         Action::HashKv { rev: revision } => {
             let ask = async |endpoint: &str| {
                 let mut server = client.dial(endpoint).await?;
-                client.read_within_time(server.hash_kv(HashKvRequest { revision })).await
+                client.read_with_timeout(server.hash_kv(HashKvRequest { revision })).await
             };
             let (rows, missed) = ask_each(&endpoints, "hash", ask).await;
             client.output(stdout).hashes(&rows)?;
@@ -114,7 +114,7 @@ pub(super) async fn endpoint(
     }
 }
 
-/// The answers that came, and the failure if some did not.
+/// Returns the responses, and a failure if any are missing.
 async fn ask_each<T>(
     endpoints: &[String],
     what: &str,
@@ -135,7 +135,7 @@ async fn ask_each<T>(
     (rows, missed)
 }
 
-/// Asks all at once: each may take its time to say nothing.
+/// Queries all endpoints concurrently, so that their timeouts overlap.
 async fn health(endpoints: Vec<String>, client: &ClientArgs) -> Result<Vec<Health>, Failure> {
     let mut asked = JoinSet::new();
     for (place, endpoint) in endpoints.into_iter().enumerate() {
@@ -150,7 +150,7 @@ async fn health(endpoints: Vec<String>, client: &ClientArgs) -> Result<Vec<Healt
     Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 
-/// A read that needs a majority, of any key, and no alarm.
+/// A server is healthy if it serves a linearizable read and has no alarm.
 async fn health_of(endpoint: String, client: &ClientArgs) -> Health {
     let mut began = Instant::now();
     let checked = async {
@@ -159,12 +159,12 @@ async fn health_of(endpoint: String, client: &ClientArgs) -> Health {
         let key = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         let read = async {
             match server.range(key).await {
-                // Only who has a majority knows that somebody may not read.
+                // As in etcdctl, a permission error counts as a successful read.
                 Err(status) if status.code() == Code::PermissionDenied => Ok(()),
                 answer => answer.map(drop),
             }
         };
-        client.read_within_time(read).await?;
+        client.read_with_timeout(read).await?;
         let took = began.elapsed();
         let alarms = server.alarm(AlarmRequest::default()).await;
         let alarms = alarms.map_err(|status| {
@@ -219,10 +219,10 @@ pub(super) async fn defrag(
 
 pub(super) async fn defragment(endpoint: &str, client: &ClientArgs) -> Result<(), Failure> {
     let mut server = client.dial(endpoint).await?;
-    client.within_time(server.defragment(DefragmentRequest {})).await.map(drop)
+    client.with_timeout(server.defragment(DefragmentRequest {})).await.map(drop)
 }
 
-/// A time as Go prints it: `1.234567ms`.
+/// Formats a duration as Go does: `1.234567ms`.
 fn go_duration(time: Duration) -> String {
     let nanos = time.as_nanos();
     let (unit, scale, digits) = match nanos {

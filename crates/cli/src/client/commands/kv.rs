@@ -1,4 +1,4 @@
-//! put, get, del and compact. Their flags serve for the lines of a transaction too.
+//! The `put`, `get`, `del` and `compact` commands. Transaction lines use the same flags.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -31,7 +31,7 @@ pub(crate) struct PutArgs {
     #[arg(hide_default_value = true)]
     lease: i64,
 
-    /// Show the pair as it was before
+    /// Print the previous key-value pair
     #[arg(long)]
     prev_kv: bool,
 
@@ -98,7 +98,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_enum, ignore_case = true)]
     sort_by: Option<SortBy>,
 
-    /// Leave the values away
+    /// Omit the values
     #[arg(long, conflicts_with = "count_only")]
     keys_only: bool,
 
@@ -110,7 +110,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_enum, default_value = "l", hide_possible_values = true)]
     consistency: Consistency,
 
-    /// Have the server answer in pieces, so that it needs no memory for all keys at once
+    /// Stream the response in chunks to limit the server's memory use
     #[arg(long)]
     stream: bool,
 
@@ -181,7 +181,7 @@ impl GetArgs {
     fn sort_order(&self) -> SortOrder {
         match self.order {
             None => SortOrder::None,
-            // The order of the answer anyway: a server need not sort, and can stop at the limit.
+            // This is the default order, so the server can skip sorting and stop at the limit.
             Some(Order::Ascend) if self.sort_target() == SortTarget::Key => SortOrder::None,
             Some(Order::Ascend) => SortOrder::Ascend,
             Some(Order::Descend) => SortOrder::Descend,
@@ -228,8 +228,8 @@ impl DelArgs {
     }
 }
 
-/// First key and end of a range as etcd's API has them: without an end it is one key, and an end
-/// of one zero byte is that of all keys.
+/// Returns `key` and `range_end` for etcd's API. An empty end selects one key, and a single zero
+/// byte means no upper bound.
 pub(super) fn range(
     key: &OsStr,
     end: Option<&OsStr>,
@@ -240,15 +240,15 @@ pub(super) fn range(
     if !is_prefix && !is_open {
         return (first, end.map_or_else(Vec::new, |end| end.as_bytes().to_vec()));
     }
-    let end = if is_prefix { after_prefix(&first) } else { vec![0] };
+    let end = if is_prefix { prefix_end(&first) } else { vec![0] };
     if first.is_empty() {
         first.push(0); // a key is never empty
     }
     (first, end)
 }
 
-/// The first key after all that begin with `prefix`: its last byte that can grow, grown.
-pub(in crate::client) fn after_prefix(prefix: &[u8]) -> Vec<u8> {
+/// Returns the exclusive end of the range of keys that start with `prefix`.
+pub(in crate::client) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if let Some(next) = last.checked_add(1) {
@@ -286,7 +286,7 @@ pub(super) async fn put(
         None => args.request_with(value_of_stdin()?),
     };
     let mut server = client.connect().await?;
-    let answer = client.within_time(server.put(request)).await?;
+    let answer = client.with_timeout(server.put(request)).await?;
     Ok(client.output(stdout).put(&answer)?)
 }
 
@@ -301,7 +301,7 @@ fn value_of_stdin() -> Result<Vec<u8>, Failure> {
     Ok(value)
 }
 
-/// Puts the pieces of an answer together. The last one has what is not of a single key.
+/// Merges the chunks of a response. The last one carries the header, `count` and `more`.
 async fn whole_range(
     server: &mut Connection,
     request: RangeRequest,
@@ -323,9 +323,9 @@ pub(super) async fn get(
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
     let answer = if args.stream {
-        client.read_within_time(whole_range(&mut server, args.request())).await?
+        client.read_with_timeout(whole_range(&mut server, args.request())).await?
     } else {
-        client.read_within_time(server.range(args.request())).await?
+        client.read_with_timeout(server.range(args.request())).await?
     };
     let mut output = client.output(stdout);
     if args.count_only {
@@ -343,7 +343,7 @@ pub(super) async fn del(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
-    let answer = client.within_time(server.delete_range(args.request())).await?;
+    let answer = client.with_timeout(server.delete_range(args.request())).await?;
     Ok(client.output(stdout).del(&answer)?)
 }
 
@@ -354,7 +354,7 @@ pub(super) async fn compact(
 ) -> Result<(), Failure> {
     let request = CompactionRequest { revision: args.revision, physical: args.physical };
     let mut server = client.connect().await?;
-    client.within_time(server.compact(request)).await?;
+    client.with_timeout(server.compact(request)).await?;
     writeln!(stdout, "compacted revision {}", args.revision)?;
     Ok(())
 }
@@ -380,8 +380,8 @@ mod tests {
 
     #[test]
     fn a_prefix_ends_before_the_next_one() {
-        assert_eq!(after_prefix(b"foo1"), b"foo2");
-        assert_eq!(after_prefix(b"foo\xff"), b"fop");
-        assert_eq!(after_prefix(b"\xff\xff"), b"\0", "no key is greater");
+        assert_eq!(prefix_end(b"foo1"), b"foo2");
+        assert_eq!(prefix_end(b"foo\xff"), b"fop");
+        assert_eq!(prefix_end(b"\xff\xff"), b"\0", "no key is greater");
     }
 }

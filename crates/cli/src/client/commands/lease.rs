@@ -1,4 +1,4 @@
-//! lease: grant, revoke, keep-alive, timetolive, list.
+//! The `lease` command.
 
 use std::{io, time::Duration};
 
@@ -8,11 +8,11 @@ use tokio::time::{self, Instant};
 
 use super::kv::parse_lease;
 use crate::{
-    client::{ClientArgs, Connection, output::Answer, transport::RETRY_PAUSE},
+    client::{ClientArgs, Connection, output::Answer, transport::RETRY_BACKOFF},
     failure::Failure,
 };
 
-/// The longest life of a lease that servers take, in seconds.
+/// The maximum TTL that servers accept, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
 
 const EXAMPLES: &str = "\
@@ -34,37 +34,37 @@ pub(crate) struct LeaseArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// Make a lease
+    /// Grant a lease
     Grant {
-        /// Seconds that it lives without being renewed
+        /// Time to live, in seconds
         #[arg(allow_negative_numbers = true)]
         #[arg(value_parser = value_parser!(i64).range(..=TTL_MAX))]
         ttl: i64,
     },
-    /// End a lease, and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
-        /// Its id, in hex
+        /// Lease ID, in hex
         #[arg(value_parser = parse_lease)]
         id: i64,
     },
-    /// Renew a lease again and again
+    /// Renew a lease continuously
     KeepAlive {
-        /// Its id, in hex
+        /// Lease ID, in hex
         #[arg(value_parser = parse_lease)]
         id: i64,
 
-        /// Only once
+        /// Renew once and exit
         #[arg(long)]
         once: bool,
     },
-    /// Say how long a lease lives on
+    /// Show the remaining time to live of a lease
     #[command(name = "timetolive", visible_alias = "ttl")]
     TimeToLive {
-        /// Its id, in hex
+        /// Lease ID, in hex
         #[arg(value_parser = parse_lease)]
         id: i64,
 
-        /// Name its keys, too
+        /// Also list the attached keys
         #[arg(long)]
         keys: bool,
     },
@@ -81,23 +81,23 @@ pub(super) async fn lease(
     match args.action {
         Action::Grant { ttl } => {
             let request = pb::LeaseGrantRequest { ttl, id: 0 };
-            let answer = client.within_time(server.lease_grant(request)).await?;
+            let answer = client.with_timeout(server.lease_grant(request)).await?;
             client.output(stdout).lease_granted(&answer)?;
         }
         Action::Revoke { id } => {
             let revoke = pb::LeaseRevokeRequest { id };
-            let done = client.within_time(server.lease_revoke(revoke)).await?;
+            let done = client.with_timeout(server.lease_revoke(revoke)).await?;
             let answer = Answer::new(done.header, format!("lease {id:016x} revoked"));
             client.output(stdout).answer(&answer)?;
         }
         Action::TimeToLive { id, keys } => {
             let request = pb::LeaseTimeToLiveRequest { id, keys };
-            let answer = client.read_within_time(server.lease_time_to_live(request)).await?;
+            let answer = client.read_with_timeout(server.lease_time_to_live(request)).await?;
             client.output(stdout).lease_time_to_live(&answer, keys)?;
         }
         Action::List => {
             let request = pb::LeaseLeasesRequest::default();
-            let answer = client.read_within_time(server.leases(request)).await?;
+            let answer = client.read_with_timeout(server.leases(request)).await?;
             client.output(stdout).leases(&answer)?;
         }
         Action::KeepAlive { id, once } => keep_alive(id, once, client, server, stdout).await?,
@@ -105,7 +105,7 @@ pub(super) async fn lease(
     Ok(())
 }
 
-/// Renews a lease for as long as it lives, with whichever server answers.
+/// Renews a lease through any reachable endpoint until the lease ends.
 async fn keep_alive(
     id: i64,
     once: bool,
@@ -116,7 +116,7 @@ async fn keep_alive(
     let mut end = Instant::now() + client.command_timeout;
     for attempt in 1.. {
         let asked = Instant::now();
-        match client.within_time(renew(&mut server, id)).await {
+        match client.with_timeout(renew(&mut server, id)).await {
             Ok(answer) if answer.ttl <= 0 => {
                 return Err(Failure::new(format!("lease {id:016x} expired or revoked.")));
             }
@@ -132,7 +132,7 @@ async fn keep_alive(
             }
             Err(failure) if end <= Instant::now() => return Err(failure),
             Err(_) => {
-                time::sleep(RETRY_PAUSE).await;
+                time::sleep(RETRY_BACKOFF).await;
                 if let Ok(other) = client.connect_at(attempt).await {
                     server = other;
                 }
@@ -142,7 +142,7 @@ async fn keep_alive(
     Ok(())
 }
 
-/// Renews a lease. Its time to live is 0 if there is none.
+/// Renews a lease once. The returned TTL is 0 if the lease does not exist.
 pub(super) async fn renew(
     server: &mut Connection,
     id: i64,
@@ -151,7 +151,7 @@ pub(super) async fn renew(
     Ok(answers.message().await?.unwrap_or_default())
 }
 
-/// Two renewals may be lost before the lease is.
+/// The lease survives two lost renewals.
 pub(in crate::client) fn renewal_interval(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }

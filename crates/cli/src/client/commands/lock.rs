@@ -169,7 +169,7 @@ async fn listen(
             },
             Err(status) => status,
         };
-        server = client.go_on(attempt, &ended).await?;
+        server = client.reconnect(attempt, &ended).await?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: `members` and what changes them, `move-leader`.
+//! The membership commands `members` and `move-leader`.
 
 use std::io;
 
@@ -48,33 +48,33 @@ pub(crate) struct MembersArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// List the members; what `members` does alone
+    /// List the members (the default)
     List,
     /// Add a server
     #[command(after_help = ADD_HELP)]
     Add {
         /// The --name that the new server will have
         name: String,
-        /// Where the others will find it
+        /// Peer URLs of the new member
         #[arg(long, value_name = "URL", required = true)]
         peer_urls: String,
-        /// Keep it a learner until it is promoted by hand
+        /// Keep it a learner until it is promoted manually
         #[arg(long)]
         learner: bool,
     },
-    /// Put a new server into the place of one that is lost
+    /// Replace a lost member with a new one
     #[command(after_help = REPLACE_HELP)]
     Replace {
-        /// The server that goes
+        /// The member to replace
         #[arg(value_name = "NAME|ID")]
         old: String,
-        /// Where the others will find the new one; by default where they found the old one
+        /// Peer URLs of the new member; by default those of the old one
         #[arg(long, value_name = "URL")]
         peer_urls: Option<String>,
         /// The --name that the new server will have; by default that of the old one
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Also if it answers and another voter does not
+        /// Replace the member even if it is reachable and another voter is not
         #[arg(long)]
         force: bool,
     },
@@ -83,16 +83,16 @@ enum Action {
         #[arg(value_name = "NAME|ID")]
         member: String,
     },
-    /// Make a learner a voter
+    /// Promote a learner to a voter
     Promote {
         #[arg(value_name = "NAME|ID")]
         member: String,
     },
-    /// Change where the others find a server
+    /// Update the peer URLs of a member
     Update {
         #[arg(value_name = "NAME|ID")]
         member: String,
-        /// Where from now on
+        /// The new peer URLs
         #[arg(long, value_name = "URL", required = true)]
         peer_urls: String,
     },
@@ -100,7 +100,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 pub(crate) struct MoveLeaderArgs {
-    /// The server that is to lead
+    /// The new leader
     #[arg(value_name = "NAME|ID")]
     to: String,
 }
@@ -111,14 +111,14 @@ pub(super) async fn members(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
-    let before = client.read_within_time(server.member_list(MemberListRequest::default())).await?;
+    let before = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     let said = match args.action.unwrap_or(Action::List) {
         Action::List => return Ok(client.output(stdout).members(&before)?),
         Action::Add { name, peer_urls, learner } => {
             refuse_used_name(&before, &name, None)?;
             let urls = split(&peer_urls);
             let add = MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: learner };
-            let added = client.within_time(server.member_add(add)).await?;
+            let added = client.with_timeout(server.member_add(add)).await?;
             let id = added.member.map_or(0, |member| member.id);
             let fate = if learner {
                 "It stays a learner until it is promoted by hand."
@@ -138,7 +138,7 @@ pub(super) async fn members(
             let name = name.unwrap_or_else(|| old.name.clone());
             refuse_used_name(&before, &name, Some(old.id))?;
             let replace = MemberReplaceRequest::new(old.id, urls.clone());
-            let added = client.within_time(server.member_replace(replace)).await?;
+            let added = client.with_timeout(server.member_replace(replace)).await?;
             let id = added.member.map_or(0, |member| member.id);
             format!(
                 "{}\nIt takes the place of {} once it has caught up.\n{}",
@@ -149,29 +149,29 @@ pub(super) async fn members(
         }
         Action::Remove { member } => {
             let id = find(&before, &member)?.id;
-            client.within_time(server.member_remove(MemberRemoveRequest { id })).await?;
+            client.with_timeout(server.member_remove(MemberRemoveRequest { id })).await?;
             told(&before, id, "removed from")
         }
         Action::Promote { member } => {
             let id = find(&before, &member)?.id;
-            client.within_time(server.member_promote(MemberPromoteRequest { id })).await?;
+            client.with_timeout(server.member_promote(MemberPromoteRequest { id })).await?;
             told(&before, id, "promoted in")
         }
         Action::Update { member, peer_urls } => {
             let id = find(&before, &member)?.id;
             let update = MemberUpdateRequest { id, peer_ur_ls: split(&peer_urls) };
-            client.within_time(server.member_update(update)).await?;
+            client.with_timeout(server.member_update(update)).await?;
             told(&before, id, "updated in")
         }
     };
     if client.write_out == Format::Simple {
         return Ok(writeln!(stdout, "{said}")?);
     }
-    let after = client.read_within_time(server.member_list(MemberListRequest::default())).await?;
+    let after = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     Ok(client.output(stdout).members(&after)?)
 }
 
-/// etcdctl's words.
+/// Matches etcdctl's output.
 fn told(list: &MemberListResponse, id: u64, what: &str) -> String {
     let cluster = list.header.map_or(0, |header| header.cluster_id);
     format!("Member {id:16x} {what} cluster {cluster:16x}")
@@ -205,8 +205,8 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
     })
 }
 
-/// Refuses a name by which another member than `except` goes. The servers cannot: in etcd's API
-/// a member has no name until it has started.
+/// Rejects a name that a member other than `except` uses. The servers cannot check this: in etcd's
+/// API a member has no name until it has started.
 fn refuse_used_name(
     list: &MemberListResponse,
     name: &str,
@@ -223,8 +223,8 @@ fn refuse_used_name(
     }
 }
 
-/// Refuses to replace a server that answers while another voter does not: whoever stops it for that
-/// may stop the cluster, and most often it is the wrong one.
+/// Rejects replacing a reachable member while another voter is unreachable. That is usually the
+/// wrong member, and stopping it may lose the quorum.
 async fn refuse_needed(
     list: &MemberListResponse,
     old: &Member,
@@ -245,7 +245,7 @@ async fn refuse_needed(
     Ok(())
 }
 
-/// Whether a member does, where it says that clients reach it.
+/// Whether a member responds at its advertised client URLs.
 async fn answers(member: &Member, client: &ClientArgs) -> bool {
     for endpoint in &member.client_ur_ls {
         if status_of(endpoint, client).await.is_ok() {
@@ -255,13 +255,13 @@ async fn answers(member: &Member, client: &ClientArgs) -> bool {
     false
 }
 
-/// A member as a person would call it.
+/// The display name of a member.
 fn shown(member: &Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) }
 }
 
-/// How the new server is started. `gone` is not of those that it asks; at its address, clients find the
-/// new one where they found it.
+/// Describes how to start the new member. It omits `gone` from the peers, and reuses its client
+/// URLs if the address is unchanged.
 fn start_command(
     list: &MemberListResponse,
     gone: Option<&Member>,
@@ -277,7 +277,7 @@ fn start_command(
     let client_urls = match gone.filter(|gone| gone.peer_ur_ls == urls) {
         Some(gone) if !gone.client_ur_ls.is_empty() => gone.client_ur_ls.join(","),
         _ => {
-            // On the machine of the peer URL, at the port that clients expect.
+            // The host of the peer URL, with the default client port.
             let host = urls.first().and_then(|url| url.rsplit_once(':')).map(|(host, _)| host);
             format!("{}:2379", host.unwrap_or("http://HOST"))
         }
@@ -291,17 +291,17 @@ fn start_command(
     )
 }
 
-/// Finds the leader among the members and has it hand over.
+/// Finds the leader and requests a leadership transfer.
 pub(super) async fn move_leader(
     args: &MoveLeaderArgs,
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
-    let list = client.read_within_time(server.member_list(MemberListRequest::default())).await?;
+    let list = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     let to = find(&list, &args.to)?.id;
     let (mut leader, from) = leader(&list, client).await?;
-    client.within_time(leader.move_leader(MoveLeaderRequest { target_id: to })).await?;
+    client.with_timeout(leader.move_leader(MoveLeaderRequest { target_id: to })).await?;
     Ok(writeln!(stdout, "Leadership transferred from {from:x} to {to:x}")?)
 }
 
@@ -315,7 +315,7 @@ async fn leader(
         let Ok(mut candidate) = client.dial(endpoint).await else {
             continue;
         };
-        let Ok(status) = client.read_within_time(candidate.status(StatusRequest {})).await else {
+        let Ok(status) = client.read_with_timeout(candidate.status(StatusRequest {})).await else {
             continue;
         };
         let id = status.header.map_or(0, |header| header.member_id);

@@ -42,10 +42,10 @@ pub(crate) enum ClientCommand {
     /// Run a transaction that is read from stdin
     #[command(after_help = txn_text::HELP)]
     Txn(Call<txn::TxnArgs>),
-    /// Forget the history before a revision
+    /// Compact the history before a revision
     #[command(visible_alias = "compaction")]
     Compact(Call<kv::CompactArgs>),
-    /// Print what is written to a key, a range of keys or all keys with a prefix
+    /// Watch a key, a range of keys or all keys with a prefix
     #[command(after_help = watch::EXAMPLES)]
     Watch(Call<watch::WatchArgs>),
     /// Grant, revoke, renew and list leases
@@ -53,12 +53,12 @@ pub(crate) enum ClientCommand {
     /// Hold a lock, or run a command while it is held
     #[command(after_help = lock::LOCK_EXAMPLES)]
     Lock(Call<lock::LockArgs>),
-    /// Lead an election, or see who does
+    /// Campaign in an election, or observe it
     #[command(after_help = lock::ELECT_EXAMPLES)]
     Elect(Call<lock::ElectArgs>),
     /// Show role, term and index of each endpoint
     Status(Call<status::StatusArgs>),
-    /// Show which keys, clients and users take the most of the servers
+    /// Show which keys, clients and users cause the most load
     Top(Call<top::TopArgs>),
     /// Show health, status or hash of each endpoint, as etcdctl does
     #[command(after_help = endpoint::EXAMPLES)]
@@ -66,30 +66,30 @@ pub(crate) enum ClientCommand {
     /// Measure whether a cluster is fast enough, or how much memory keys take
     #[command(after_help = check::EXAMPLES)]
     Check(Call<check::CheckArgs>),
-    /// Have servers give back the space of what is deleted
+    /// Reclaim the disk space of deleted data
     Defrag(Call<endpoint::DefragArgs>),
     /// List the members of the cluster; add, replace or remove one
     #[command(alias = "member", args_conflicts_with_subcommands = false)]
     Members(Call<members::MembersArgs>),
-    /// Have another server lead
+    /// Transfer leadership to another member
     MoveLeader(Call<members::MoveLeaderArgs>),
-    /// List what is wrong with members
+    /// List or disarm alarms
     Alarm(Call<alarm::AlarmArgs>),
-    /// See whether servers can go back to the version before, and keep it so
+    /// Validate, enable or cancel a downgrade
     Downgrade(Call<downgrade::DowngradeArgs>),
-    /// Save all keys to a file, and make a new cluster of one
+    /// Save, inspect or restore a backup
     Snapshot(Call<snapshot::SnapshotArgs>),
-    /// Copy a running etcd to this cluster, and follow it until the clients change over
+    /// Copy a running etcd to this cluster, and follow it until the cutover
     #[command(after_help = import::EXAMPLES)]
     Import(Call<import::ImportArgs>),
-    /// Repeat all writes of this cluster in another
+    /// Mirror the writes of this cluster to another
     #[command(after_help = make_mirror::EXAMPLES)]
     MakeMirror(Call<make_mirror::MakeMirrorArgs>),
-    /// Make users and give them roles
+    /// Manage users
     User(Call<auth::UserArgs>),
-    /// Make roles and say what they allow
+    /// Manage roles and their permissions
     Role(Call<auth::RoleArgs>),
-    /// Have servers ask who somebody is
+    /// Enable or disable authentication
     Auth(Call<auth::AuthArgs>),
 }
 

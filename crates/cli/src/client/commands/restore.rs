@@ -1,4 +1,4 @@
-//! snapshot restore: a new cluster that begins with a backup.
+//! The `snapshot restore` command: creates a new cluster from a backup.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::failure::Failure;
 pub(super) struct RestoreArgs {
     file: PathBuf,
 
-    /// Make the directories of all servers in --initial-cluster, each below --data-dir by its name
+    /// Create a directory below --data-dir for each member of --initial-cluster
     #[arg(long, requires = "initial_cluster")]
     #[arg(conflicts_with_all = ["name", "initial_advertise_peer_urls"])]
     all: bool,
@@ -22,11 +22,11 @@ pub(super) struct RestoreArgs {
     #[arg(long, default_value = "default")]
     name: String,
 
-    /// Directory to make; by default NAME.kontiki, and with --all this one
+    /// Directory to create; by default NAME.kontiki, or the current directory with --all
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Where the other servers will find this one
+    /// Peer URLs of this member
     #[arg(
         long,
         value_name = "URLS",
@@ -35,30 +35,30 @@ pub(super) struct RestoreArgs {
     )]
     initial_advertise_peer_urls: Vec<String>,
 
-    /// All first servers of the new cluster; by default this one alone
+    /// Initial members of the new cluster; by default only this one
     #[arg(long, value_name = "NAME=URL,…", default_value = "", hide_default_value = true)]
     initial_cluster: String,
 
-    /// Tells clusters apart that were made of the same backup with the same URLs
+    /// Distinguishes clusters restored from the same backup with the same URLs
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
 
-    /// Go on so many revisions later, for clients may have seen some that are lost
+    /// Advance the revision by this amount, past lost revisions that clients may have seen
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
     bump_revision: i64,
 
-    /// History is never restored, so this is always so
+    /// Always in effect, because history is never restored
     #[arg(long, hide = true)]
     mark_compacted: bool,
 
-    /// Take a file that was copied from the data directory of an etcd
+    /// Accept a file copied from an etcd data directory
     #[arg(long)]
     skip_hash_check: bool,
 }
 
 impl RestoreArgs {
-    /// The settings of the servers whose directories are made.
+    /// The configurations of the members to restore.
     fn servers(&self) -> Result<Vec<ServerConfig>, Failure> {
         if !self.all {
             let dir =

@@ -14,7 +14,7 @@ use super::lease::renew;
 use crate::{
     client::{
         ClientArgs, Connection, describe,
-        transport::{RETRY_PAUSE, is_passing},
+        transport::{RETRY_BACKOFF, is_transient},
     },
     failure::Failure,
     job::Signals,
@@ -82,11 +82,11 @@ impl<'a> Session<'a> {
             loop {
                 if let Ok(server) = connection {
                     match send(server).await {
-                        Err(status) if is_passing(&status) => {}
+                        Err(status) if is_transient(&status) => {}
                         response => return response,
                     }
                 }
-                time::sleep(RETRY_PAUSE).await;
+                time::sleep(RETRY_BACKOFF).await;
                 attempt += 1;
                 connection = client.connect_at(attempt).await;
             }
@@ -100,7 +100,7 @@ impl<'a> Session<'a> {
         for attempt in 0..client.endpoints.len() {
             let revoke = async {
                 let mut server = client.connect_at(attempt).await?;
-                client.within_time(server.lease_revoke(pb::LeaseRevokeRequest { id })).await
+                client.with_timeout(server.lease_revoke(pb::LeaseRevokeRequest { id })).await
             };
             if matches!(time::timeout(REVOKE_TIMEOUT, revoke).await, Ok(Ok(_))) {
                 return;
@@ -124,7 +124,7 @@ impl<'a> Lease<'a> {
         let mut server = client.connect().await?;
         let sent = Instant::now();
         let grant = server.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 });
-        let pb::LeaseGrantResponse { id, ttl, .. } = client.within_time(grant).await?;
+        let pb::LeaseGrantResponse { id, ttl, .. } = client.with_timeout(grant).await?;
         // Capped so that deadlines cannot overflow.
         let ttl = Duration::from_secs(ttl.unsigned_abs().min(u32::MAX.into()));
         Ok(Self { client, server, id, ttl, deadline: watch::Sender::new(sent + ttl), attempts: 0 })
@@ -160,7 +160,7 @@ impl<'a> Lease<'a> {
             if let Ok(Ok(server)) = time::timeout(timeout, connect).await {
                 self.server = server;
             }
-            time::sleep(RETRY_PAUSE.min(self.ttl / 12)).await;
+            time::sleep(RETRY_BACKOFF.min(self.ttl / 12)).await;
         }
     }
 }

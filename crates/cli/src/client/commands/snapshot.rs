@@ -1,4 +1,4 @@
-//! snapshot: save, status, restore.
+//! The `snapshot` command.
 
 use std::{
     fs::{self, File},
@@ -39,9 +39,9 @@ pub(crate) struct SnapshotArgs {
 enum Action {
     /// Write a backup of a running cluster to a file
     Save { file: PathBuf },
-    /// Check a backup, and say what is in it
+    /// Verify a backup and summarize its contents
     Status { file: PathBuf },
-    /// Make a new cluster of a backup: the data directories of all its first servers, or of one
+    /// Create the data directories of a new cluster from a backup, for one member or all
     Restore(Box<RestoreArgs>),
 }
 
@@ -77,7 +77,7 @@ pub(super) fn told(error: &BackupError) -> Failure {
     }
 }
 
-/// Whether a file has no sign of bbolt, which every backup has at the front of its first two pages.
+/// Whether a file lacks the bbolt magic that starts the first two pages of every backup.
 fn is_something_else(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     let is_there = |page: u64| {
@@ -88,8 +88,8 @@ fn is_something_else(path: &Path) -> bool {
     is_readable && ![0, 4096].into_iter().any(|page| is_there(page).unwrap_or(false))
 }
 
-/// The file that a backup becomes: the one that a link leads to. What is there and no file, as a device,
-/// would be one afterwards.
+/// Resolves the output path through symbolic links. Rejects special files such as devices, which
+/// the rename would replace.
 fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
     match fs::metadata(path) {
         Ok(found) if !found.is_file() => {
@@ -104,14 +104,14 @@ fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
         _ => {}
     }
     let mut path = path.to_owned();
-    // It ends: links in a circle are an error above.
+    // This terminates: a symlink loop is an error above.
     while let Ok(next) = fs::read_link(&path) {
         path = path.parent().unwrap_or(Path::new("")).join(next);
     }
     Ok(path)
 }
 
-/// Writes beside the file, and puts it in its place when all of it is there and right.
+/// Writes a temporary file, and renames it once it is complete and verified.
 async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
     let file = file_behind(path)?;
@@ -119,7 +119,7 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     part.push(".part");
     let part = PathBuf::from(part);
     let mut server = client.connect().await?;
-    let started = client.within_time(server.snapshot(SnapshotRequest {}));
+    let started = client.with_timeout(server.snapshot(SnapshotRequest {}));
     let mut answers = started.await?;
     let mut options = File::options();
     options.write(true).create(true).truncate(true);
@@ -148,12 +148,12 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     let done = received.await;
     bar.finish_and_clear();
     if done.is_err() {
-        // What is not whole must not be taken for a backup.
+        // A partial file must not be mistaken for a backup.
         drop(fs::remove_file(&part));
     }
     done?;
     writeln!(stdout, "Snapshot saved at {}", path.display())?;
-    // Those before 3.6 do not say it.
+    // Servers before etcd 3.6 omit it.
     if !version.is_empty() {
         writeln!(stdout, "Server version {version}")?;
     }

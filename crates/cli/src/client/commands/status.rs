@@ -1,4 +1,4 @@
-//! status.
+//! The `status` command.
 
 use std::io;
 
@@ -19,7 +19,7 @@ pub(crate) struct StatusArgs {
     cluster: bool,
 }
 
-/// Asks every endpoint. One that cannot be reached is told of, and the others are shown.
+/// Queries every endpoint. Unreachable endpoints are reported without hiding the others.
 pub(super) async fn status(
     args: &StatusArgs,
     client: &ClientArgs,
@@ -49,15 +49,15 @@ pub(super) async fn status(
 
 type Row = (String, StatusResponse);
 
-/// What the status of a server says whose log is damaged.
+/// The status error of a server with a corrupt log.
 const DAMAGED_LOG: &str = "of the log are damaged";
 
 fn member_id((_, status): &Row) -> u64 {
     status.header.as_ref().map_or(0, |header| header.member_id)
 }
 
-/// After a restart without a quorum a server does not know where clients reach the others, or itself.
-/// The given endpoints may be theirs; returns who is missing then.
+/// After a restart without a quorum, a server does not know the members' client URLs. Matches the
+/// given endpoints to those members, and returns the ones that are still missing.
 async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row>) -> Vec<String> {
     let mut unknown: Vec<&Member> =
         members.iter().filter(|member| member.client_ur_ls.is_empty()).collect();
@@ -81,7 +81,7 @@ async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row
     told.collect()
 }
 
-/// Says so if nobody leads.
+/// Reports a missing leader.
 fn without_leader(members: &[Member], rows: &[Row]) -> Option<String> {
     if rows.iter().any(|(_, status)| status.leader != 0) {
         return None;
@@ -105,13 +105,13 @@ pub(super) async fn status_of(
 ) -> Result<StatusResponse, Failure> {
     let mut server = client.dial(endpoint).await?;
     client
-        .read_within_time(server.status(StatusRequest {}))
+        .read_with_timeout(server.status(StatusRequest {}))
         .await
         .map_err(|failure| Failure::new(format!("{endpoint}: {failure}")))
 }
 
 pub(super) async fn members(client: &ClientArgs) -> Result<Vec<Member>, Failure> {
     let mut server = client.connect().await?;
-    let list = client.read_within_time(server.member_list(MemberListRequest::default())).await?;
+    let list = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     Ok(list.members)
 }

@@ -1,4 +1,4 @@
-//! top: what takes the most of the servers, as it changes.
+//! The `top` command: a live view of the keys, clients and users that cause the most load.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +29,11 @@ Examples:
   kontiki top --depth 3 --sort time     longer prefixes of keys, those first that take the most time
   kontiki top --once -w json            for scripts";
 
-/// What a terminal shows of each kind when it does not say how high it is.
+/// Rows per category if the terminal height is unknown.
 const ROWS: usize = 10;
 
-/// Over less time a single request looks like many in a second. A server that was idle begins to count
-/// anew when it is asked.
+/// The minimum sampling window. A shorter one inflates rates, and an idle server restarts its
+/// window when it is queried.
 const TIME_MIN: Duration = Duration::from_secs(1);
 
 /// The method that this command calls.
@@ -46,23 +46,23 @@ pub(crate) struct TopArgs {
     #[arg(long)]
     cluster: bool,
 
-    /// Show it once and end; so it is, too, if the output is no terminal
+    /// Print once and exit; implied if stdout is not a terminal
     #[arg(long)]
     once: bool,
 
-    /// How many parts of keys are told apart: /a/ is one, /a/b/ are two
+    /// Key segments to group by: /a/ is one, /a/b/ is two
     #[arg(long, value_name = "1-3", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
     depth: u32,
 
-    /// What comes first
+    /// Sort order
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "requests")]
     sort: Sort,
 
-    /// Rows of each kind; by default as many as the terminal has room for
+    /// Rows per category; by default as many as fit the terminal
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
 
-    /// How often it is shown anew
+    /// Refresh interval
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = interval)]
     interval: Duration,
 }
@@ -81,13 +81,13 @@ fn interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// What was asked for in a second, on average.
+/// Average rates per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 struct Rate {
     requests: f64,
     request_bytes: f64,
     answer_bytes: f64,
-    /// Seconds in a second: how many requests were under way at a time.
+    /// The average number of requests in flight.
     busy: f64,
 }
 
@@ -125,14 +125,14 @@ impl Rate {
         }
     }
 
-    /// How long a request has taken.
+    /// The average request latency.
     fn latency(&self) -> Duration {
         let seconds = if 0.0 < self.requests { self.busy / self.requests } else { 0.0 };
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 }
 
-/// All that names the same.
+/// The totals for one name.
 #[derive(Clone, Debug, Serialize)]
 struct Row {
     name: String,
@@ -141,7 +141,7 @@ struct Row {
     methods: BTreeMap<String, Rate>,
 }
 
-/// What all servers together have told.
+/// The merged reports of all servers.
 #[derive(Debug, Default, Serialize)]
 struct Shown {
     total: Rate,
@@ -308,7 +308,7 @@ pub(super) async fn top(
     }
 }
 
-/// Asks each server, and again if one has counted for too short a time.
+/// Queries each server, and repeats if a sampling window was too short.
 async fn measure(
     endpoints: &[String],
     servers: &mut BTreeMap<String, Connection>,
@@ -321,13 +321,13 @@ async fn measure(
     ask(endpoints, servers, args, client).await
 }
 
-/// What these answers lack to [`TIME_MIN`].
+/// The time until these sampling windows reach [`TIME_MIN`].
 fn missing_time(answers: &[TopResponse]) -> Option<Duration> {
     let shortest = answers.iter().map(|answer| Duration::from_micros(answer.microseconds)).min()?;
     TIME_MIN.checked_sub(shortest).filter(|missing| !missing.is_zero())
 }
 
-/// Asks each server, and says which have not answered. Connections are kept in `servers`.
+/// Queries each server and reports failures. Connections are cached in `servers`.
 async fn ask(
     endpoints: &[String],
     servers: &mut BTreeMap<String, Connection>,

@@ -9,7 +9,7 @@ use crate::{client::ClientArgs, failure::Failure, text_file};
 
 #[derive(Args, Debug)]
 pub(crate) struct TxnArgs {
-    /// Say which list is read next
+    /// Prompt for each list
     #[arg(short, long)]
     interactive: bool,
 }
@@ -34,7 +34,7 @@ pub(super) async fn txn(
         loop {
             let Some(line) = lines.next() else { return list.end(read) };
             let line = line.map_err(|error| Failure::input(format!("stdin: {error}")))?;
-            // As etcdctl does it: a blank in an empty line is not seen.
+            // As in etcdctl, a whitespace-only line counts as empty.
             match line.trim() {
                 "" => return Ok(read),
                 line => read.push(line.to_owned()),
@@ -42,7 +42,7 @@ pub(super) async fn txn(
         }
     })?;
     let mut server = client.connect().await?;
-    let answer = client.within_time(server.txn(transaction)).await?;
+    let answer = client.with_timeout(server.txn(transaction)).await?;
     Ok(client.output(stdout).txn(&answer)?)
 }
 

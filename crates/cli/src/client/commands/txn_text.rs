@@ -48,8 +48,7 @@ impl List {
         }
     }
 
-    /// What to do when the input ends inside this list. Without the last list there is half a
-    /// transaction, which is never sent.
+    /// The advice for input that ends inside this list. An incomplete transaction is never sent.
     pub(super) fn end(self, read: Vec<String>) -> Result<Vec<String>, Failure> {
         match self {
             Self::Failure => Ok(read),
@@ -147,7 +146,7 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
     Ok(RequestOp { request: Some(request) })
 }
 
-/// Splits a line into words. Double quotes know Go's escapes, single quotes know none.
+/// Splits a line into words. Double quotes support Go's escapes; single quotes are literal.
 pub(super) fn words(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();

@@ -1,4 +1,4 @@
-//! watch: prints what is written, as it is.
+//! The `watch` command.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -46,19 +46,19 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     rev: i64,
 
-    /// Show each pair as it was before, too
+    /// Also print the previous key-value pair
     #[arg(long)]
     prev_kv: bool,
 
-    /// Say from time to time how far the server is, when there is nothing else
+    /// Print periodic progress notifications while idle
     #[arg(long)]
     progress_notify: bool,
 
-    /// Leave puts out
+    /// Filter out puts
     #[arg(long, conflicts_with = "no_delete")]
     no_put: bool,
 
-    /// Leave deletions out
+    /// Filter out deletions
     #[arg(long)]
     no_delete: bool,
 
@@ -108,18 +108,18 @@ impl WatchArgs {
     }
 }
 
-/// A watcher, and the revision that it goes on from.
+/// A watcher and the revision that it resumes from.
 struct Watcher {
     args: WatchArgs,
     next: i64,
-    /// The server has ended it.
+    /// The server has cancelled it.
     is_over: bool,
 }
 
-/// All that is watched, on one stream.
+/// All watchers, multiplexed on one stream.
 struct Session {
     watchers: Vec<Watcher>,
-    /// What is typed, with `-i`.
+    /// The input of `-i`.
     lines: Option<mpsc::Receiver<String>>,
     is_interactive: bool,
 }
@@ -147,17 +147,17 @@ pub(super) async fn watch(
     let mut server = client.connect().await?;
     for attempt in 1.. {
         let Some(ended) = session.follow(client, server, stdout).await? else { break };
-        server = client.go_on(attempt, &ended).await?;
+        server = client.reconnect(attempt, &ended).await?;
     }
     Ok(())
 }
 
-/// Reads on a thread of its own, which keeps no one from ending.
+/// Reads on a detached thread, so that a blocked read does not delay the exit.
 fn lines_of_stdin() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     thread::spawn(move || {
         let lines = io::stdin().lock().split(b'\n').map_while(Result::ok);
-        // What is no text matches no command, and is told so.
+        // Invalid UTF-8 is reported as an unknown command.
         let mut lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
         lines.try_for_each(|line| sender.blocking_send(line))
     });
@@ -165,15 +165,15 @@ fn lines_of_stdin() -> mpsc::Receiver<String> {
 }
 
 impl Session {
-    /// Prints events until the stream ends, and says why it has. `None` if nothing is watched, and
-    /// nothing will be.
+    /// Prints events until the stream ends, and returns its status. Returns `None` once there are
+    /// no watchers and no more input.
     async fn follow(
         &mut self,
         client: &ClientArgs,
         mut server: Connection,
         stdout: &mut dyn io::Write,
     ) -> Result<Option<Status>, Failure> {
-        // Nothing is asked before there is something to watch.
+        // The stream is opened with the first watcher.
         while self.watchers.is_empty() {
             if self.hear().await.is_none() {
                 return Ok(None);
@@ -201,7 +201,7 @@ impl Session {
         }
     }
 
-    /// The request of the next line that has one. `None` if there are no more.
+    /// Returns the next request from the input, or `None` at its end.
     async fn hear(&mut self) -> Option<pb::WatchRequest> {
         loop {
             let Some(line) = self.lines.as_mut()?.recv().await else {
@@ -243,7 +243,7 @@ impl Session {
             if !self.is_interactive {
                 return Err(Failure::new(why));
             }
-            // The others go on.
+            // The other watchers continue.
             drop(writeln!(io::stderr(), "watch {}: {why}", answer.watch_id));
             if let Some(watcher) = self.watcher(answer.watch_id) {
                 watcher.is_over = true;
@@ -273,7 +273,7 @@ impl Watcher {
         Self { next: args.rev, args, is_over: false }
     }
 
-    /// Asks for it, by its place among all.
+    /// Builds the create request, with the watcher's index as its ID.
     fn request(&self, at: usize) -> pb::WatchRequest {
         let watch_id = i64::try_from(at).unwrap_or_default() + 1;
         self.args.request(watch_id, self.next)

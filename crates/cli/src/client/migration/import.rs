@@ -1,4 +1,4 @@
-//! import: a running etcd, or a Kontiki, becomes this cluster while clients use it.
+//! The `import` command: copies a live etcd or Kontiki cluster into this one.
 
 use std::{collections::BTreeSet, io, path::PathBuf, rc::Rc};
 
@@ -10,13 +10,13 @@ use tokio::{
 };
 
 use super::copy::{
-    Compared, Copy, FENCE, Follower, Leases, OPS_MAX, Progress, Pulse, Scope, Side, Stop, Task,
+    Compared, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Scope, Side, Stop, Task,
     Users, Writer, below, copy_users, is_alive,
 };
 use crate::{
     client::{
         ClientArgs, TlsArgs,
-        commands::kv::after_prefix,
+        commands::kv::prefix_end,
         output::{Answer, visible},
     },
     failure::Failure,
@@ -35,10 +35,10 @@ Examples:
   kontiki import --from 10.0.0.1:2379 --prefix /app/     only these keys, beside others
   kontiki import --from 10.0.0.1:2379 --once             end when both are equal";
 
-/// Passes that mend the same import before it is given up: somebody else writes to the destination then.
+/// The limit on repair passes. Needing more means that another client writes to the destination.
 const MENDINGS_MAX: u32 = 3;
 
-/// Comparisons before it is said that clients still write.
+/// The number of comparisons before reporting that clients still write to the source.
 const COMPARISONS_MAX: u32 = 3;
 
 #[derive(Args, Debug)]
@@ -46,15 +46,15 @@ pub(crate) struct ImportArgs {
     #[command(flatten)]
     source: SourceArgs,
 
-    /// Copy only keys that begin with this, and no users and roles
+    /// Copy only keys with this prefix, and no users or roles
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// End as soon as both are equal, without waiting for Ctrl-C
+    /// Exit as soon as both clusters are equal, without waiting for Ctrl-C
     #[arg(long)]
     once: bool,
 
-    /// Take a destination that has keys already, and delete those that the source does not have
+    /// Accept a non-empty destination, and delete keys that the source does not have
     #[arg(long)]
     overwrite: bool,
 }
@@ -65,23 +65,23 @@ struct SourceArgs {
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
     from: Vec<String>,
 
-    /// Authority that has signed the certificates of the source
+    /// CA certificate for verifying the source
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
 
-    /// Certificate for a source that asks for one
+    /// Client certificate for the source
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
 
-    /// Key of that certificate
+    /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
 
-    /// Do not look at the certificates of the source
+    /// Skip certificate verification for the source
     #[arg(long)]
     from_insecure_skip_tls_verify: bool,
 
-    /// Who you are at the source; root, for users and roles to be copied
+    /// User at the source; must be root to copy users and roles
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
 
@@ -98,7 +98,7 @@ impl SourceArgs {
             self.from_key.clone(),
             self.from_insecure_skip_tls_verify,
         );
-        client.of_another(
+        client.for_cluster(
             self.from.clone(),
             self.from_user.clone(),
             self.from_password.clone(),
@@ -117,7 +117,7 @@ pub(in crate::client) async fn import(
     let work = Box::pin(async {
         let import = Import::begin(args, client, Rc::clone(&progress)).await?;
         let done = import.run(interrupts).await;
-        import.pulse.end().await;
+        import.heartbeat.end().await;
         done
     });
     let done = LocalSet::new().run_until(work).await;
@@ -141,7 +141,7 @@ pub(in crate::client) async fn import(
     Ok(client.output(stdout).answer(&answer)?)
 }
 
-/// What is left to do before the destination can ask for users.
+/// The manual steps that remain before authentication can be enabled at the destination.
 fn what_users_need(users: &Users) -> String {
     let mut words = String::new();
     if !users.made.is_empty() {
@@ -154,7 +154,7 @@ fn what_users_need(users: &Users) -> String {
     if users.is_without_root {
         words += "\nThe user root is not copied. Make it, with a password: kontiki user add root";
     }
-    if users.are_to_be_asked_for {
+    if users.needs_auth_enabled {
         words += "\nThe source asks for users. To do so here, too, after that: kontiki auth enable";
     }
     words
@@ -172,9 +172,9 @@ struct Import {
     args: ImportArgs,
     copy: Copy,
     leases: Rc<Leases>,
-    /// Keeps other imports out.
-    pulse: Pulse,
-    /// Goes on with what another has begun.
+    /// Excludes concurrent imports.
+    heartbeat: Heartbeat,
+    /// Whether this resumes an interrupted import.
     is_continued: bool,
 }
 
@@ -208,19 +208,19 @@ impl Import {
                  interrupt it and start this one again",
             ));
         }
-        let pulse = Pulse::begin(&to).await?;
+        let heartbeat = Heartbeat::begin(&to).await?;
         let leases = Leases::new(Rc::clone(&from), Rc::clone(&to));
         let writer = Rc::new(Writer::new(Rc::clone(&to), Some(Rc::clone(&leases))));
-        let value = [named(cluster), pulse.id.to_string().into()].concat();
+        let value = [named(cluster), heartbeat.id.to_string().into()].concat();
         writer.put_fence(fence.clone().into(), value.clone().into()).await?;
         if read(&from, &prefix, &fence).await?.fence.is_some_and(|there| there == value) {
             writer.remove_fence().await?;
-            pulse.end().await;
+            heartbeat.end().await;
             return Err(Failure::usage("--from and --endpoints are of the same cluster"));
         }
         let scope = Scope { from: prefix.clone(), to: prefix };
         let copy = Copy { from, to, scope, writer, is_additive: false, progress };
-        Ok(Self { args, copy, leases, pulse, is_continued: is_ours })
+        Ok(Self { args, copy, leases, heartbeat, is_continued: is_ours })
     }
 
     async fn run(&self, mut interrupts: Signal) -> Result<Done, Failure> {
@@ -253,7 +253,7 @@ impl Import {
         Ok(Done { header, compared, leases: self.leases.count(), users })
     }
 
-    /// Makes the destination what the source is at a revision, and returns that.
+    /// Synchronizes the destination with one revision of the source, and returns that revision.
     async fn copy_all(&self, made: &mut BTreeSet<String>) -> Result<i64, Stop> {
         self.copy_users(made).await?;
         self.leases.follow(self.args.prefix.is_empty()).await?;
@@ -268,7 +268,7 @@ impl Import {
         Ok(revision)
     }
 
-    /// Repeats what is written to the source until it is time to change over, and compares both then.
+    /// Replicates the source's writes until the cutover, then compares both clusters.
     async fn follow(&self, revision: i64, interrupts: &mut Signal) -> Result<Compared, Stop> {
         let mut follower = Follower::new(&self.copy, revision + 1, OPS_MAX);
         loop {
@@ -288,8 +288,8 @@ impl Import {
         }
     }
 
-    /// Compares both at the newest revision of the source. `None` if it was not the newest any more after
-    /// some tries.
+    /// Compares both clusters at the source's latest revision. Returns `None` if the source keeps
+    /// changing.
     async fn compare(&self, follower: &mut Follower<'_>) -> Result<Option<Compared>, Stop> {
         for _ in 0..COMPARISONS_MAX {
             let newest = self.newest().await?;
@@ -334,7 +334,7 @@ impl Import {
         Ok(())
     }
 
-    /// Adds the users that were made to `made`.
+    /// Adds the created users to `made`.
     async fn copy_users(&self, made: &mut BTreeSet<String>) -> Result<Option<Users>, Failure> {
         if !self.args.prefix.is_empty() {
             return Ok(None);
@@ -351,7 +351,7 @@ impl Import {
     }
 }
 
-/// What an interrupt ends before it is done.
+/// Runs work that an interrupt cancels.
 async fn unless_interrupted<T>(
     interrupts: &mut Signal,
     work: impl Future<Output = Result<T, Stop>>,
@@ -364,18 +364,18 @@ async fn unless_interrupted<T>(
     }
 }
 
-/// What the value of the fence begins with. The [lease](Pulse) of the import follows.
+/// The prefix of the fence value. The ID of the import's [lease](Heartbeat) follows it.
 fn named(cluster: u64) -> Vec<u8> {
     format!("copied from cluster {cluster:x}, by import ").into()
 }
 
-/// The lease that the value of a fence names.
+/// Parses the lease ID from a fence value.
 fn lease_of(fence: &[u8]) -> Option<i64> {
     str::from_utf8(fence).ok()?.rsplit(' ').next()?.parse().ok()
 }
 
 struct Found {
-    /// Without the fence.
+    /// Excludes the fence.
     keys: i64,
     fence: Option<Vec<u8>>,
 }
@@ -384,7 +384,7 @@ async fn read(side: &Side, prefix: &[u8], fence: &[u8]) -> Result<Found, Failure
     let first = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
     let all = pb::RangeRequest {
         key: first.into(),
-        range_end: after_prefix(prefix).into(),
+        range_end: prefix_end(prefix).into(),
         count_only: true,
         ..pb::RangeRequest::default()
     };
@@ -398,7 +398,7 @@ fn which(prefix: &str) -> String {
     if prefix.is_empty() { String::new() } else { format!(" below {prefix}") }
 }
 
-/// A wrong address is easily typed, and would delete everything.
+/// Guards against a mistyped address, which would delete all keys.
 fn nothing_to_copy(found: &Found, prefix: &str) -> Failure {
     let (keys, which) = (found.keys, which(prefix));
     Failure::new(format!(

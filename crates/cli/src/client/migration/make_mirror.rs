@@ -1,4 +1,4 @@
-//! make-mirror: repeats the writes of this cluster in another, as etcdctl does.
+//! The `make-mirror` command: replicates this cluster's writes to another, as etcdctl does.
 
 use std::{io, path::PathBuf, pin::pin, rc::Rc, time::Duration};
 
@@ -26,7 +26,7 @@ Examples:
   kontiki make-mirror 10.0.1.1:2379 --prefix /app/ --dest-prefix /copy/
   kontiki make-mirror https://10.0.1.1:2379 --dest-cacert ca.crt --dest-user root";
 
-/// Between two lines with the number of changes.
+/// Interval between progress reports.
 const PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
@@ -35,15 +35,15 @@ pub(crate) struct MakeMirrorArgs {
     #[arg(value_name = "HOST[:PORT]")]
     destination: String,
 
-    /// Only keys that begin with this
+    /// Mirror only keys with this prefix
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// What they begin with at the destination, instead of PREFIX
+    /// Prefix that replaces PREFIX at the destination
     #[arg(long, value_name = "PREFIX", conflicts_with = "no_dest_prefix")]
     dest_prefix: Option<String>,
 
-    /// Leave PREFIX away at the destination
+    /// Strip PREFIX at the destination
     #[arg(long)]
     no_dest_prefix: bool,
 
@@ -52,29 +52,29 @@ pub(crate) struct MakeMirrorArgs {
     #[arg(value_parser = value_parser!(i64).range(0..))]
     rev: i64,
 
-    /// Changes in one transaction
+    /// Maximum operations per transaction
     #[arg(long, value_name = "COUNT", default_value_t = OPS_MAX as u64)]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     max_txn_ops: u64,
 
-    /// Authority that has signed the certificate of the destination
+    /// CA certificate for verifying the destination
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<PathBuf>,
 
-    /// Certificate for a destination that asks for one
+    /// Client certificate for the destination
     #[arg(long, value_name = "FILE", requires = "dest_key")]
     dest_cert: Option<PathBuf>,
 
-    /// Key of that certificate
+    /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "dest_cert")]
     dest_key: Option<PathBuf>,
 
-    /// With =false the destination speaks TLS, also where no certificate is named
+    /// Set to false to use TLS for the destination even without certificate flags
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value_t = true, default_missing_value = "true", hide_default_value = true)]
     dest_insecure_transport: bool,
 
-    /// Who you are at the destination
+    /// User at the destination
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     dest_user: Option<String>,
 
@@ -87,7 +87,7 @@ impl MakeMirrorArgs {
     fn destination(&self, client: &ClientArgs) -> ClientArgs {
         let needs_scheme = !self.dest_insecure_transport && !self.destination.contains("://");
         let scheme = if needs_scheme { "https://" } else { "" };
-        client.of_another(
+        client.for_cluster(
             vec![format!("{scheme}{}", self.destination)],
             self.dest_user.clone(),
             self.dest_password.clone(),
@@ -153,12 +153,12 @@ pub(in crate::client) async fn make_mirror(
     }
 }
 
-/// A mirror whose own writes are among those that it repeats would never end.
+/// A mirror that replicates its own writes would loop forever.
 async fn refuse_itself(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), Failure> {
     if !scope.to.starts_with(&scope.from) || from.cluster_id().await? != to.cluster_id().await? {
         return Ok(());
     }
-    // Only what is written to the one and read from the other is proof.
+    // Only a write to one side that is visible on the other proves that they are one cluster.
     let name = format!("kontiki-make-mirror-{:x}", fastrand::u64(..));
     let key = below(&scope.to, name.as_bytes());
     let writer = Writer::new(Rc::clone(to), None);
@@ -175,7 +175,7 @@ async fn refuse_itself(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), 
     ))
 }
 
-/// Until an interrupt.
+/// Runs until interrupted.
 async fn mirror(args: &MakeMirrorArgs, copy: &Copy) -> Result<(), Failure> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     let ops_max = usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX);
@@ -190,7 +190,7 @@ async fn mirror(args: &MakeMirrorArgs, copy: &Copy) -> Result<(), Failure> {
     Follower::new(copy, next, ops_max).follow(&mut interrupts).await.map_err(told)
 }
 
-/// Keys that were deleted in revisions that nobody tells about any more would stay.
+/// Keys deleted in compacted revisions would remain at the destination.
 fn told(stop: Stop) -> Failure {
     match stop {
         Stop::Failed(failure) => failure,

@@ -1,8 +1,7 @@
-//! A connection to one server, and the methods of its API that the commands call.
+//! A connection to one server, with the RPCs that the commands use.
 //!
-//! The messages are the server's own (`kontiki_server::proto`), so nothing here is generated.
-//! That the server also serves clients that are not ours is for the tests: they use
-//! `etcd-client`, unchanged.
+//! The message types come from `kontiki_server::proto`. The tests cover third-party clients with an
+//! unmodified `etcd-client`.
 
 use http::uri::PathAndQuery;
 use kontiki_server::proto::{etcdserverpb as pb, kontikipb, v3electionpb as election, v3lockpb};
@@ -13,17 +12,17 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// Answers are as large as the server lets them be; the client does not judge.
+/// The client does not limit the response size by default.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 
-/// Unless the client can ask for less.
+/// The limit for requests that can be retried with a smaller page.
 const SMALL_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     grpc: Grpc<Channel>,
-    /// Of a user.
+    /// The authentication token.
     token: Option<AsciiMetadataValue>,
 }
 
@@ -33,7 +32,7 @@ impl Connection {
         Self { grpc, token: None }
     }
 
-    /// All calls from here on are those of this user, if the server asks for one.
+    /// Authenticates all later requests as this user, if authentication is enabled.
     pub(crate) async fn log_in(&mut self, name: &str, password: &str) -> Result<(), Status> {
         let (name, password) = (name.to_owned(), password.to_owned());
         match self.authenticate(pb::AuthenticateRequest { name, password }).await {
@@ -44,12 +43,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether the server has given a token, which it does only where it asks for users.
+    /// Whether the server issued a token, which implies that authentication is enabled.
     pub(in crate::client) fn is_logged_in(&self) -> bool {
         self.token.is_some()
     }
 
-    /// Refuses an answer before it is in memory if it is very large.
+    /// Rejects very large responses before buffering them.
     pub(in crate::client) fn with_small_answers(self) -> Self {
         Self { grpc: self.grpc.max_decoding_message_size(SMALL_ANSWER_BYTES_MAX), ..self }
     }
@@ -63,7 +62,7 @@ impl Connection {
     }
 }
 
-/// A function for each method: sends the request and waits for the answer.
+/// Defines a method for each unary RPC.
 macro_rules! methods {
     ($($name:ident($request:ty) -> $answer:ty, $path:literal;)*) => {
         impl Connection {
@@ -78,7 +77,7 @@ macro_rules! methods {
     };
 }
 
-/// The same for methods with many answers to one request.
+/// Defines a method for each server-streaming RPC.
 macro_rules! streams {
     ($($name:ident($request:ty) -> $answer:ty, $path:literal;)*) => {
         impl Connection {
@@ -96,8 +95,8 @@ macro_rules! streams {
     };
 }
 
-/// The same for methods with many requests, too. Some servers say nothing before the first has come:
-/// put that in before.
+/// Defines a method for each bidirectional RPC. Queue the first request before calling it: some
+/// servers send no headers until they receive one.
 macro_rules! exchanges {
     ($($name:ident($request:ty) -> $answer:ty, $path:literal;)*) => {
         impl Connection {

@@ -1,4 +1,4 @@
-//! One figure of a server's page `/metrics`.
+//! Reads one metric from a server's `/metrics` endpoint.
 
 use std::io;
 
@@ -37,7 +37,7 @@ pub(in crate::client) async fn metric(
     value(&text, name).ok_or_else(|| failed("its page /metrics does not have it"))
 }
 
-/// Version 1.0 of HTTP sends the text as it is, and ends with the connection.
+/// HTTP/1.0 avoids chunked encoding: the body ends when the connection closes.
 async fn page(mut stream: impl AsyncRead + AsyncWrite + Unpin, host: &str) -> io::Result<String> {
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;

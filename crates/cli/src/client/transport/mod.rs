@@ -18,12 +18,12 @@ pub(crate) use connection::Connection;
 pub(crate) use tls::TlsArgs;
 
 impl ClientArgs {
-    /// A connection to the first endpoint that answers.
+    /// Connects to the first reachable endpoint.
     pub(super) async fn connect(&self) -> Result<Connection, Failure> {
         self.connect_at(0).await
     }
 
-    /// The same for the given attempt: each begins with the next endpoint.
+    /// Like [`connect`](Self::connect), but each attempt starts at the next endpoint.
     pub(super) async fn connect_at(&self, attempt: usize) -> Result<Connection, Failure> {
         let mut reasons = Vec::new();
         let count = self.endpoints.len();
@@ -37,8 +37,8 @@ impl ClientArgs {
         Err(Failure::new(reasons.join("\n       ")))
     }
 
-    /// Connects to a server. Where there are others, it has to answer as well: one that hangs accepts
-    /// connections, too.
+    /// Connects to a server. With several endpoints, also checks that it responds, because a hung
+    /// server still accepts connections.
     pub(super) async fn reach(&self, endpoint: &str) -> Result<Connection, Failure> {
         let mut server = self.dial(endpoint).await?;
         if 1 < self.endpoints.len() {
@@ -51,7 +51,7 @@ impl ClientArgs {
         Ok(server)
     }
 
-    /// The password of a user, asked for once.
+    /// Prompts for a user's password once.
     fn asked_password(&self, user: &str) -> Result<String, Failure> {
         if let Some(known) = self.asked.get() {
             return Ok(known.clone());
@@ -60,7 +60,7 @@ impl ClientArgs {
         Ok(self.asked.get_or_init(|| password).clone())
     }
 
-    /// Connects to one server, as the user who is named.
+    /// Connects to one server and logs in if a user is given.
     pub(super) async fn dial(&self, endpoint: &str) -> Result<Connection, Failure> {
         let mut server = connect(endpoint, self.dial_timeout, &self.tls).await?;
         let Some(user) = &self.user else { return Ok(server) };
@@ -69,38 +69,37 @@ impl ClientArgs {
             (None, Some(password)) => (&**user, password.clone()),
             (None, None) => (&**user, self.asked_password(user)?),
         };
-        self.within_time(server.log_in(name, &password)).await?;
+        self.with_timeout(server.log_in(name, &password)).await?;
         Ok(server)
     }
 
-    /// Connects to another server after one has ended a stream, however long that takes. Fails if
-    /// all would say the same.
-    pub(super) async fn go_on(
+    /// Reconnects after a stream has ended, retrying indefinitely. Fails if the error is permanent.
+    pub(super) async fn reconnect(
         &self,
         attempt: usize,
         ended: &Status,
     ) -> Result<Connection, Failure> {
-        if !is_passing(ended) {
+        if !is_transient(ended) {
             return Err(Failure::new(describe(ended)));
         }
         loop {
-            time::sleep(RETRY_PAUSE).await;
+            time::sleep(RETRY_BACKOFF).await;
             if let Ok(server) = self.connect_at(attempt).await {
                 return Ok(server);
             }
         }
     }
 
-    /// Waits for `call`, at most the command's time.
-    pub(super) async fn within_time<T>(
+    /// Waits for `call`, up to the command timeout.
+    pub(super) async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Failure> {
         self.answered(call, "it may or may not have been done, now or later; ").await
     }
 
-    /// As [`within_time`](Self::within_time), for a call that changes nothing.
-    pub(super) async fn read_within_time<T>(
+    /// As [`with_timeout`](Self::with_timeout), for a call that changes nothing.
+    pub(super) async fn read_with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Failure> {
@@ -123,24 +122,24 @@ impl ClientArgs {
     }
 }
 
-/// How often a connection that is in use is tried. An etcd ends those that try more often than every 5 s.
+/// The HTTP/2 ping interval. etcd closes connections that ping more often than every 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
 
-/// A server that does not answer that in time has gone, however long a call may take.
+/// A connection is closed if a ping is not acknowledged within this time.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The port of an endpoint that is a name alone. A URL without a port means what URLs mean.
+/// The port of a bare host name. A URL without a port uses the default of its scheme.
 const DEFAULT_PORT: u16 = 2379;
 
-/// How long to wait before another server is asked.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(300);
+/// The backoff before the next endpoint is tried.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(300);
 
-/// Whether another server may know better.
-pub(super) fn is_passing(status: &Status) -> bool {
+/// Whether a retry on another server may succeed.
+pub(super) fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown | Code::Cancelled)
 }
 
-/// Where an endpoint is, named `host:port` or by a URL. `https` means TLS.
+/// Parses an endpoint, given as `host:port` or as a URL.
 fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
     let (scheme, address) = match endpoint.split_once("://") {
         None => (if tls.is_given() { "https" } else { "http" }, endpoint),
@@ -179,7 +178,8 @@ pub(crate) async fn connect(
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
     };
-    let failed = |why: String| Failure::new(format!("cannot reach {endpoint}: {}", advised(why)));
+    let failed =
+        |why: String| Failure::new(format!("cannot reach {endpoint}: {}", with_advice(why)));
     if uri.scheme_str() != Some("https") {
         let channel = patient(uri.into()).connect().await;
         return Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?));
@@ -189,17 +189,17 @@ pub(crate) async fn connect(
     let plain = plain.parse::<Uri>().map_err(Failure::usage)?;
     let (connector, answered) = tls.connector()?;
     let channel = patient(plain.into()).origin(uri).connect_with_connector(connector).await;
-    // A server that says nothing is for the calls to tell of.
+    // A silent server is reported by the request that times out.
     if let Ok(Ok(Err(why))) = time::timeout(dial_timeout, answered).await {
         return Err(failed(why));
     }
     Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?))
 }
 
-/// The server's own words, or what happened to the connection.
+/// Describes a server or transport error.
 pub(crate) fn describe(status: &Status) -> String {
     if status.source().is_some() {
-        format!("{}: {}", status.message(), advised(root_cause(status)))
+        format!("{}: {}", status.message(), with_advice(root_cause(status)))
     } else if status.message().ends_with("user name is empty") {
         format!("{}: the servers ask who you are, give --user NAME", status.message())
     } else {
@@ -216,8 +216,8 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     cause.to_string()
 }
 
-/// Adds what to do about a certificate.
-fn advised(said: String) -> String {
+/// Appends advice to certificate errors.
+fn with_advice(said: String) -> String {
     let advice = if said.contains("wants to see a certificate") {
         ": give --cert and --key"
     } else if said.contains("refuses our certificate") {

@@ -1,4 +1,4 @@
-//! Connections with TLS, as etcdctl's flags describe them.
+//! TLS connections, configured by etcdctl's flags.
 
 use std::{
     io::{self, IoSlice},
@@ -21,25 +21,24 @@ use tower_service::Service;
 
 use crate::failure::{Failure, with_causes};
 
-/// How the servers are spoken to with TLS. Any of these flags makes `https` of an endpoint without a
-/// scheme.
+/// TLS options. Any of them makes `https` the default scheme of the endpoints.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct TlsArgs {
-    /// Authority that has signed the certificates of the servers; by default those of this machine
+    /// CA certificate for verifying the servers; by default the system roots
     #[arg(long, global = true, value_name = "FILE", env = "KONTIKI_CACERT", hide_env = true)]
     pub(crate) cacert: Option<PathBuf>,
 
-    /// Certificate for servers that ask for one
+    /// Client certificate
     #[arg(id = "client_cert", long = "cert", global = true, value_name = "FILE")]
     #[arg(env = "KONTIKI_CERT", hide_env = true)]
     pub(crate) cert: Option<PathBuf>,
 
-    /// Key of that certificate
+    /// Private key of the client certificate
     #[arg(id = "client_key", long = "key", global = true, value_name = "FILE")]
     #[arg(env = "KONTIKI_KEY", hide_env = true)]
     pub(crate) key: Option<PathBuf>,
 
-    /// Speak to whoever answers, without a look at its certificate
+    /// Skip verification of server certificates
     #[arg(long, global = true)]
     pub(crate) insecure_skip_tls_verify: bool,
 
@@ -68,8 +67,8 @@ impl TlsArgs {
         is_named || self.insecure_skip_tls_verify
     }
 
-    /// What makes connections, with all files read, and what tells of the first one whether the server
-    /// takes it.
+    /// Loads the files. Returns a connector, and a receiver that reports whether the server
+    /// accepted the first connection.
     pub(in crate::client) fn connector(
         &self,
     ) -> Result<(Connector, oneshot::Receiver<Answered>), Failure> {
@@ -84,7 +83,7 @@ impl TlsArgs {
         Ok((Connector { tls, first: Some(first) }, answered))
     }
 
-    /// For connections that speak this protocol.
+    /// For connections that negotiate this protocol.
     pub(in crate::client) fn load(&self, protocol: &str) -> Result<Tls, Failure> {
         let mut options = TlsOptions::default();
         options.trusted_ca_file.clone_from(&self.cacert);
@@ -96,14 +95,14 @@ impl TlsArgs {
     }
 }
 
-/// Whether a server has answered, or why it has not.
+/// Whether the server responded, or the error.
 pub(in crate::client) type Answered = Result<(), String>;
 
-/// Makes connections for gRPC.
+/// Opens gRPC connections.
 #[derive(Debug)]
 pub(in crate::client) struct Connector {
     tls: Tls,
-    /// For the first one.
+    /// Used by the first connection only.
     first: Option<oneshot::Sender<Answered>>,
 }
 
@@ -131,9 +130,8 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// A connection that tells how its first answer went. In TLS 1.3 a server looks at the certificate of a
-/// client when the client has done its part already, and refuses it in place of that answer; the HTTP
-/// library keeps the reason to itself.
+/// A connection that reports the result of its first read. In TLS 1.3, a server rejects a client
+/// certificate after the client has finished its handshake. The HTTP library hides that alert.
 #[derive(Debug)]
 pub(in crate::client) struct Observed {
     stream: Stream,
@@ -143,7 +141,7 @@ pub(in crate::client) struct Observed {
 impl Observed {
     fn tell(&mut self, answered: Answered) {
         if let Some(first) = self.first.take() {
-            // Nobody listens any more if it took too long.
+            // The receiver is gone after a timeout.
             drop(first.send(answered));
         }
     }

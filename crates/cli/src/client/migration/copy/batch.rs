@@ -1,5 +1,5 @@
-//! Changes that are made at one revision of the destination. Whoever reads there sees no state that the
-//! source never had: what the source did at one revision stays together, if one request can hold it.
+//! Groups changes into transactions. The changes of one source revision stay together if they fit
+//! in a request, so readers of the destination see only states that the source had.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::writer::Change;
 
-/// Well below what servers take in a request, so that more fits than one large value.
+/// Well below the request size limit, which leaves room for one large value.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Operations in a transaction, if nothing else is said: as many as servers take by default.
+/// The default number of operations per transaction, equal to the servers' default limit.
 pub(in crate::client) const OPS_MAX: usize = 128;
 
 pub(super) struct Batch {
@@ -29,7 +29,7 @@ impl Batch {
         Self { ops_max, changes, keys, bytes: 0, revision: 0, complete: 0 }
     }
 
-    /// Adds a change of the source at `revision`. Returns what has to be done before, if it does not fit.
+    /// Adds a change made at `revision`. If it does not fit, returns the changes to write first.
     pub(super) fn add(&mut self, change: Change, revision: i64) -> Option<Vec<Change>> {
         if revision != self.revision {
             (self.revision, self.complete) = (revision, self.changes.len());
@@ -60,7 +60,7 @@ impl Batch {
         complete
     }
 
-    /// All of them.
+    /// Removes and returns all changes.
     pub(super) fn take(&mut self) -> Vec<Change> {
         self.keys.clear();
         (self.bytes, self.complete) = (0, 0);

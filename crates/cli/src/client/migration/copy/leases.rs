@@ -1,9 +1,8 @@
-//! The leases of the source, at the destination.
+//! Replicates leases.
 //!
-//! A lease has the same id and the same time to live on both sides. As long as the source has it, it is
-//! renewed at the destination, however short the time is that is left to it at the source: its keys end
-//! there first, the watch tells so, and only then it ends here. At the cut-over every lease has its full
-//! time, in which its owner has to come to the new servers.
+//! A lease has the same ID and TTL in both clusters. It is renewed at the destination for as long
+//! as it exists at the source. Its keys therefore expire at the source first, and the watch
+//! replicates their deletion. At the cutover, each owner has a full TTL to switch clusters.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,21 +22,21 @@ use tonic::{Code, Status};
 use super::side::Side;
 use crate::{client::commands::lease::renewal_interval, failure::Failure};
 
-/// How often it is looked who needs to be renewed. No server grants a life of less than a second.
+/// Interval between checks for due renewals. No server grants a TTL below one second.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Seconds for a lease that the source has ended already. Its keys are deleted a moment later.
+/// The TTL for a lease that has already ended at the source. Its keys are deleted shortly after.
 const ENDED_TTL: i64 = 60;
 
-/// So many leases are asked about at once.
+/// The number of concurrent lease requests.
 const AT_ONCE: usize = 32;
 
 pub(in crate::client) struct Leases {
     from: Rc<Side>,
     to: Rc<Side>,
-    /// Those of the destination, and when each is renewed next.
+    /// The destination's leases and their next renewal times.
     known: RefCell<BTreeMap<i64, Known>>,
-    /// One has ended at the destination before its time, and its keys with it.
+    /// A lease expired prematurely at the destination, deleting its keys.
     is_lost: Cell<bool>,
 }
 
@@ -52,7 +51,7 @@ impl Leases {
         Rc::new(Self { from, to, known, is_lost })
     }
 
-    /// Whether keys may have gone with a lease since this was asked last.
+    /// Whether a lease may have expired prematurely since the last call.
     pub(in crate::client) fn take_lost(&self) -> bool {
         self.is_lost.take()
     }
@@ -61,7 +60,7 @@ impl Leases {
         self.known.borrow().len()
     }
 
-    /// Has the destination grant those of these leases that it does not have.
+    /// Grants those leases that the destination lacks.
     pub(super) async fn ensure(
         self: &Rc<Self>,
         ids: impl IntoIterator<Item = i64>,
@@ -94,7 +93,7 @@ impl Leases {
         let grant = pb::LeaseGrantRequest { ttl, id };
         let granted = self.to.ask(async |mut server| server.lease_grant(grant).await).await;
         match granted {
-            // Of an import that was interrupted, or by a first try whose answer was lost.
+            // Granted by an interrupted import, or by an attempt whose response was lost.
             Err(status) if status.message().ends_with("lease already exists") => {}
             granted => drop(granted.map_err(|status| self.to.failure(&status))?),
         }
@@ -102,22 +101,22 @@ impl Leases {
         Ok(())
     }
 
-    /// Grants again what has ended: a put has said so.
+    /// Grants leases again after a put reported one as missing.
     pub(super) async fn restore(self: &Rc<Self>, ids: BTreeSet<i64>) -> Result<(), Failure> {
         self.is_lost.set(true);
         self.known.borrow_mut().retain(|id, _| !ids.contains(id));
         self.ensure(ids).await
     }
 
-    /// Follows what the source has: grants what is new, if `all` are wanted and not only those of keys
-    /// that are copied, and ends what has ended.
+    /// Revokes leases that have ended at the source. With `all`, also grants new leases that no
+    /// copied key uses.
     pub(in crate::client) async fn follow(self: &Rc<Self>, all: bool) -> Result<(), Failure> {
         let list = pb::LeaseLeasesRequest::default();
         let listed = self.from.ask(async |mut server| server.leases(list).await).await;
         let listed: BTreeSet<i64> = match listed {
             Ok(listed) => listed.leases.iter().map(|lease| lease.id).collect(),
-            // Only who may read all keys with a lease is told. They end by themselves when nobody
-            // renews them any more.
+            // Listing requires read permission on all leased keys. Without it, the leases expire
+            // once they are no longer renewed.
             Err(status) if status.code() == Code::PermissionDenied && !all => return Ok(()),
             Err(status) => return Err(self.from.failure(&status)),
         };
@@ -132,7 +131,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Ends a lease that the source has ended, once the watch has told of all its keys.
+    /// Revokes a lease that has ended at the source, once the deletion of its keys is replicated.
     async fn end(&self, id: i64) -> Result<(), Status> {
         let asked = pb::LeaseTimeToLiveRequest { id, keys: true };
         let told = self.to.ask(async |mut server| server.lease_time_to_live(asked).await).await?;
@@ -147,19 +146,19 @@ impl Leases {
         }
     }
 
-    /// Renews all in time, for ever.
+    /// Renews all leases until cancelled.
     pub(in crate::client) async fn keep(&self) {
         loop {
             time::sleep(TICK).await;
             let now = Instant::now();
             let is_due = |(id, known): (&i64, &Known)| (known.due <= now).then_some(*id);
             let due: Vec<i64> = self.known.borrow().iter().filter_map(is_due).collect();
-            // What was not renewed is due a moment later, too.
+            // A failed renewal stays due.
             drop(self.renew(due).await);
         }
     }
 
-    /// Gives every lease its full time.
+    /// Resets every lease to its full TTL.
     pub(in crate::client) async fn renew_all(&self) -> Result<(), Failure> {
         let all: Vec<i64> = self.known.borrow().keys().copied().collect();
         self.renew(all).await.map_err(|status| self.to.failure(&status))
@@ -189,7 +188,7 @@ impl Leases {
     fn take_renewal(&self, answer: &pb::LeaseKeepAliveResponse, asked: Instant) {
         let mut known = self.known.borrow_mut();
         if answer.ttl <= 0 {
-            // One that was ended here is not known any more.
+            // A lease that was revoked here is no longer tracked.
             if known.remove(&answer.id).is_some() {
                 self.is_lost.set(true);
             }

@@ -1,5 +1,4 @@
-//! All pairs of a cluster that begin with a prefix, in the order of their keys, as they were at one
-//! revision. Only a few pages are in memory.
+//! Reads a prefix in key order at one revision, keeping only a few pages in memory.
 
 use std::rc::Rc;
 
@@ -7,14 +6,14 @@ use kontiki_server::proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use tokio::{sync::mpsc, task, time::Instant};
 use tonic::{Code, Status};
 
-use super::side::{Side, is_passing};
-use crate::client::commands::kv::after_prefix;
+use super::side::{Side, is_transient};
+use crate::client::commands::kv::prefix_end;
 
-/// A page has about so much.
+/// The target size of a page.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// An etcd counts all keys behind a page for each page, so that small ones are slow; large ones could hold
-/// too much, for nobody knows before how long the values are.
+/// etcd counts all remaining keys for each page, so small pages are slow. Large pages risk using
+/// too much memory, because value sizes are not known in advance.
 const PAGE_KEYS: i64 = 2000;
 
 /// Keys of the first page.
@@ -23,16 +22,16 @@ const FIRST_KEYS: i64 = 100;
 pub(super) struct Pages {
     /// The revision of all pairs.
     pub(super) revision: i64,
-    /// How many there are.
+    /// The total number of pairs.
     pub(super) count: i64,
     pages: mpsc::Receiver<Result<Vec<KeyValue>, Status>>,
     page: std::vec::IntoIter<KeyValue>,
-    /// A key that is passed over.
+    /// A key to skip.
     without: Vec<u8>,
 }
 
 impl Pages {
-    /// Without a revision it is the newest.
+    /// Defaults to the latest revision.
     pub(super) async fn open(
         side: &Rc<Side>,
         prefix: &[u8],
@@ -42,7 +41,7 @@ impl Pages {
         let first = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
         let mut request = pb::RangeRequest {
             key: first.into(),
-            range_end: after_prefix(prefix).into(),
+            range_end: prefix_end(prefix).into(),
             revision,
             count_only: true,
             ..pb::RangeRequest::default()
@@ -58,7 +57,7 @@ impl Pages {
             let side = Rc::clone(side);
             task::spawn_local(async move {
                 if let Err(status) = read(&side, request, &sender).await {
-                    // Whoever does not read on does not need to know.
+                    // The reader may have been dropped.
                     drop(sender.send(Err(status)).await);
                 }
             });
@@ -95,11 +94,11 @@ async fn read(side: &Side, mut request: pb::RangeRequest, to: &Sender) -> Result
         let first = request.key.clone();
         match stream(side, &mut request, to).await {
             Err(status) if status.code() == Code::Unimplemented => break,
-            Err(status) if is_passing(&status) => {
+            Err(status) if is_transient(&status) => {
                 if request.key != first {
                     began = Instant::now();
                 }
-                side.go_on(generation, began, status).await?;
+                side.reconnect(generation, began, status).await?;
             }
             done => return done,
         }
@@ -144,7 +143,7 @@ fn is_too_large(status: &Status) -> bool {
     status.message().contains("message length too large")
 }
 
-/// Passes pairs on, and has the request go on behind them. False if nobody wants them.
+/// Forwards pairs and advances the request past them. Returns false if the reader is gone.
 async fn send(request: &mut pb::RangeRequest, pairs: Vec<KeyValue>, to: &Sender) -> bool {
     let Some(last) = pairs.last() else { return true };
     request.key = [&last.key[..], &[0]].concat().into();

@@ -1,4 +1,4 @@
-//! One walk through both clusters, key by key: writes what differs, or only says whether they are equal.
+//! Compares both clusters key by key, and optionally writes the differences.
 
 use std::{cmp::Ordering, rc::Rc};
 
@@ -16,17 +16,17 @@ use super::{
 };
 use crate::failure::Failure;
 
-/// Transactions that are under way at once.
+/// The maximum number of transactions in flight.
 const AT_ONCE: usize = 16;
 
-/// What a pass is for.
+/// The mode of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::client) enum Task {
     Copy,
     Compare,
 }
 
-/// What a pass has found.
+/// The result of a pass.
 #[derive(Debug)]
 pub(in crate::client) struct Compared {
     /// Of the source.
@@ -49,7 +49,7 @@ struct Sum {
 }
 
 impl Sum {
-    /// Lengths keep apart what is written one after the other.
+    /// Length prefixes make the concatenation unambiguous.
     fn add(&mut self, name: &[u8], pair: &KeyValue) {
         let lease = if self.has_leases { pair.lease } else { 0 };
         self.context.update(&(name.len() as u64).to_le_bytes());
@@ -64,7 +64,7 @@ impl Sum {
     }
 }
 
-/// Transactions that are carried out in any order: no two change the same key.
+/// Concurrent transactions on disjoint keys.
 struct Writes {
     writer: Rc<Writer>,
     batch: Batch,
@@ -105,8 +105,8 @@ impl Writes {
 }
 
 impl Copy {
-    /// Compares the source as it was at `revision`, or is now if that is 0, with the destination as it
-    /// is now. Everything there is then as it was at the source, if the task is to copy.
+    /// Compares the source at `revision` (0 is the latest) with the current destination. In copy
+    /// mode, also writes the differences.
     pub(in crate::client) async fn pass(
         &self,
         revision: i64,
@@ -173,7 +173,7 @@ impl Copy {
         Ok(Compared { revision: theirs.revision, keys, sums, different, surplus, first })
     }
 
-    /// What makes a key at the destination as it is at the source, if it is not.
+    /// Returns the change, if any, that makes a destination key match the source.
     fn difference(
         &self,
         source: Option<KeyValue>,
@@ -191,7 +191,7 @@ impl Copy {
         }
     }
 
-    /// The name of a key of the source without what its prefix becomes.
+    /// A source key without its mapped prefix.
     fn name<'a>(&self, pair: &'a KeyValue) -> &'a [u8] {
         pair.key.get(self.scope.from.len()..).unwrap_or_default()
     }

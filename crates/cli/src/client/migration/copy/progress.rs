@@ -1,5 +1,4 @@
-//! How far a copy is: a bar on a terminal, and a line from time to time elsewhere. All of it goes to
-//! stderr: stdout has the result.
+//! Reports progress on stderr: a bar on a terminal, and periodic lines otherwise.
 
 use std::{
     cell::Cell,
@@ -10,7 +9,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
-/// Between two lines where there is no terminal.
+/// Interval between lines without a terminal.
 const PAUSE: Duration = Duration::from_secs(10);
 
 const BAR: &str = "{msg} {bar:30} {human_pos} of {human_len} keys, {per_sec}, {eta} left";
@@ -18,7 +17,7 @@ const BAR: &str = "{msg} {bar:30} {human_pos} of {human_len} keys, {per_sec}, {e
 #[derive(Debug)]
 pub(in crate::client) struct Progress {
     bar: ProgressBar,
-    /// What is being done.
+    /// The current phase.
     work: Cell<&'static str>,
     told: Cell<Instant>,
 }
@@ -29,13 +28,13 @@ impl Progress {
         Self { bar: ProgressBar::no_length(), work, told }
     }
 
-    /// A line that stays.
+    /// Prints a permanent line.
     pub(in crate::client) fn say(&self, text: &str) {
-        // Whoever has closed stderr does not want to hear it.
+        // A closed stderr is not an error.
         self.bar.suspend(|| drop(writeln!(io::stderr(), "{text}")));
     }
 
-    /// Work on so many keys begins.
+    /// Starts a phase with the given number of keys.
     pub(super) fn begin(&self, work: &'static str, keys: i64) {
         self.work.set(work);
         self.told.set(Instant::now());
@@ -47,7 +46,7 @@ impl Progress {
         }
     }
 
-    /// So many keys more are done.
+    /// Advances by the given number of keys.
     pub(super) fn add(&self, keys: u64) {
         self.bar.inc(keys);
         if self.bar.is_hidden() && PAUSE <= self.told.get().elapsed() {
@@ -57,7 +56,7 @@ impl Progress {
         }
     }
 
-    /// What goes on without an end that is known, on a terminal.
+    /// Shows the status of an open-ended phase on a terminal.
     pub(super) fn show(&self, text: String) {
         if self.bar.is_hidden() {
             return;

@@ -1,4 +1,4 @@
-//! One of the two clusters: whichever of its servers answers.
+//! A client of the source or the destination, with failover between endpoints.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,25 +16,25 @@ use tonic::{Code, Status};
 
 use super::Progress;
 use crate::{
-    client::{ClientArgs, Connection, describe, transport::RETRY_PAUSE},
+    client::{ClientArgs, Connection, describe, transport::RETRY_BACKOFF},
     failure::Failure,
 };
 
-/// For so long another server is tried. A cluster that elects a leader or is restarted is back by then.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The retry timeout, long enough for an election or a restart.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(in crate::client) struct Side {
-    /// How messages call it.
+    /// The name used in messages.
     name: &'static str,
-    /// What its flags begin with.
+    /// The prefix of its flags.
     flags: &'static str,
     client: ClientArgs,
     progress: Rc<Progress>,
     current: RefCell<Connection>,
-    /// Counts the connections.
+    /// Incremented on each reconnect.
     generation: Cell<usize>,
     connecting: Mutex<()>,
-    /// It was said that this cluster does not answer.
+    /// Whether the current outage has been reported.
     is_missed: Cell<bool>,
 }
 
@@ -65,12 +65,12 @@ impl Side {
         }))
     }
 
-    /// The connection that is used now, and its number.
+    /// Returns the current connection and its generation.
     pub(super) fn server(&self) -> (Connection, usize) {
         (self.current.borrow().clone(), self.generation.get())
     }
 
-    /// Calls once. The outcome is unknown if the error [is passing](is_passing).
+    /// Sends a request once. The outcome is unknown if the error [is transient](is_transient).
     pub(super) async fn once<T>(
         &self,
         call: impl AsyncFn(Connection) -> Result<T, Status>,
@@ -86,7 +86,7 @@ impl Side {
         answer
     }
 
-    /// Calls until there is an answer: for what may be done twice.
+    /// Retries an idempotent request until it gets a response.
     pub(super) async fn ask<T>(
         &self,
         call: impl AsyncFn(Connection) -> Result<T, Status>,
@@ -95,15 +95,17 @@ impl Side {
         loop {
             let generation = self.generation.get();
             match self.once(&call).await {
-                Err(status) if is_passing(&status) => self.go_on(generation, began, status).await?,
+                Err(status) if is_transient(&status) => {
+                    self.reconnect(generation, began, status).await?
+                }
                 answer => return answer,
             }
         }
     }
 
-    /// Connects to another server, unless somebody has done so since `generation` failed. Gives up
-    /// when that has gone on since `began` for too long.
-    pub(super) async fn go_on(
+    /// Reconnects, unless another task has done so since `generation` failed. The retry timeout
+    /// counts from `began`.
+    pub(super) async fn reconnect(
         &self,
         generation: usize,
         began: Instant,
@@ -118,10 +120,10 @@ impl Side {
             self.progress.say(&format!("{}: {words}; trying again", self.name));
         }
         for attempt in generation + 1.. {
-            if PATIENCE < began.elapsed() {
+            if RETRY_TIMEOUT < began.elapsed() {
                 break;
             }
-            time::sleep(RETRY_PAUSE).await;
+            time::sleep(RETRY_BACKOFF).await;
             if let Ok(connection) = self.client.connect_at(attempt).await {
                 self.current.replace(connection);
                 self.generation.set(attempt);
@@ -139,8 +141,7 @@ impl Side {
         answer.map_err(|status| self.failure(&status))
     }
 
-    /// The revision that a linearizable read sees now, and which cluster it is. `key` is one that may be
-    /// read.
+    /// Returns the header of a linearizable read. The user must have read permission for `key`.
     pub(in crate::client) async fn header(
         &self,
         key: &[u8],
@@ -149,7 +150,7 @@ impl Side {
         Ok(self.range(request).await?.header.unwrap_or_default())
     }
 
-    /// Clusters that were made with the same URLs have the same id, too.
+    /// Distinct clusters created with the same URLs share an ID.
     pub(in crate::client) async fn cluster_id(&self) -> Result<u64, Failure> {
         let asked = self.ask(async |mut server| server.status(pb::StatusRequest {}).await).await;
         let status = asked.map_err(|status| self.failure(&status))?;
@@ -165,7 +166,7 @@ impl Side {
     }
 }
 
-/// Advice names the flags of the one cluster that other commands know.
+/// Rewrites the flags in error advice to those of this side.
 fn in_its_flags(words: &str, flags: &str) -> String {
     let words =
         if flags == "--from-" { words.replace("--endpoints", "--from") } else { words.into() };
@@ -174,12 +175,12 @@ fn in_its_flags(words: &str, flags: &str) -> String {
         .fold(words, |words, flag| words.replace(&format!(" --{flag}"), &format!(" {flags}{flag}")))
 }
 
-/// Whether the same call may succeed a moment later, or at another server.
-pub(in crate::client) fn is_passing(status: &Status) -> bool {
+/// Whether a retry may succeed, later or on another server.
+pub(in crate::client) fn is_transient(status: &Status) -> bool {
     let words = status.message();
     match status.code() {
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => true,
-        // Of the connection, or of a server that is behind.
+        // A transport error, or a lagging server.
         Code::Internal | Code::Unknown | Code::ResourceExhausted => {
             status.source().is_some() || words.ends_with("too many requests")
         }

@@ -1,8 +1,8 @@
-//! Users and roles: at the destination they may do what they may at the source.
+//! Copies users, roles and permissions.
 //!
-//! No server tells a password. A user that is made here gets one that nobody knows, so that he can do nothing
-//! until he is given another. root is not made: with such a password the destination could be told to ask for
-//! users, and nobody could take that back.
+//! Servers never reveal passwords, so each created user gets a random one and cannot log in until
+//! it is reset. The user root is not created: enabling authentication with an unknown root password
+//! would lock everyone out.
 
 use std::{collections::BTreeSet, rc::Rc};
 
@@ -17,23 +17,23 @@ use tonic::{Code, Status};
 use super::side::Side;
 use crate::{client::Connection, failure::Failure};
 
-/// May do everything, and cannot be changed.
+/// Has all permissions and cannot be modified.
 const ROOT: &str = "root";
 
 /// What was copied.
 #[derive(Debug, Default)]
 pub(in crate::client) struct Users {
-    /// Those that need a password.
+    /// The users that need a password.
     pub(in crate::client) made: BTreeSet<String>,
     /// Whether the source has the user root, and the destination has not.
     pub(in crate::client) is_without_root: bool,
-    /// Whether the source asks for users, and the destination does not.
-    pub(in crate::client) are_to_be_asked_for: bool,
+    /// Whether authentication is enabled at the source but not at the destination.
+    pub(in crate::client) needs_auth_enabled: bool,
 }
 
-/// Makes users and roles of the source at the destination, and takes away there what they do not have at
-/// the source. Others stay. `None` if the source does not tell about them. All count as made if an import
-/// that was interrupted may have made them.
+/// Copies the source's users and roles, and revokes grants that they lack at the source. Other
+/// users and roles are kept. Returns `None` if the source does not list them. After an interrupted
+/// import, all users count as created.
 pub(in crate::client) async fn copy_users(
     from: &Rc<Side>,
     to: &Rc<Side>,
@@ -54,11 +54,11 @@ pub(in crate::client) async fn copy_users(
     Ok(Some(Users {
         made,
         is_without_root: roles.user(ROOT).is_some() && had.user(ROOT).is_none(),
-        are_to_be_asked_for: roles.are_asked_for && !had.are_asked_for,
+        needs_auth_enabled: roles.are_asked_for && !had.are_asked_for,
     }))
 }
 
-/// All roles with what they allow, and all users with their roles.
+/// All roles with their permissions, and all users with their roles.
 struct Roles {
     roles: Vec<(String, Vec<Permission>)>,
     users: Vec<(String, Vec<String>)>,
@@ -67,7 +67,7 @@ struct Roles {
 
 impl Roles {
     async fn of(mut server: Connection) -> Result<Self, Status> {
-        // etcd 3.4 does not tell. But whoever may read all this has logged in there, if that is asked for.
+        // etcd 3.4 lacks `AuthStatus`. Holding a token implies that authentication is enabled.
         let status = server.auth_status(pb::AuthStatusRequest {}).await;
         let are_asked_for = status.map_or(server.is_logged_in(), |status| status.enabled);
         let (mut roles, mut users) = (Vec::new(), Vec::new());
@@ -92,7 +92,7 @@ impl Roles {
     }
 }
 
-/// Returns the users that were made. May be begun again: what is there already is no error.
+/// Returns the created users. Idempotent.
 async fn write(
     mut server: Connection,
     wanted: &Roles,
@@ -150,7 +150,7 @@ async fn write(
     Ok(made)
 }
 
-/// A call whose answer was lost may have done it.
+/// A request whose response was lost may have been applied.
 fn unless_there<T>(answer: Result<T, Status>) -> Result<(), Status> {
     match answer {
         Err(status) if status.message().ends_with("already exists") => Ok(()),

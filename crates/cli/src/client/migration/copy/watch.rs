@@ -1,4 +1,4 @@
-//! Repeats at the destination what is written to the source, in its order.
+//! Replicates the source's writes to the destination in order.
 
 use std::time::Duration;
 
@@ -13,33 +13,33 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::{Copy, Stop, batch::Batch, side::is_passing, writer::Change};
-use crate::client::commands::kv::after_prefix;
+use super::{Copy, Stop, batch::Batch, side::is_transient, writer::Change};
+use crate::client::commands::kv::prefix_end;
 
-/// How often the leases of the source are looked at.
+/// Interval for polling the source's leases.
 const LEASES_PAUSE: Duration = Duration::from_secs(5);
 
-/// Between two questions how far the source has told.
+/// Interval between progress requests.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Some versions of etcd say so before they have sent the last changes. So they are asked again, and
-/// what they still have comes before.
+/// Some etcd versions report progress before sending the last events. Repeating the request flushes
+/// those events.
 const PROGRESS_ANSWERS: u32 = 3;
 
-/// Requests on a stream that the server has not taken yet.
+/// Capacity of the stream's request queue.
 const QUEUE: usize = 8;
 
 pub(in crate::client) struct Follower<'a> {
     copy: &'a Copy,
     batch: Batch,
     open: Option<Open>,
-    /// Where another watch goes on.
+    /// The revision at which a new watch resumes.
     next: i64,
     /// The revision of the last change.
     last: i64,
-    /// How many there were.
+    /// The number of changes.
     changes: u64,
-    /// Since when the source does not answer.
+    /// When the source became unreachable.
     missed: Option<Instant>,
     looked: Instant,
 }
@@ -51,7 +51,7 @@ struct Open {
 }
 
 impl<'a> Follower<'a> {
-    /// Goes on from `next`.
+    /// Starts at revision `next`.
     pub(in crate::client) fn new(copy: &'a Copy, next: i64, ops_max: usize) -> Self {
         Self {
             copy,
@@ -73,7 +73,7 @@ impl<'a> Follower<'a> {
         self.changes
     }
 
-    /// Until an interrupt.
+    /// Replicates until interrupted.
     pub(in crate::client) async fn follow(&mut self, interrupts: &mut Signal) -> Result<(), Stop> {
         loop {
             let answer = tokio::select! {
@@ -91,7 +91,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Until all changes up to this revision are repeated.
+    /// Replicates all changes up to this revision.
     pub(in crate::client) async fn reach(&mut self, revision: i64) -> Result<(), Stop> {
         let mut answers = 0;
         while self.next <= revision && answers < PROGRESS_ANSWERS {
@@ -117,13 +117,13 @@ impl<'a> Follower<'a> {
         self.ensure_open().await?;
         if let Some(open) = &self.open {
             let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-            // A stream that takes nothing is about to end, and that is noticed when it is read.
+            // A stream that rejects requests is about to end, which the next read detects.
             drop(open.requests.try_send(pb::WatchRequest { request_union: Some(request) }));
         }
         Ok(())
     }
 
-    /// The next answer, if there is one in time.
+    /// Returns the next response, unless it times out.
     async fn answer(&mut self, wait: Duration) -> Result<Option<pb::WatchResponse>, Stop> {
         self.ensure_open().await?;
         let Some(open) = &mut self.open else { return Ok(None) };
@@ -144,18 +144,18 @@ impl<'a> Follower<'a> {
         };
         let generation = open.generation;
         self.open = None;
-        self.go_on(generation, status).await?;
+        self.reconnect(generation, status).await?;
         Ok(None)
     }
 
-    async fn go_on(&mut self, generation: usize, status: Status) -> Result<(), Stop> {
+    async fn reconnect(&mut self, generation: usize, status: Status) -> Result<(), Stop> {
         let from = &self.copy.from;
         let stop = |status| Copy::stop(from, &status);
-        if !is_passing(&status) {
+        if !is_transient(&status) {
             return Err(stop(status));
         }
         let since = *self.missed.get_or_insert_with(Instant::now);
-        from.go_on(generation, since, status).await.map_err(stop)
+        from.reconnect(generation, since, status).await.map_err(stop)
     }
 
     async fn ensure_open(&mut self) -> Result<(), Stop> {
@@ -164,7 +164,7 @@ impl<'a> Follower<'a> {
             let first = if prefix.is_empty() { vec![0] } else { prefix.clone() };
             let create = pb::WatchCreateRequest {
                 key: first.into(),
-                range_end: after_prefix(prefix).into(),
+                range_end: prefix_end(prefix).into(),
                 start_revision: self.next,
                 progress_notify: true,
                 fragment: true,
@@ -181,7 +181,7 @@ impl<'a> Follower<'a> {
             });
             match opened.await {
                 Ok(open) => self.open = Some(open),
-                Err(status) => self.go_on(generation, status).await?,
+                Err(status) => self.reconnect(generation, status).await?,
             }
         }
         Ok(())
@@ -204,7 +204,7 @@ impl<'a> Follower<'a> {
             }
             self.changes += 1;
             self.last = revision;
-            // What has come in part comes again as a whole if this watch ends.
+            // If this watch ends, a partially received revision is delivered again in full.
             self.next = revision;
         }
         if !answer.fragment {
@@ -227,7 +227,7 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// Why a server has ended a watch, in the words of its answer.
+/// Converts the cancel reason of a watch.
 fn refusal(reason: &str) -> Status {
     if reason.ends_with("invalid auth token") {
         Status::unauthenticated(reason)

@@ -1,9 +1,8 @@
-//! What changes the destination.
+//! Writes to the destination.
 //!
-//! A call whose answer does not come may still be carried out later, over what was written since. So an
-//! import puts a key of its own, the *fence*, and every transaction holds only while that key is as it was
-//! put last: once it is put anew, no older call can change anything. The fence also tells the next import
-//! that this one was interrupted, and keeps two from writing at a time.
+//! A request that timed out may be applied later and overwrite newer data. An import therefore
+//! writes a *fence* key, and guards each transaction with it. Rewriting the fence invalidates all
+//! older requests. The fence also marks an interrupted import and excludes concurrent ones.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,11 +25,11 @@ use tonic::{Code, Status};
 
 use super::{
     leases::Leases,
-    side::{Side, is_passing},
+    side::{Side, is_transient},
 };
 use crate::failure::Failure;
 
-/// What happens to a key at the destination.
+/// A put or a deletion at the destination.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
     pub(super) key: Bytes,
@@ -39,7 +38,7 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Bytes of it in a request, about.
+    /// The approximate encoded size.
     pub(super) fn size(&self) -> usize {
         self.key.len() + self.put.as_ref().map_or(0, |(value, _)| value.len()) + 32
     }
@@ -74,9 +73,9 @@ pub(in crate::client) struct Writer {
     changes: Cell<u64>,
 }
 
-/// Why a transaction was not carried out.
+/// Why a transaction was not applied.
 enum Refusal {
-    /// The fence was put since.
+    /// The fence has been rewritten.
     Fenced(Option<KeyValue>),
     Status(Status),
 }
@@ -86,12 +85,12 @@ impl Writer {
         Self { to, leases, fence: RefCell::new(None), changes: Cell::new(0) }
     }
 
-    /// How many there were.
+    /// The number of changes written.
     pub(in crate::client) fn changes(&self) -> u64 {
         self.changes.get()
     }
 
-    /// From here on nothing that was sent before is carried out.
+    /// Writes the fence, which invalidates all earlier requests.
     pub(in crate::client) async fn put_fence(
         &self,
         key: Bytes,
@@ -117,7 +116,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes the fence: the destination is like the source.
+    /// Deletes the fence once the destination matches the source.
     pub(in crate::client) async fn remove_fence(&self) -> Result<(), Failure> {
         let Some(Fence { key, .. }) = self.fence.take() else { return Ok(()) };
         let delete = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
@@ -125,7 +124,7 @@ impl Writer {
         done.map(drop).map_err(|status| self.to.failure(&status))
     }
 
-    /// Changes these keys, no two of them the same, at one revision if the destination takes so many.
+    /// Writes distinct keys, in one transaction if the destination's limits allow.
     pub(super) async fn apply(&self, changes: Vec<Change>) -> Result<(), Failure> {
         if let Some(leases) = &self.leases {
             leases.ensure(leases_of(&changes)).await?;
@@ -156,7 +155,7 @@ impl Writer {
         }
     }
 
-    /// Until it is certain that it was carried out.
+    /// Retries until the write is known to be applied.
     async fn apply_at_once(&self, changes: &[Change]) -> Result<(), Status> {
         let mut is_fenced = true;
         let began = Instant::now();
@@ -170,8 +169,8 @@ impl Writer {
                 }
                 Err(Refusal::Status(status)) => status,
             };
-            if is_passing(&status) {
-                self.to.go_on(generation, began, status).await?;
+            if is_transient(&status) {
+                self.to.reconnect(generation, began, status).await?;
                 self.renew_fence().await.map_err(|failure| Status::aborted(failure.to_string()))?;
             } else if let Some(leases) = &self.leases
                 && status.message().ends_with("requested lease not found")
@@ -179,7 +178,7 @@ impl Writer {
                 let restored = leases.restore(leases_of(changes).collect()).await;
                 restored.map_err(|failure| Status::aborted(failure.to_string()))?;
             } else if is_too_large(&status) && changes.len() == 1 && is_fenced {
-                // It may fit without what a transaction adds.
+                // It may fit without the transaction overhead.
                 is_fenced = false;
             } else {
                 return Err(status);
@@ -224,7 +223,7 @@ impl Writer {
         self.to.once(once).await
     }
 
-    /// A call of ours may have put the fence after its answer was given up.
+    /// One of our own timed-out requests may have rewritten the fence.
     fn adopt(&self, found: Option<KeyValue>) -> Result<(), Status> {
         match (&mut *self.fence.borrow_mut(), found) {
             (Some(fence), Some(found)) if fence.value == found.value => {
@@ -246,7 +245,7 @@ impl Writer {
     }
 }
 
-/// Holds while the fence is as it was put last; else it is read.
+/// Builds a transaction that requires an unchanged fence, and otherwise reads the fence.
 fn guard(fence: &Fence) -> (Compare, pb::RequestOp) {
     let compare = Compare {
         result: CompareResult::Equal.into(),

@@ -1,7 +1,7 @@
-//! How one import knows that another is at work.
+//! Detects concurrent imports.
 //!
-//! The [fence](super::writer) names a lease of the destination that no key has. Whoever put it renews that
-//! lease, so one that has died is known by the end of it, however it died.
+//! The [fence](super::writer) names a lease at the destination that has no keys. The import that
+//! wrote the fence renews the lease, so its expiry shows that the import has died.
 
 use std::{rc::Rc, time::Duration};
 
@@ -19,21 +19,21 @@ use crate::{
     failure::Failure,
 };
 
-/// Seconds after which it is certain that an import has died. It is renewed so often that the whole
-/// seconds that are left to it go up again and again.
+/// The TTL in seconds. Renewals are frequent enough that an observer sees the remaining whole
+/// seconds increase.
 const TTL: i64 = 5;
 
-/// Between two looks at the lease of another.
+/// Interval for polling another import's lease.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
-pub(in crate::client) struct Pulse {
+pub(in crate::client) struct Heartbeat {
     to: Rc<Side>,
-    /// Of the lease.
+    /// The lease ID.
     pub(in crate::client) id: i64,
     keeper: JoinHandle<()>,
 }
 
-impl Pulse {
+impl Heartbeat {
     pub(in crate::client) async fn begin(to: &Rc<Side>) -> Result<Self, Failure> {
         let id = fastrand::i64(1..);
         grant(to, id).await.map_err(|status| to.failure(&status))?;
@@ -42,16 +42,16 @@ impl Pulse {
         Ok(Self { to: Rc::clone(to), id, keeper })
     }
 
-    /// Lets another begin at once.
+    /// Revokes the lease, so that another import can start immediately.
     pub(in crate::client) async fn end(&self) {
         self.keeper.abort();
         let revoke = pb::LeaseRevokeRequest { id: self.id };
-        // It ends by itself, too, only later.
+        // On failure, the lease expires instead.
         drop(self.to.once(async |mut server| server.lease_revoke(revoke).await).await);
     }
 }
 
-/// Whether somebody renews this lease. Waits for its end if nobody does.
+/// Returns whether the lease is being renewed. If not, waits for it to expire.
 pub(in crate::client) async fn is_alive(to: &Side, id: i64) -> Result<bool, Failure> {
     let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
     let mut before = i64::MAX;
@@ -69,13 +69,13 @@ pub(in crate::client) async fn is_alive(to: &Side, id: i64) -> Result<bool, Fail
 async fn grant(to: &Side, id: i64) -> Result<(), Status> {
     let grant = pb::LeaseGrantRequest { ttl: TTL, id };
     match to.ask(async |mut server| server.lease_grant(grant).await).await {
-        // By a first try whose answer was lost.
+        // Granted by an attempt whose response was lost.
         Err(status) if status.message().ends_with("lease already exists") => Ok(()),
         granted => granted.map(drop),
     }
 }
 
-/// Renews it for ever. What fails is tried again a moment later.
+/// Renews the lease until cancelled, retrying on failure.
 async fn keep(to: &Side, id: i64) {
     let renew = async |mut server: Connection| {
         let (requests, queued) = mpsc::channel(1);
@@ -88,7 +88,7 @@ async fn keep(to: &Side, id: i64) {
     loop {
         time::sleep(renewal_interval(TTL)).await;
         if let Ok(false) = to.ask(renew).await {
-            // This process was stopped for a while. If another import has begun since, the fence says so.
+            // This process was suspended. The fence detects an import that has started since.
             drop(grant(to, id).await);
         }
     }
