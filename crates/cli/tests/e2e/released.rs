@@ -1,6 +1,9 @@
 //! Servers of a released version become servers of this one: by what they stored, and one after
 //! the other while clients write.
 
+mod auth_leases;
+mod rolling;
+
 use std::{
     env, fs,
     io::{Read as _, Write as _},
@@ -17,10 +20,8 @@ use crate::{
     servers::{Servers, binary, end_of, kontiki, run, shared, until},
 };
 
-/// The directories of three servers, and in `seen` what their clients saw. They hold a history,
-/// deletions, a compaction, large and odd keys; the third server had replaced another, the first
-/// was stopped in order, the others were killed.
-const STORED: &[u8] = include_bytes!("../released/033d645-servers.tar.zst");
+/// The highest feature level of this build.
+const CURRENT_LEVEL: u64 = 3;
 
 /// Longer than all servers together take to restart.
 const LEASE_SECONDS: i64 = 60;
@@ -36,15 +37,42 @@ fn ask(endpoint: &str, args: &[&str]) -> String {
     text.trim_end().to_owned()
 }
 
-/// Each server goes on alone, for the three knew each other by ports that may be taken here.
+/// Returns unstarted servers whose directory contains the archive's files.
+fn unpack(archive: &[u8]) -> Servers {
+    let servers = Servers::unstarted();
+    let decoder = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
+    tar::Archive::new(decoder).unpack(servers.dir.path()).unwrap();
+    servers
+}
+
+/// Makes a stored member a cluster of its own, because its recorded ports may be in use.
+fn rebuild_alone(servers: &mut Servers, index: usize) {
+    let (dir, url) = (servers.data_dir(index), servers.peer_url(index));
+    let dir = dir.to_str().unwrap();
+    let rebuilt =
+        kontiki(&["rebuild", "--data-dir", dir, "--peer-url", &url, "--i-accept-data-loss"]);
+    assert!(rebuilt.status.success(), "{rebuilt:?}");
+    servers.become_joiner(index); // its address differs from that of the founding member
+}
+
 #[test]
 fn servers_of_033d645_open_with_all_that_they_stored() {
+    assert_servers_open(include_bytes!("../released/033d645-servers.tar.zst"));
+}
+
+#[test]
+fn servers_of_206c5d1_open_with_all_that_they_stored() {
+    assert_servers_open(include_bytes!("../released/206c5d1-servers.tar.zst"));
+}
+
+/// The archive holds three data directories, and in `seen` what their clients saw. The data
+/// includes history, deletions, a compaction, and large and unusual keys. The third server had
+/// replaced another. The first was shut down cleanly, and the others were killed.
+fn assert_servers_open(archive: &[u8]) {
     let _shared = shared();
     run(async {
-        let mut servers = Servers::unstarted();
+        let mut servers = unpack(archive);
         servers.set_flag("--initial-cluster-token=formats");
-        let unpacked = ruzstd::decoding::StreamingDecoder::new(STORED).unwrap();
-        tar::Archive::new(unpacked).unpack(servers.dir.path()).unwrap();
         let read = |name: &str| fs::read_to_string(servers.dir.path().join(name)).unwrap();
         let (seen, old, compacted) = (read("seen"), read("old"), read("compacted"));
         let forgotten = compacted.trim().parse::<u64>().unwrap() - 1;
@@ -53,12 +81,7 @@ fn servers_of_033d645_open_with_all_that_they_stored() {
         };
 
         for index in 0..3 {
-            let (dir, url) = (servers.data_dir(index), servers.peer_url(index));
-            let dir = dir.to_str().unwrap();
-            let args = ["rebuild", "--data-dir", dir, "--peer-url", &url, "--i-accept-data-loss"];
-            let rebuilt = kontiki(&args);
-            assert!(rebuilt.status.success(), "{rebuilt:?}");
-            servers.become_joiner(index); // whoever has another address is no founder
+            rebuild_alone(&mut servers, index);
             servers.start(index);
             servers.until_ready(index).await;
 
@@ -79,13 +102,13 @@ fn servers_of_033d645_open_with_all_that_they_stored() {
 /// back without its store fetches it from a server of the other version. The feature level rises
 /// with the last one, and not before.
 ///
-/// `RELEASED_KONTIKI` names the program of a released version, as `.ci/run all` does. Without it
+/// `RELEASE_033d645` names the binary of that release, as `.ci/run all` does. Without it
 /// both are the one of this build, and servers are restarted one after the other.
 #[test]
 fn servers_are_upgraded_one_by_one_and_back_under_load() {
     let _shared = shared();
     let new = Path::new(binary());
-    let old = env::var_os("RELEASED_KONTIKI").map_or_else(|| new.to_owned(), PathBuf::from);
+    let old = env::var_os("RELEASE_033d645").map_or_else(|| new.to_owned(), PathBuf::from);
     run(async {
         let mut servers = Servers::unstarted();
         // So short a log that it does not reach back to its beginning.
@@ -128,7 +151,7 @@ fn servers_are_upgraded_one_by_one_and_back_under_load() {
                 assert!(refused.contains("it needs feature level 3"), "{refused}");
             }
         }
-        until_level(&servers, 3).await;
+        until_level(&servers, CURRENT_LEVEL).await;
         let writes = load.finish().await;
         Box::pin(outlive_restarts(&mut servers)).await;
         assert!(100 < writes, "only {writes} writes: this was no load");

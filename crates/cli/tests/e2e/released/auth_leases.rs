@@ -1,0 +1,73 @@
+//! Leases, users and roles written by 206c5d1 are intact in its data directory and in its backup.
+
+use std::fs;
+
+use super::{ask, rebuild_alone, unpack};
+use crate::servers::{Servers, kontiki, run, shared, until};
+
+/// The directory `n1` of a killed server, its `backup.db`, and in `seen` what its clients saw. The
+/// history includes a revoked lease, a compaction, a password change and a deleted user.
+const FIXTURE: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar.zst");
+
+#[test]
+fn the_data_directory_of_206c5d1_opens() {
+    let _shared = shared();
+    let mut servers = unpack(FIXTURE);
+    rebuild_alone(&mut servers, 0);
+    run(assert_intact(&mut servers));
+}
+
+#[test]
+fn the_backup_of_206c5d1_restores() {
+    let _shared = shared();
+    let mut servers = unpack(FIXTURE);
+    (1..3).for_each(|index| servers.forget(index));
+    fs::remove_dir_all(servers.data_dir(0)).unwrap();
+    let restored = kontiki(&[
+        "snapshot",
+        "restore",
+        servers.dir.path().join("backup.db").to_str().unwrap(),
+        "--name=n1",
+        &format!("--data-dir={}", servers.data_dir(0).display()),
+        &format!("--initial-advertise-peer-urls={}", servers.peer_url(0)),
+    ]);
+    assert!(restored.status.success(), "{restored:?}");
+    run(assert_intact(&mut servers));
+}
+
+/// The second start reads whatever the first one has converted to a newer format.
+async fn assert_intact(servers: &mut Servers) {
+    let expected = fs::read_to_string(servers.dir.path().join("seen")).unwrap();
+    let endpoint = servers.endpoint(0);
+    for _ in 0..2 {
+        servers.start(0);
+        let is_ready = || ask(&endpoint, &["get", "absent", "--user=root:r"]).is_empty();
+        until("root can read", async || is_ready().then_some(())).await;
+        assert_eq!(observe(&endpoint), expected.trim_end());
+        servers.stop(0).await;
+    }
+}
+
+/// Repeats the requests that produced `seen`.
+fn observe(endpoint: &str) -> String {
+    let as_root = |args: &[&str]| ask(endpoint, &[args, &["--user=root:r"]].concat());
+    let mut leases: Vec<_> = as_root(&["lease", "list"]).lines().map(str::to_owned).collect();
+    leases.sort();
+    let mut seen = vec![
+        as_root(&["get", "--prefix", "", "-w", "json"]),
+        leases.join("\n"),
+        as_root(&["user", "list"]),
+        as_root(&["user", "get", "app"]),
+        as_root(&["role", "get", "reader"]),
+        ask(endpoint, &["get", "app/1", "--user=app:new"]),
+    ];
+    for (request, error) in [
+        ("put app/1 x --user app:new", "permission denied"),
+        ("get app/1 --user app:old", "authentication failed"),
+        ("get app/1", "user name is empty"),
+    ] {
+        let output = ask(endpoint, &request.split(' ').collect::<Vec<_>>());
+        seen.push(if output.contains(error) { format!("denied: {request}") } else { output });
+    }
+    seen.join("\n")
+}
