@@ -96,7 +96,7 @@ impl Side {
             let generation = self.generation.get();
             match self.once(&call).await {
                 Err(status) if is_transient(&status) => {
-                    self.reconnect(generation, began, status).await?
+                    self.reconnect(generation, began, status).await?;
                 }
                 answer => return answer,
             }
