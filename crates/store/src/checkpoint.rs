@@ -89,9 +89,9 @@ impl Shared {
             if since < self.options.checkpoint_bytes || self.compaction.lock().is_rewriting() {
                 return Ok(false);
             }
-            // Each checkpoint has them written anew, which is no reason for the next one.
-            let leases = self.state.read().leases.repeated_bytes();
-            if since < self.options.checkpoint_bytes + leases {
+            // Each checkpoint has the tables written anew, which is no reason for the next one.
+            let tables = self.state.read().tables.repeated_bytes();
+            if since < self.options.checkpoint_bytes + tables {
                 return Ok(false);
             }
             checkpointing.run = self.begin_checkpoint().map_err(|fatal| self.fail(fatal))?;
@@ -132,8 +132,8 @@ impl Shared {
             flushed.since_checkpoint = 0;
             (flushed.mark, flushed.position)
         };
-        // A start that reads on from here has to find them.
-        self.state.write().leases.repeat();
+        // A start that reads on from here has to find the tables.
+        self.state.write().tables.repeat();
         let path = self.files.checkpoint_path(mark.frame_seq);
         let temporary = Files::temporary(&path);
         self.files.remove(&temporary).map_err(|error| Fatal::io("checkpoint", error))?;
@@ -183,8 +183,8 @@ impl Shared {
         if self.is_full() {
             return Ok(Step::NoSpace);
         }
-        if self.state.read().leases.are_used() {
-            // A start from here has the leases from a frame behind it, which is not torn any more.
+        if self.state.read().tables.are_used() {
+            // A start from here has the tables from a frame behind it, which is not torn any more.
             let mut flushed = self.flushed.lock();
             self.tell(&mut flushed)?;
             if flushed.told != flushed.mark && !flushed.is_replaced {

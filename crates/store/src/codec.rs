@@ -17,6 +17,7 @@
 //!   revoke    8 │ id
 //!   renew     9 │ list of ids
 //!   expire    10 │ list of id, index (varint)
+//!   metadata  11 │ list of key, flags, value            flags  1 a value follows
 //!   compare   result │ target │ operand │ key │ range_end
 //! ```
 //!
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use crate::{
     error::DecodeError,
     leases::LeaseCommand,
+    metadata::MetadataCommand,
     request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
         RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -54,6 +56,7 @@ const GRANT: u8 = 7;
 const REVOKE: u8 = 8;
 const RENEW: u8 = 9;
 const EXPIRE: u8 = 10;
+const METADATA: u8 = 11;
 
 impl StoreCommand {
     /// The command that `bytes` stand for.
@@ -64,8 +67,35 @@ impl StoreCommand {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         match bytes {
             [VERSION, GRANT..=EXPIRE, ..] => LeaseCommand::decode(bytes).map(Self::Lease),
+            [VERSION, METADATA, body @ ..] => MetadataCommand::decode(body).map(Self::Metadata),
             _ => Request::decode(bytes).map(Self::Request),
         }
+    }
+}
+
+impl MetadataCommand {
+    /// Encodes the command for the replicated log. [`StoreCommand::decode`] reads it back.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = vec![VERSION, METADATA];
+        encode_len(self.changes().len(), &mut out);
+        for (key, value) in self.changes() {
+            encode_bytes(key, &mut out);
+            out.push(flags([value.is_some(), false, false]));
+            if let Some(value) = value {
+                encode_bytes(value, &mut out);
+            }
+        }
+        out
+    }
+
+    fn decode(body: &[u8]) -> Result<Self, DecodeError> {
+        let mut input = Input(body);
+        let changes = input.list(|input| {
+            let (key, [has_value, ..]) = (input.bytes()?, input.flags(1)?);
+            Ok((key, has_value.then(|| input.bytes()).transpose()?))
+        })?;
+        input.finish(Self::new(changes))
     }
 }
 
@@ -113,7 +143,7 @@ impl LeaseCommand {
             }
             _ => return Err(DecodeError::Malformed("tag of a command")),
         };
-        if input.0.is_empty() { Ok(command) } else { Err(DecodeError::Malformed("trailing bytes")) }
+        input.finish(command)
     }
 }
 
@@ -158,7 +188,7 @@ impl Request {
             }
             _ => return Err(DecodeError::Malformed("tag of a request")),
         };
-        if input.0.is_empty() { Ok(request) } else { Err(DecodeError::Malformed("trailing bytes")) }
+        input.finish(request)
     }
 
     /// About the length of the encoding; exact enough that a put takes one allocation.
@@ -289,6 +319,11 @@ fn encode_range(range: &RangeRequest, out: &mut Vec<u8>) {
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
+    /// Returns `decoded` if the input is exhausted.
+    fn finish<T>(self, decoded: T) -> Result<T, DecodeError> {
+        if self.0.is_empty() { Ok(decoded) } else { Err(DecodeError::Malformed("trailing bytes")) }
+    }
+
     fn byte(&mut self) -> Result<u8, DecodeError> {
         let (&byte, rest) = self.0.split_first().ok_or(DecodeError::Truncated)?;
         self.0 = rest;

@@ -90,9 +90,9 @@ impl State {
             return None;
         }
         self.tail.roll();
-        let leases = self.leases.take_entries(self.tail.is_at_segment_start());
+        let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
         self.tail.begin();
-        self.tail.seal_frame(&self.position, self.durable_frame, &leases);
+        self.tail.seal_frame(&self.position, self.durable_frame, &trailer);
         Some(header.last_seq)
     }
 }
@@ -107,16 +107,16 @@ impl Shared {
         // Nothing is removed before the revision that allows it is on disk, or a crash would
         // bring back a store that promises history it has lost (etcd #17780). And `STATE` has to
         // say so, or damage at the end would be taken for torn, and do the same. Nor is a segment
-        // copied, without its leases, before `STATE` knows of a later one that has all of them.
-        let has_leases = self.state.read().leases.are_used();
+        // copied, without its trailers, before `STATE` knows of a later one that lists the tables.
+        let has_tables = self.state.read().tables.are_used();
         let (due, mark, complete_seq) = {
             let mut flushed = self.flushed.lock();
             let is_begun =
-                has_leases && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
+                has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
             if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
                 self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
             }
-            let complete_seq = if has_leases {
+            let complete_seq = if has_tables {
                 flushed.told.last_frame_segment()
             } else {
                 flushed.mark.segment_seq

@@ -10,10 +10,12 @@ use bytes::Bytes;
 use crate::{
     frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
     history::StoredEvent,
-    leases::{Lease, Leases},
+    leases::Lease,
+    metadata::with_prefix,
     record::{Event, Revision, Version, decode},
     segment::SegmentHeader,
     snapshot::{END, HEADER_BYTES, SEGMENT, StoreSnapshot, encode_header},
+    tables::Tables,
 };
 
 /// A frame is closed when its records take this much, and a segment when its frames do.
@@ -64,17 +66,30 @@ impl StoreSnapshot {
     ///
     /// Damage in the store.
     pub fn leases(&self) -> io::Result<Vec<Lease>> {
-        let mut leases = Leases::default();
+        Ok(self.tables()?.leases().values().copied().collect())
+    }
+
+    /// Returns all metadata records, sorted by key. Reads the whole snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is corrupt.
+    pub fn metadata(&self) -> io::Result<Vec<(Bytes, Bytes)>> {
+        Ok(with_prefix(self.tables()?.metadata(), &[]))
+    }
+
+    fn tables(&self) -> io::Result<Tables> {
+        let mut tables = Tables::default();
         for part in &self.history.parts {
             let mut flaw = None;
             let read = part.frames(&mut |header, frame| {
-                flaw = flaw.or(leases.replay(header.leases(frame)).err());
+                flaw = flaw.or(tables.replay(header.trailer(frame)).err());
                 Ok(())
             });
             read.map_err(io::Error::other)?;
             flaw.map_or(Ok(()), |flaw| Err(io::Error::other(flaw)))?;
         }
-        Ok(leases.all().copied().collect())
+        Ok(tables)
     }
 
     fn events(&self, each: &mut dyn FnMut(&Event<'_>) -> io::Result<()>) -> io::Result<()> {
@@ -128,7 +143,10 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         let (applied_index, applied_term) = BEGIN;
         let position =
             Position { applied_index, applied_term, revision, compact_revision: revision };
-        let leases = leases.into_iter().map(|(id, ttl)| Lease { id, ttl, renewed_at: BEGIN.0 });
+        let mut tables = Tables::default();
+        for (id, ttl) in leases {
+            tables.set_lease(id, Some(Lease { id, ttl, renewed_at: BEGIN.0 }));
+        }
         Ok(Self {
             out,
             position,
@@ -136,7 +154,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
             len: 0,
             frame: vec![0; FRAME_HEADER_BYTES],
             records: 0,
-            leases: Leases::entries(leases),
+            leases: tables.take_entries(true),
             segment: Vec::new(),
             segments: 0,
             frames: 0,

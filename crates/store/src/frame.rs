@@ -4,7 +4,7 @@
 //!    0     4            8     12     13        14     16    24            32       40     48         56
 //!   │ crc │ header crc │ len │ kind │ version │ zero │ seq │ durable seq │ index  │ term │ revision │ compact revision │
 //!   64      68     72
-//!   │ count │ leases len │ records, padded with zeros to a multiple of 8 │ leases │
+//!   │ count │ trailer len │ records, padded with zeros to a multiple of 8 │ trailer │
 //! ```
 //!
 //! Integers are little-endian. `crc` is the CRC-32C of everything from byte 8 on, `header crc`
@@ -74,8 +74,8 @@ pub(crate) struct FrameHeader {
     pub(crate) position: Position,
     /// Of records.
     pub(crate) count: u32,
-    /// The length of what it says of [leases](crate::leases), at its end.
-    leases_len: u32,
+    /// The length of the trailer, which holds entries of the [tables](crate::tables).
+    trailer_len: u32,
     crc: u32,
 }
 
@@ -106,21 +106,21 @@ impl FrameHeader {
         Self::seal_with(frame, start, salt, what, position, (count, &[]));
     }
 
-    /// As [`seal`](Self::seal), with what is to be said of leases.
+    /// As [`seal`](Self::seal), with a trailer.
     pub(crate) fn seal_with(
         frame: &mut Vec<u8>,
         start: usize,
         salt: u32,
         (kind, seq, durable_seq): (FrameKind, u64, u64),
         position: &Position,
-        (count, leases): (u32, &[u8]),
+        (count, trailer): (u32, &[u8]),
     ) {
         let len = frame.len().saturating_sub(start).next_multiple_of(FRAME_ALIGN);
         frame.resize(start.saturating_add(len), 0);
-        frame.extend_from_slice(leases);
-        let len = len.saturating_add(leases.len());
+        frame.extend_from_slice(trailer);
+        let len = len.saturating_add(trailer.len());
         let len = u32::try_from(len).expect("a batch is far below 4 GiB");
-        let leases_len = u32::try_from(leases.len()).expect("shorter than the frame");
+        let trailer_len = u32::try_from(trailer.len()).expect("shorter than the frame");
         let (_, frame) = frame.split_at_mut(start);
         let fields: [&[u8]; 10] = [
             &len.to_le_bytes(),
@@ -132,7 +132,7 @@ impl FrameHeader {
             &position.revision.to_le_bytes(),
             &position.compact_revision.to_le_bytes(),
             &count.to_le_bytes(),
-            &leases_len.to_le_bytes(),
+            &trailer_len.to_le_bytes(),
         ];
         let (crcs, covered) = frame.split_at_mut(8);
         let mut rest = &mut *covered;
@@ -178,15 +178,15 @@ impl FrameHeader {
             revision: reader.u64()?.cast_signed(),
             compact_revision: reader.u64()?.cast_signed(),
         };
-        let (count, leases_len) = (reader.u32()?, reader.u32()?);
+        let (count, trailer_len) = (reader.u32()?, reader.u32()?);
         let least = u32::try_from(FRAME_HEADER_BYTES).ok()?;
         let is_sane = least <= len
-            && leases_len <= len.saturating_sub(least)
+            && trailer_len <= len.saturating_sub(least)
             && len.is_multiple_of(8)
             && durable_seq < seq
             && (1..i64::MAX / 2).contains(&position.revision)
             && (-1..=position.revision).contains(&position.compact_revision);
-        let header = Self { len, kind, seq, durable_seq, position, count, leases_len, crc };
+        let header = Self { len, kind, seq, durable_seq, position, count, trailer_len, crc };
         is_sane.then_some(HeaderAt::Intact(header))
     }
 
@@ -201,9 +201,9 @@ impl FrameHeader {
             && frame.len() == self.frame_len()
     }
 
-    /// What a whole frame says of leases.
-    pub(crate) fn leases<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
-        let len = usize::try_from(self.leases_len).unwrap_or(usize::MAX);
+    /// The trailer of a whole frame.
+    pub(crate) fn trailer<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
+        let len = usize::try_from(self.trailer_len).unwrap_or(usize::MAX);
         frame.len().checked_sub(len).and_then(|at| frame.get(at..)).unwrap_or_default()
     }
 

@@ -5,6 +5,7 @@ use crate::{
     error::{Fatal, StoreError},
     frame::{FrameHeader, Position},
     history::History,
+    leases::Lease,
     read::readable,
     record::{Event, Version},
     response::HashKv,
@@ -45,7 +46,7 @@ impl Store {
     }
 }
 
-/// What the state is, in two numbers that cost nothing to ask for.
+/// What the state is, in numbers that cost nothing to ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QuickHash {
@@ -55,6 +56,9 @@ pub struct QuickHash {
     /// A sum over all records, values included, that this store has written since it was opened or
     /// restored. Only the difference between two moments can be compared.
     pub changes: u64,
+    /// A hash of the lease table and the metadata table. Like `state`, it depends only on the
+    /// applied commands. It is zero if both tables are empty.
+    pub tables: u64,
 }
 
 impl Store {
@@ -65,8 +69,9 @@ impl Store {
         let state = shared.state.read();
         let Position { revision, compact_revision, .. } = state.position;
         let revisions = mix(bits(revision) ^ mix(bits(compact_revision)));
+        let tables = state.tables.hash();
         let (state, changes) = (state.index.hash() ^ revisions, state.tail.changes());
-        QuickHash { state, changes }
+        QuickHash { state, changes, tables }
     }
 }
 
@@ -88,6 +93,16 @@ pub(crate) fn key_hash(key: &[u8], version: &Version) -> u64 {
 /// Of a record, with its value.
 pub(crate) fn record_hash(record: &[u8]) -> u64 {
     mix(u64::from(crc32c::crc32c(record)))
+}
+
+/// Hashes a lease. Replicas compare the result, so it must not change between releases.
+pub(crate) fn lease_hash(lease: Lease) -> u64 {
+    mix(mix(mix(bits(lease.id)) ^ bits(lease.ttl)) ^ lease.renewed_at)
+}
+
+/// Hashes a metadata record. Like [`lease_hash`], it must not change between releases.
+pub(crate) fn metadata_hash(key: &[u8], value: &[u8]) -> u64 {
+    mix(u64::from(crc32c::crc32c(key)) << 32 | u64::from(crc32c::crc32c(value)))
 }
 
 fn bits(number: i64) -> u64 {

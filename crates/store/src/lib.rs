@@ -36,6 +36,8 @@
 //! | `write_times` | how long its writes take |
 //! | `scrub` | all files read again, for damage that nobody would meet |
 //! | `leases` | keys that live for as long as somebody renews them |
+//! | `metadata` | replicated records outside the key space |
+//! | `tables` | persistence of leases and metadata |
 //! | `watch` | who is told of which writes |
 //! | `snapshot`, `restore` | the whole state as a stream of bytes, and back |
 //! | `export` | backups: keys that leave, and snapshots that are made of them |
@@ -58,6 +60,7 @@ mod late;
 mod leases;
 mod measure;
 mod memory;
+mod metadata;
 mod open;
 mod range_end;
 mod read;
@@ -73,6 +76,7 @@ mod snapshot;
 mod sorted;
 mod state;
 mod store;
+mod tables;
 mod tail;
 mod txn;
 mod validate;
@@ -88,6 +92,7 @@ pub use hash::QuickHash;
 pub use history::StoredEvent;
 pub use late::Unread;
 pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
+pub use metadata::MetadataCommand;
 pub use request::{
     CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
     RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,

@@ -29,12 +29,13 @@ use crate::{
     frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Position, find_proof},
     index::{KeyEntry, KeyIndex, Older},
     key::Key,
-    leases::Leases,
+    leases::LeaseKeys,
     record::Version,
     segment::{Place, SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
     segments::{Held, Segments},
     state::State,
     store::{StoreOptions, Torn},
+    tables::Tables,
     tail::Tail,
     watch::News,
     writer::Flushed,
@@ -256,8 +257,8 @@ struct Job<'a> {
 #[derive(Debug, Default)]
 struct Scanned {
     versions: Vec<Collected>,
-    /// What its frames say of leases.
-    leases: Vec<u8>,
+    /// The trailers of its frames, concatenated.
+    trailers: Vec<u8>,
     /// The last frame that is intact, and the state after it.
     last: Option<(u64, Position)>,
     len: u64,
@@ -324,7 +325,7 @@ impl Scanned {
             self.versions.push((event.key.into(), event.version, place));
             at += record.len() as u64;
         }
-        self.leases.extend_from_slice(header.leases(frame));
+        self.trailers.extend_from_slice(header.trailer(frame));
         Ok(())
     }
 }
@@ -336,7 +337,7 @@ struct Read {
     segments: Vec<(Arc<Segment>, u64)>,
     /// In the order of history, segment by segment.
     versions: Vec<Vec<Collected>>,
-    leases: Leases,
+    tables: Tables,
     /// The last frame, and the state after it.
     frame_seq: u64,
     position: Position,
@@ -356,9 +357,9 @@ impl Read {
         files: &Files,
     ) -> Result<(), OpenError> {
         let fatal = |fatal| OpenError::from_fatal(&segment.path, fatal);
-        let Scanned { versions, leases, last, len, broken } = scanned;
+        let Scanned { versions, trailers, last, len, broken } = scanned;
         let unsound = |what| fatal(segment.damaged(0, what));
-        self.leases.replay(&leases).map_err(unsound)?;
+        self.tables.replay(&trailers).map_err(unsound)?;
         if let Some((seq, position)) = last.filter(|(seq, _)| self.frame_seq < *seq) {
             (self.frame_seq, self.position) = (seq, position);
         }
@@ -411,7 +412,7 @@ impl Read {
         entries: Option<Vec<Vec<(Key, KeyEntry)>>>,
     ) -> Option<(State, Flushed, Option<Torn>)> {
         let Self { segments: read, versions, frame_seq, position, scanned_bytes, torn, .. } = self;
-        let mut leases = self.leases;
+        let tables = self.tables;
         let cache = options.value_cache_bytes;
         let mut index = match entries {
             Some(entries) => {
@@ -437,7 +438,7 @@ impl Read {
             return None;
         }
         let (tail, mark) = tail_after(files, &read, (frame_seq, position), options.segment_bytes);
-        leases.find_keys(&index);
+        let leases = LeaseKeys::from_index(&index, &tables);
         let state = State {
             index,
             tail,
@@ -446,6 +447,7 @@ impl Read {
             durable_frame: frame_seq,
             answer_bytes_max: crate::measure::ANSWER_BYTES_MAX,
             leases,
+            tables,
             news: News::default(),
             late: Vec::new(),
         };

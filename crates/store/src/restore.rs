@@ -22,7 +22,7 @@ use crate::{
     files::{DurableMark, Files},
     frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
     index::KeyIndex,
-    leases::Leases,
+    leases::LeaseKeys,
     open::{Opened, place_of},
     record::{Event, Revision, decode},
     segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
@@ -30,6 +30,7 @@ use crate::{
     snapshot::{END, HEADER_BYTES, MAGIC, SEGMENT, VERSION},
     state::State,
     store::{Shared, Store, StoreOptions},
+    tables::Tables,
     tail::Tail,
     watch::News,
     writer::Flushed,
@@ -127,7 +128,7 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
     let mut builder = Builder {
         files: files.clone(),
         index: KeyIndex::new(old.options.value_cache_bytes),
-        leases: Leases::default(),
+        tables: Tables::default(),
         segments: Segments::default(),
         upto: position,
         last: Revision::default(),
@@ -263,7 +264,7 @@ impl Fields<'_> {
 struct Builder {
     files: Files,
     index: KeyIndex,
-    leases: Leases,
+    tables: Tables,
     segments: Segments,
     /// Where the snapshot ends.
     upto: Position,
@@ -363,7 +364,7 @@ impl Builder {
             self.index.replay(event.key, &event.version, place);
             at += record.len() as u64;
         }
-        self.leases.replay(header.leases(frame)).map_err(RestoreError::Damaged)?;
+        self.tables.replay(header.trailer(frame)).map_err(RestoreError::Damaged)?;
         self.frame_seq = header.seq;
         self.position = header.position;
         self.frames += 1;
@@ -399,7 +400,7 @@ impl Builder {
         let last = (self.frame_seq, self.position);
         let after = (self.last_seq, next);
         let mut tail = Tail::fresh(self.files.clone(), after, last, options.segment_bytes);
-        tail.mark(&position, self.frame_seq, &self.leases.take_entries(true));
+        tail.mark(&position, self.frame_seq, &self.tables.take_entries(true));
         let mut mark = DurableMark {
             segment_seq: self.last_seq,
             offset: self.segments.iter().next_back().map_or(0, |(_, held)| held.end),
@@ -420,7 +421,7 @@ impl Builder {
         let mut index = self.index;
         index.compact_all(compact_revision);
         index.places(&mut |place| self.segments.revive(place));
-        self.leases.find_keys(&index);
+        let leases = LeaseKeys::from_index(&index, &self.tables);
         let state = State {
             index,
             tail,
@@ -428,7 +429,8 @@ impl Builder {
             position,
             durable_frame: mark.frame_seq,
             answer_bytes_max: crate::measure::ANSWER_BYTES_MAX,
-            leases: self.leases,
+            leases,
+            tables: self.tables,
             news: News::default(),
             late: Vec::new(),
         };

@@ -10,7 +10,7 @@ use crate::{
     frame::Position,
     index::{Hit, KeyEntry, KeyIndex},
     late::{AT_ONCE_BYTES, Late},
-    leases::Leases,
+    leases::LeaseKeys,
     measure::Measure,
     range_end::Span,
     read::{Selection, key_value},
@@ -25,6 +25,7 @@ use crate::{
     segment::{Place, Segment},
     segments::Segments,
     store::{ReadBounds, STEP_KEYS},
+    tables::Tables,
     tail::Tail,
     watch::{News, WatchEvent},
 };
@@ -49,7 +50,8 @@ pub(crate) struct State {
     pub(crate) durable_frame: u64,
     /// [`ANSWER_BYTES_MAX`](crate::measure::ANSWER_BYTES_MAX), but in tests.
     pub(crate) answer_bytes_max: usize,
-    pub(crate) leases: Leases,
+    pub(crate) leases: LeaseKeys,
+    pub(crate) tables: Tables,
     /// What watchers are to be told when the batch is applied.
     pub(crate) news: News,
     /// What the command that was applied last returns, and is not read yet.
@@ -136,8 +138,8 @@ impl State {
 
     /// Adds a frame that says how far the state goes, if none does.
     pub(crate) fn mark(&mut self) {
-        let leases = self.leases.take_entries(self.tail.is_at_segment_start());
-        self.tail.mark(&self.position, self.durable_frame, &leases);
+        let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
+        self.tail.mark(&self.position, self.durable_frame, &trailer);
     }
 
     /// Runs the writes of one command under one revision.

@@ -42,6 +42,7 @@ use crate::{
     late::{Pins, Unread},
     leases::{Lease, LeaseCommand, LeaseResponse},
     memory::MemoryDisk,
+    metadata::MetadataCommand,
     open::Opened,
     read::{FETCHED_BYTES_MAX, Fetched, Selection, readable, readable_in_txn},
     request::{RangeRequest, Request, RequestOp, TxnRequest},
@@ -135,6 +136,8 @@ pub enum StoreCommand {
     Request(Request),
     /// Something that is done to leases.
     Lease(LeaseCommand),
+    /// An update of the metadata table.
+    Metadata(MetadataCommand),
 }
 
 impl StoreCommand {
@@ -144,6 +147,7 @@ impl StoreCommand {
         match self {
             Self::Request(request) => request.needs_space(),
             Self::Lease(command) => matches!(command, LeaseCommand::Grant { .. }),
+            Self::Metadata(_) => false,
         }
     }
 }
@@ -158,6 +162,11 @@ pub enum Outcome {
     Unread(Unread),
     /// To what was done to leases.
     Lease(LeaseResponse),
+    /// To an update of the metadata table.
+    Metadata {
+        /// The current revision, which the update did not change.
+        revision: i64,
+    },
 }
 
 /// The end of a file that a crash had torn.
@@ -337,7 +346,9 @@ impl Store {
             Ok(Outcome::Unread(unread)) => {
                 unread.read(ReadBounds::NONE).map(Ok).map_err(StoreError::only_fatal)
             }
-            Ok(Outcome::Lease(_)) => unreachable!("a request does nothing to leases"),
+            Ok(Outcome::Lease(_) | Outcome::Metadata { .. }) => {
+                unreachable!("a request changes neither leases nor metadata")
+            }
             Err(refusal) => Ok(Err(refusal)),
         };
         outcomes.into_iter().map(read).collect()
@@ -360,6 +371,9 @@ impl Store {
         self.apply_each(batch, upto, |state, index, command| match command {
             StoreCommand::Request(request) => state.apply(request).map(Outcome::Response),
             StoreCommand::Lease(command) => state.apply_lease(index, command).map(Outcome::Lease),
+            StoreCommand::Metadata(command) => {
+                state.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
+            }
         })
     }
 
@@ -417,13 +431,13 @@ impl Store {
     /// All leases.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
-        self.shared().state.read().leases.all().copied().collect()
+        self.shared().state.read().tables.leases().values().copied().collect()
     }
 
     /// A lease, if it exists.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<Lease> {
-        self.shared().state.read().leases.get(id).copied()
+        self.shared().state.read().tables.leases().get(&id).copied()
     }
 
     /// The keys of a lease, sorted.
@@ -1009,8 +1023,8 @@ impl State {
     /// Ends the frame of a batch, and counts what it holds.
     fn end_frame(&mut self) {
         let (segment, header) = self.tail.segment();
-        let leases = self.leases.take_entries(self.tail.begins_segment());
-        let records = self.tail.end(&self.position, self.durable_frame, &leases);
+        let trailer = self.tables.take_entries(self.tail.begins_segment());
+        let records = self.tail.end(&self.position, self.durable_frame, &trailer);
         if 0 < records {
             self.segments.grow(segment, header, records as u64);
         }

@@ -165,39 +165,39 @@ impl Tail {
         usize::try_from(self.open.start) == Ok(SEGMENT_HEADER_BYTES)
     }
 
-    /// Ends the frame; one without records and without leases is taken back. Returns the bytes of
+    /// Ends the frame; one without records and without a trailer is taken back. Returns the bytes of
     /// its records.
-    pub(crate) fn end(&mut self, position: &Position, durable_frame: u64, leases: &[u8]) -> usize {
-        if self.frame_count == 0 && leases.is_empty() {
+    pub(crate) fn end(&mut self, position: &Position, durable_frame: u64, trailer: &[u8]) -> usize {
+        if self.frame_count == 0 && trailer.is_empty() {
             self.open.bytes.truncate(self.frame_start);
             return 0;
         }
         let records = self.open.bytes.len() - self.frame_start - FRAME_HEADER_BYTES;
-        self.seal_frame(position, durable_frame, leases);
+        self.seal_frame(position, durable_frame, trailer);
         records
     }
 
     /// Adds a frame without records, if the position has moved since the last one or there is
-    /// something to be said of leases.
-    pub(crate) fn mark(&mut self, position: &Position, durable_frame: u64, leases: &[u8]) {
-        if self.open.position != *position || !leases.is_empty() {
+    /// a trailer to write.
+    pub(crate) fn mark(&mut self, position: &Position, durable_frame: u64, trailer: &[u8]) {
+        if self.open.position != *position || !trailer.is_empty() {
             self.begin();
-            self.seal_frame(position, durable_frame, leases);
+            self.seal_frame(position, durable_frame, trailer);
         }
     }
 
-    pub(crate) fn seal_frame(&mut self, position: &Position, durable_frame: u64, leases: &[u8]) {
+    pub(crate) fn seal_frame(&mut self, position: &Position, durable_frame: u64, trailer: &[u8]) {
         let seq = self.open.last_frame + 1;
         let open = &mut self.open;
         let what = (FrameKind::Batch, seq, durable_frame);
         let (start, salt) = (self.frame_start, open.header.salt);
-        let content = (self.frame_count, leases);
+        let content = (self.frame_count, trailer);
         if start == 0
             && usize::try_from(open.start) == Ok(SEGMENT_HEADER_BYTES)
-            && !leases.is_empty()
+            && !trailer.is_empty()
         {
-            // All leases, which the next segment has to repeat: so there is room for as much again.
-            let least = SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES + leases.len();
+            // The full tables, which the next segment has to repeat: so there is room for as much again.
+            let least = SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES + trailer.len();
             self.complete_at = self.segment_bytes.max(2 * least as u64);
         }
         FrameHeader::seal_with(&mut open.bytes, start, salt, what, position, content);
