@@ -163,16 +163,17 @@ impl Shared {
         }
         while !run.is_walked && run.block.content.len() < BLOCK_BYTES {
             let state = self.read_state()?;
-            let mut seen = 0;
-            for (key, entry) in state.index.after(run.cursor.as_deref()).take(STEP_KEYS) {
+            let mut last = None;
+            for (seen, (key, entry)) in (1..).zip(state.index.after(run.cursor.as_deref())) {
                 run.block.push(key, entry, &state.segments);
-                seen += 1;
-                if seen == STEP_KEYS {
-                    run.cursor = Some(key.clone());
+                if seen == STEP_KEYS || BLOCK_BYTES <= run.block.content.len() {
+                    last = Some(key.clone());
+                    break;
                 }
             }
             RwLockReadGuard::unlock_fair(state);
-            run.is_walked = seen < STEP_KEYS;
+            run.is_walked = last.is_none();
+            run.cursor = last;
         }
         run.write_block()
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0         1
-//!   │ version │ body │          version is 1; body starts with a tag
+//!   │ version │ body │          version is 1, or 2 for a bounded request; body starts with a tag
 //!
 //!   bytes     length (varint), then as many bytes
 //!   number    i64, zigzag, varint                       list   count (varint), then items
@@ -40,6 +40,7 @@ use crate::{
 };
 
 const VERSION: u8 = 1;
+const BOUNDED_VERSION: u8 = 2;
 
 /// A valid transaction nests at most 129 deep with etcd's default of 128 operations, because
 /// each level has at least one operation less to spend. The rest is room for a larger limit;
@@ -68,6 +69,7 @@ impl StoreCommand {
         match bytes {
             [VERSION, GRANT..=EXPIRE, ..] => LeaseCommand::decode(bytes).map(Self::Lease),
             [VERSION, METADATA, body @ ..] => MetadataCommand::decode(body).map(Self::Metadata),
+            [BOUNDED_VERSION, ..] => Request::decode_as(BOUNDED_VERSION, bytes).map(Self::Bounded),
             _ => Request::decode(bytes).map(Self::Request),
         }
     }
@@ -151,8 +153,22 @@ impl Request {
     /// The bytes that are replicated.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(VERSION)
+    }
+
+    /// Encodes the request so that [`StoreCommand::decode`] returns [`StoreCommand::Bounded`].
+    ///
+    /// Such a transaction fails with [`WriteTooLarge`](crate::StoreError::WriteTooLarge) if it
+    /// would copy more than 32 MiB through `ignore_value`. Use this encoding only when all
+    /// replicas can decode it.
+    #[must_use]
+    pub fn encode_bounded(&self) -> Vec<u8> {
+        self.encode_as(BOUNDED_VERSION)
+    }
+
+    fn encode_as(&self, version: u8) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_len_hint());
-        out.push(VERSION);
+        out.push(version);
         match self {
             Self::Put(put) => encode_put(put, &mut out),
             Self::DeleteRange(delete) => encode_delete_range(delete, &mut out),
@@ -173,9 +189,13 @@ impl Request {
     ///
     /// [`DecodeError`] for every input that [`encode`](Self::encode) cannot have made.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_as(VERSION, bytes)
+    }
+
+    fn decode_as(expected: u8, bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut input = Input(bytes);
         let version = input.byte()?;
-        if version != VERSION {
+        if version != expected {
             return Err(DecodeError::Version(version));
         }
         let request = match input.byte()? {

@@ -65,6 +65,10 @@ pub enum StoreError {
     /// The ranges of one write would return more than any server should hold in memory.
     #[error("the answer to this request would be too large")]
     TooLarge,
+    /// A bounded transaction would copy more than 32 MiB through `ignore_value`, or a command
+    /// would write more than the 4 GiB that a frame holds.
+    #[error("request would write too much data; split it into smaller requests")]
+    WriteTooLarge,
     /// The answer to a read takes more memory than it was given; nothing is held of it.
     #[error("the answer to this request takes {bytes} bytes")]
     NeedsRoom {

@@ -22,6 +22,9 @@ use crate::{
 const FRAME_BYTES: usize = 1 << 20;
 const SEGMENT_BYTES: usize = 64 << 20;
 
+/// The limit for one record, and for the leases. It keeps every segment below 4 GiB.
+const ITEM_BYTES_MAX: u64 = 1 << 30;
+
 /// The seed of the checksums in a segment. Its file gets one of its own where it is restored.
 const SALT: u32 = 1;
 
@@ -133,7 +136,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     ///
     /// # Errors
     ///
-    /// Those of `out`.
+    /// Those of `out`, and [`io::ErrorKind::InvalidInput`] if the leases exceed 1 GiB.
     pub fn new(
         mut out: W,
         revision: i64,
@@ -147,6 +150,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         for (id, ttl) in leases {
             tables.set_lease(id, Some(Lease { id, ttl, renewed_at: BEGIN.0 }));
         }
+        check_size("the lease table", tables.listing_bytes())?;
         Ok(Self {
             out,
             position,
@@ -166,12 +170,14 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     ///
     /// # Errors
     ///
-    /// Those of `out`.
+    /// Those of `out`, and [`io::ErrorKind::InvalidInput`] if the key and value exceed 1 GiB.
     pub fn put(&mut self, event: StoredEvent<'_>, place: u32) -> io::Result<()> {
         let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
         let at = Revision { main: mod_revision, sub: place };
         let version = Version { at, create_revision, version, lease };
-        Event { version, key, value }.encode(&mut self.frame);
+        let event = Event { version, key, value };
+        check_size("a key-value pair", event.encoded_len() as u64)?;
+        event.encode(&mut self.frame);
         self.records += 1;
         if FRAME_BYTES <= self.frame.len() {
             self.end_frame()?;
@@ -241,4 +247,12 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         self.len += bytes.len();
         self.out.write_all(bytes)
     }
+}
+
+fn check_size(what: &str, bytes: u64) -> io::Result<()> {
+    if bytes <= ITEM_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("cannot build a snapshot: {what} of {bytes} bytes exceeds 1 GiB");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }

@@ -94,7 +94,7 @@ impl FrameHeader {
     ///
     /// # Panics
     ///
-    /// If the frame is as long as 4 GiB: a batch is a thousand times smaller.
+    /// If the frame is as long as 4 GiB: [`capacity`](crate::capacity) prevents that.
     pub(crate) fn seal(
         frame: &mut Vec<u8>,
         start: usize,
@@ -119,7 +119,7 @@ impl FrameHeader {
         frame.resize(start.saturating_add(len), 0);
         frame.extend_from_slice(trailer);
         let len = len.saturating_add(trailer.len());
-        let len = u32::try_from(len).expect("a batch is far below 4 GiB");
+        let len = u32::try_from(len).expect("space for the frame was reserved");
         let trailer_len = u32::try_from(trailer.len()).expect("shorter than the frame");
         let (_, frame) = frame.split_at_mut(start);
         let fields: [&[u8]; 10] = [

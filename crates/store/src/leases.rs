@@ -22,11 +22,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
+    capacity::tombstone_bytes,
     error::StoreError,
     index::KeyIndex,
     request::{DeleteRangeRequest, PutRequest},
     state::State,
-    tables::Tables,
+    tables::{LEASE_ENTRY_BYTES, Tables},
 };
 
 use deadlines::LeaseDeadlines;
@@ -164,15 +165,19 @@ impl State {
                 if self.tables.leases().contains_key(&id) {
                     return Err(StoreError::LeaseExists);
                 }
+                self.reserve(LEASE_ENTRY_BYTES as u64)?;
                 self.tables.set_lease(id, Some(Lease { id, ttl, renewed_at: index }));
             }
             &LeaseCommand::Revoke { id } => {
                 if !self.tables.leases().contains_key(&id) {
                     return Err(StoreError::LeaseNotFound);
                 }
-                self.end_lease(id)?;
+                let mut reserved = self.revocation_bytes(id);
+                self.reserve(reserved)?;
+                self.end_lease(id, &mut reserved)?;
             }
             LeaseCommand::Renew { ids } => {
+                self.reserve(0)?;
                 let mut ttls = Vec::with_capacity(ids.len());
                 for id in ids {
                     let lease = self.tables.leases().get(id).copied();
@@ -184,10 +189,15 @@ impl State {
                 return Ok(LeaseResponse::Renewed { revision: self.position.revision, ttls });
             }
             LeaseCommand::Expire { leases } => {
+                // Expiry must make progress even if the tombstones exceed a frame. The leader
+                // proposes it again for the leases that remain.
+                let needed: u64 = leases.iter().map(|&(id, _)| self.revocation_bytes(id)).sum();
+                let mut reserved = needed.min(self.command_bytes_max());
+                self.reserve(reserved)?;
                 for &(id, renewed_at) in leases {
                     let lease = self.tables.leases().get(&id);
                     if lease.is_some_and(|lease| lease.renewed_at == renewed_at) {
-                        self.end_lease(id)?;
+                        self.end_lease(id, &mut reserved)?;
                     }
                 }
             }
@@ -195,16 +205,28 @@ impl State {
         Ok(LeaseResponse::Done { revision: self.position.revision })
     }
 
-    /// Removes a lease, and its keys under one revision.
-    fn end_lease(&mut self, id: i64) -> Result<(), StoreError> {
-        let keys: Vec<Bytes> = self.leases.keys_of(id).cloned().collect();
+    fn revocation_bytes(&self, id: i64) -> u64 {
+        self.leases.keys_of(id).map(|key| tombstone_bytes(key)).sum()
+    }
+
+    /// Deletes as many keys of a lease as `reserved` allows, in one revision. Removes the lease
+    /// if none remain.
+    fn end_lease(&mut self, id: i64, reserved: &mut u64) -> Result<(), StoreError> {
+        let mut keys = Vec::new();
+        for key in self.leases.keys_of(id) {
+            let Some(left) = reserved.checked_sub(tombstone_bytes(key)) else { break };
+            *reserved = left;
+            keys.push(key.clone());
+        }
         self.write(|write| {
             keys.into_iter().try_for_each(|key| {
                 let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
                 write.delete_range(&delete).map(drop)
             })
         })?;
-        self.tables.set_lease(id, None);
+        if self.leases.keys_of(id).next().is_none() {
+            self.tables.set_lease(id, None);
+        }
         Ok(())
     }
 }

@@ -28,6 +28,7 @@
 //! | `request`, `response`, `error`, `codec`, `validate` | what goes in and out |
 //! | `state`, `txn`, `read` | etcd's semantics |
 //! | `measure` | how large an answer may become |
+//! | `capacity` | limits on the bytes that one command writes |
 //! | `index`, `sorted`, `key`, `range_end` | the keys in memory |
 //! | `record`, `frame`, `segment` | bytes on disk: an event, a batch of them, a file of those |
 //! | `tail`, `segments`, `history` | where events are: in memory, in files, all of them |
@@ -45,6 +46,7 @@
 //! | `beside` | work for other threads, if there are any |
 
 mod beside;
+mod capacity;
 mod checkpoint;
 mod codec;
 mod compaction;

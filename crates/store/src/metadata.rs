@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{error::StoreError, state::State, store::Store};
+use crate::{error::StoreError, state::State, store::Store, tables::metadata_entry_bytes};
 
 /// An atomic update of the metadata table. It does not advance the revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,11 @@ pub(crate) fn with_prefix(table: &BTreeMap<Bytes, Bytes>, prefix: &[u8]) -> Vec<
 impl State {
     /// Applies `command` and returns the current revision.
     pub(crate) fn apply_metadata(&mut self, command: &MetadataCommand) -> Result<i64, StoreError> {
+        let added = command
+            .changes
+            .iter()
+            .filter_map(|(key, value)| Some(metadata_entry_bytes(key, value.as_ref()?) as u64));
+        self.reserve(added.sum())?;
         for (key, value) in &command.changes {
             self.tables.set_metadata(key, value.as_deref());
         }

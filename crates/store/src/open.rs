@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 
 use crate::{
     beside::{Beside, beside},
+    capacity::WriteLimits,
     checkpoint::{Loaded, load},
     error::{Fatal, OpenError},
     files::{DurableMark, Files, Found},
@@ -446,6 +447,7 @@ impl Read {
             position,
             durable_frame: frame_seq,
             answer_bytes_max: crate::measure::ANSWER_BYTES_MAX,
+            limits: WriteLimits::default(),
             leases,
             tables,
             news: News::default(),

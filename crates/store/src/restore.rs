@@ -18,6 +18,7 @@
 use std::{io, sync::Arc};
 
 use crate::{
+    capacity::WriteLimits,
     error::Fatal,
     files::{DurableMark, Files},
     frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
@@ -41,9 +42,6 @@ const WRITE_BYTES: usize = 1 << 20;
 
 /// How much is written before it is synced: little enough that nobody else's sync waits long.
 const SYNC_BYTES: usize = 8 << 20;
-
-/// The largest frame. A frame holds one batch, and batches are far below this.
-const FRAME_BYTES_MAX: u32 = 1 << 30;
 
 /// The most segments: far more than any disk holds.
 const SEGMENTS_MAX: u32 = 1 << 20;
@@ -220,7 +218,7 @@ impl Input<'_> {
             HeaderAt::Version(found) => return Err(RestoreError::Version { found: found.into() }),
             HeaderAt::Broken => return Err(RestoreError::Damaged("a frame fails its checksum")),
         };
-        if FRAME_BYTES_MAX < header.len || left < u64::from(header.len) {
+        if left < u64::from(header.len) {
             return Err(RestoreError::Damaged("a frame of it is too long"));
         }
         frame.clear();
@@ -322,6 +320,14 @@ impl Builder {
             let frame_header = input.frame(header.salt, left, &mut frame)?;
             left -= u64::from(frame_header.len);
             self.frame(number, output.at + waiting.len() as u64, &frame_header, &frame)?;
+            if WRITE_BYTES <= frame.len() {
+                // Avoid a second copy of a large frame.
+                for piece in waiting.chunks(WRITE_BYTES).chain(frame.chunks(WRITE_BYTES)) {
+                    output.write(piece).map_err(failed)?;
+                }
+                waiting.clear();
+                continue;
+            }
             waiting.extend_from_slice(&frame);
             if WRITE_BYTES <= waiting.len() || left == 0 {
                 output.write(&waiting).map_err(failed)?;
@@ -429,6 +435,7 @@ impl Builder {
             position,
             durable_frame: mark.frame_seq,
             answer_bytes_max: crate::measure::ANSWER_BYTES_MAX,
+            limits: WriteLimits::default(),
             leases,
             tables: self.tables,
             news: News::default(),

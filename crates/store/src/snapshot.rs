@@ -112,11 +112,13 @@ impl Writer<'_> {
         self.put(&part.len().to_le_bytes())?;
         let walked = part.frames(&mut |_, frame| {
             self.frames += 1;
-            self.waiting.extend_from_slice(frame);
-            if self.waiting.len() < WRITE_BYTES {
-                return Ok(());
+            for piece in frame.chunks(WRITE_BYTES) {
+                self.waiting.extend_from_slice(piece);
+                if WRITE_BYTES <= self.waiting.len() {
+                    self.put_waiting().map_err(|error| self.keep(error))?;
+                }
             }
-            self.put_waiting().map_err(|error| self.keep(error))
+            Ok(())
         });
         match (walked, self.failure.take()) {
             (Ok(()), _) => self.put_waiting(),

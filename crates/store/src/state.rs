@@ -1,11 +1,12 @@
 //! The state of the machine and the writes that change it. Everything here runs under the one
 //! lock of the store, on the thread that applies.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{iter, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 
 use crate::{
+    capacity::{WriteLimits, WriteOp},
     error::{Fatal, StoreError},
     frame::Position,
     index::{Hit, KeyEntry, KeyIndex},
@@ -50,6 +51,7 @@ pub(crate) struct State {
     pub(crate) durable_frame: u64,
     /// [`ANSWER_BYTES_MAX`](crate::measure::ANSWER_BYTES_MAX), but in tests.
     pub(crate) answer_bytes_max: usize,
+    pub(crate) limits: WriteLimits,
     pub(crate) leases: LeaseKeys,
     pub(crate) tables: Tables,
     /// What watchers are to be told when the batch is applied.
@@ -64,6 +66,15 @@ impl State {
     /// A refusal has changed nothing. [`StoreError::Fatal`] may have changed anything: the
     /// caller must let nobody see this state again.
     pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, StoreError> {
+        self.apply_within(request, u64::MAX)
+    }
+
+    /// Like [`apply`](Self::apply), but a transaction may copy only `copied_max` value bytes.
+    pub(crate) fn apply_within(
+        &mut self,
+        request: &Request,
+        copied_max: u64,
+    ) -> Result<Response, StoreError> {
         match request {
             Request::Put(put) => {
                 self.check_lease(put)?;
@@ -71,16 +82,20 @@ impl State {
                 if (put.ignore_value || put.ignore_lease) && !is_alive {
                     return Err(StoreError::KeyNotFound);
                 }
+                self.reserve_ops(iter::once(WriteOp::Put(put)), u64::MAX)?;
                 self.write(|write| write.put(put)).map(Response::Put)
             }
             Request::DeleteRange(delete) => {
                 let mut measure = Measure::new(self);
                 measure.delete_range(delete)?;
+                self.reserve_ops(iter::once(WriteOp::Delete(delete)), u64::MAX)?;
                 self.write(|write| write.delete_range(delete)).map(Response::DeleteRange)
             }
             Request::Txn(txn) => {
                 let plan = self.plan(txn)?;
-                self.check_answer(Self::path(txn, &plan))?;
+                let path = Self::path(txn, &plan);
+                self.check_answer(path.iter().copied())?;
+                self.reserve_ops(path.iter().copied().filter_map(WriteOp::of), copied_max)?;
                 let mut response = self.write(|write| write.txn(txn, &plan))?;
                 response.revision = self.position.revision;
                 Ok(Response::Txn(response))
@@ -138,6 +153,7 @@ impl State {
 
     /// Adds a frame that says how far the state goes, if none does.
     pub(crate) fn mark(&mut self) {
+        self.roll_unless_fits(0);
         let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
         self.tail.mark(&self.position, self.durable_frame, &trailer);
     }
@@ -225,20 +241,25 @@ impl Write<'_> {
     pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Fatal> {
         let interest = self.state.news.interest(&request.key);
         let wants_prev = interest.unwrap_or(false);
-        let needs_prev = request.ignore_value || request.ignore_lease;
-        let prev = if needs_prev || wants_prev { self.newest(&request.key)? } else { None };
+        let needs_prev = request.ignore_value || wants_prev;
+        let prev = if needs_prev { self.newest(&request.key)? } else { None };
         let prev_kv = match &prev {
             _ if !request.prev_kv => None,
-            Some(prev) => Some(prev.clone()),
-            None => self.read_prev(&request.key, &Bytes::new())?.pop(),
+            Some(prev) if prev.value.len() <= self.bytes_left => {
+                self.bytes_left -= prev.value.len();
+                Some(prev.clone())
+            }
+            _ => self.read_prev(&request.key, &Bytes::new())?.pop(),
         };
         let value = match &prev {
             Some(prev) if request.ignore_value => prev.value.clone(),
             _ => request.value.clone(),
         };
-        let lease = match &prev {
-            Some(prev) if request.ignore_lease => prev.lease,
-            _ => request.lease,
+        let lease = if request.ignore_lease {
+            let live = self.state.index.get(&request.key).and_then(KeyEntry::live);
+            live.map_or(request.lease, |version| version.lease)
+        } else {
+            request.lease
         };
         let at = self.next();
         let State { index, tail, news, leases, .. } = &mut *self.state;

@@ -11,7 +11,8 @@
 //! under way end where they began.
 //!
 //! Applying touches memory alone: each batch becomes one frame at the end of history, the
-//! position in the log with it. The writer thread takes what is there every `flush_interval` or
+//! position in the log with it. A large batch is split into several frames between commands.
+//! The writer thread takes what is there every `flush_interval` or
 //! `flush_bytes`, writes it and syncs it; until then the replicated log is what keeps it, and
 //! [`Store::durable_applied`] says what may be purged there. Checkpoints of the index and
 //! compaction run on the same thread in small steps.
@@ -68,6 +69,9 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a read starts again because compaction has overtaken it, before it keeps
 /// compaction out. More than one compaction during a read is rare.
 const ATTEMPTS: usize = 3;
+
+/// A batch is split after the command that brings its frame to this size.
+const FRAME_BYTES: usize = 8 << 20;
 
 /// How many fetched values wait to be put back into memory, at most.
 const FETCHED_MAX: usize = 4096;
@@ -138,6 +142,8 @@ pub enum StoreCommand {
     Lease(LeaseCommand),
     /// An update of the metadata table.
     Metadata(MetadataCommand),
+    /// A client request with a limit on copied values. See [`Request::encode_bounded`].
+    Bounded(Request),
 }
 
 impl StoreCommand {
@@ -145,7 +151,7 @@ impl StoreCommand {
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match self {
-            Self::Request(request) => request.needs_space(),
+            Self::Request(request) | Self::Bounded(request) => request.needs_space(),
             Self::Lease(command) => matches!(command, LeaseCommand::Grant { .. }),
             Self::Metadata(_) => false,
         }
@@ -323,7 +329,8 @@ impl Store {
     /// Applies commands that follow each other in the log. `upto` is the index and term of
     /// the last one, or of a later entry that holds no command.
     ///
-    /// Waits for the disk only when too much is pending.
+    /// Waits for the disk only when too much is pending. Each command is atomic. A batch that
+    /// writes a lot becomes visible and durable in parts.
     ///
     /// # Errors
     ///
@@ -370,6 +377,9 @@ impl Store {
     ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
         self.apply_each(batch, upto, |state, index, command| match command {
             StoreCommand::Request(request) => state.apply(request).map(Outcome::Response),
+            StoreCommand::Bounded(request) => {
+                state.apply_within(request, state.limits.copied_bytes).map(Outcome::Response)
+            }
             StoreCommand::Lease(command) => state.apply_lease(index, command).map(Outcome::Lease),
             StoreCommand::Metadata(command) => {
                 state.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
@@ -381,7 +391,9 @@ impl Store {
     /// and no file has to be read. So it is with most writes to single keys.
     #[must_use]
     pub fn is_brief(&self, command: &StoreCommand) -> bool {
-        let StoreCommand::Request(request) = command else { return false };
+        let (StoreCommand::Request(request) | StoreCommand::Bounded(request)) = command else {
+            return false;
+        };
         let Some(shared) = self.live.try_read().map(|live| Arc::clone(&live.shared)) else {
             return false;
         };
@@ -397,11 +409,14 @@ impl Store {
         apply: impl Fn(&mut State, u64, &C) -> Result<Outcome, StoreError>,
     ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
         let shared = self.shared();
-        shared.make_room()?;
+        let frame_bytes = FRAME_BYTES.min(shared.options.pending_bytes_max) as u64;
         let mut responses = Vec::with_capacity(batch.len());
-        let mut state = shared.write_state()?;
-        state.tail.begin();
+        let mut state = shared.begin_frame()?;
         for (index, term, command) in batch {
+            if frame_bytes < state.tail.frame_bytes() + state.tables.changed_bytes() {
+                self.publish_frame(&shared, state);
+                state = shared.begin_frame()?;
+            }
             state.assert_next(*index);
             responses.push(match apply(&mut state, *index, command) {
                 Err(StoreError::Fatal(fatal)) => return Err(shared.fail(fatal)),
@@ -416,6 +431,12 @@ impl Store {
         }
         state.assert_upto(upto.0);
         state.set_applied(upto.0, upto.1);
+        self.publish_frame(&shared, state);
+        Ok(responses)
+    }
+
+    /// Ends the open frame, unlocks the state, and notifies watchers and the writer thread.
+    fn publish_frame(&self, shared: &Shared, mut state: RwLockWriteGuard<'_, State>) {
         state.end_frame();
         state.index.evict();
         let bytes = state.tail.bytes();
@@ -425,7 +446,6 @@ impl Store {
         drop(state);
         publisher.publish(revision, news);
         shared.wake_writer(bytes);
-        Ok(responses)
     }
 
     /// All leases.
@@ -956,6 +976,15 @@ impl Shared {
         }
     }
 
+    /// Applies backpressure, then locks the state and opens a frame.
+    fn begin_frame(&self) -> Result<RwLockWriteGuard<'_, State>, Fatal> {
+        self.make_room()?;
+        let mut state = self.write_state()?;
+        state.roll_unless_fits(0);
+        state.tail.begin();
+        Ok(state)
+    }
+
     /// Waits until not too much is pending.
     fn make_room(&self) -> Result<(), Fatal> {
         let max = self.options.pending_bytes_max;
@@ -1021,7 +1050,7 @@ impl State {
     }
 
     /// Ends the frame of a batch, and counts what it holds.
-    fn end_frame(&mut self) {
+    pub(crate) fn end_frame(&mut self) {
         let (segment, header) = self.tail.segment();
         let trailer = self.tables.take_entries(self.tail.begins_segment());
         let records = self.tail.end(&self.position, self.durable_frame, &trailer);

@@ -52,6 +52,8 @@ pub(crate) struct Tables {
 struct Changed {
     leases: BTreeSet<i64>,
     metadata: BTreeSet<Bytes>,
+    /// An upper bound on their encoded size.
+    bytes: usize,
 }
 
 impl Tables {
@@ -76,6 +78,7 @@ impl Tables {
     pub(crate) fn set_lease(&mut self, id: i64, lease: Option<Lease>) {
         self.replace_lease(id, lease);
         self.changed.leases.insert(id);
+        self.changed.bytes += LEASE_ENTRY_BYTES;
         self.are_used = true;
     }
 
@@ -86,6 +89,7 @@ impl Tables {
         }
         self.replace_metadata(key, value);
         self.changed.metadata.insert(key.clone());
+        self.changed.bytes += metadata_entry_bytes(key, value.unwrap_or_default());
         self.are_used = true;
     }
 
@@ -119,6 +123,11 @@ impl Tables {
     /// The encoded size of a full listing.
     pub(crate) fn listing_bytes(&self) -> u64 {
         ((self.leases.len() + 1) * LEASE_ENTRY_BYTES + self.metadata_bytes) as u64
+    }
+
+    /// An upper bound on the encoded size of the changes since the last frame.
+    pub(crate) fn changed_bytes(&self) -> u64 {
+        self.changed.bytes as u64
     }
 
     /// The size of the frame that [`repeat`](Self::repeat) causes.

@@ -113,6 +113,16 @@ impl Tail {
         self.bytes
     }
 
+    /// The end of the current segment, including the open frame.
+    pub(crate) fn offset(&self) -> u64 {
+        self.open.end()
+    }
+
+    /// The size of the open frame so far.
+    pub(crate) fn frame_bytes(&self) -> u64 {
+        (self.open.bytes.len() - self.frame_start) as u64
+    }
+
     /// The segment that grows.
     pub(crate) fn segment(&self) -> (u32, SegmentHeader) {
         (self.open.segment, self.open.header)
@@ -146,7 +156,7 @@ impl Tail {
         let offset = u32::try_from(before).ok().and_then(|at| self.open.start.checked_add(at));
         Place {
             segment: self.open.segment,
-            offset: offset.expect("a segment is far below 4 GiB"),
+            offset: offset.expect("space in the segment was reserved"),
             len: u32::try_from(len).expect("a record is far below 4 GiB"),
         }
     }
@@ -215,7 +225,7 @@ impl Tail {
         if self.open.bytes.is_empty() {
             return;
         }
-        let start = u32::try_from(self.open.end()).expect("a segment is far below 4 GiB");
+        let start = u32::try_from(self.open.end()).expect("space in the segment was reserved");
         let next = Chunk { segment, header, start, bytes: Vec::new(), last_frame, position };
         self.sealed.push_back(Arc::new(mem::replace(&mut self.open, next)));
     }

@@ -4,7 +4,7 @@
 //! is everything that can refuse the transaction. So when the first operation runs, nothing
 //! but a failing disk can stop the rest, and a refused transaction has changed nothing.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use crate::{
     error::{Fatal, StoreError},
@@ -37,13 +37,7 @@ impl State {
         let plan = self.evaluate(txn)?;
         let path = Self::path(txn, &plan);
         // etcd checks all puts before all ranges, and the first error is the answer.
-        for (position, op) in path.iter().enumerate() {
-            match op {
-                RequestOp::Put(put) => self.check_put(put, &path[..position])?,
-                RequestOp::Empty => return Err(StoreError::KeyNotFound),
-                RequestOp::Range(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => {}
-            }
-        }
+        self.check_puts(&path)?;
         for op in &path {
             if let RequestOp::Range(range) = op {
                 readable_in_txn(range.revision, &self.position)?;
@@ -116,25 +110,40 @@ impl State {
         Ok(is_related(guard.result, order))
     }
 
-    /// Checks a put; `before` is what runs before it.
-    fn check_put(&self, put: &PutRequest, before: &[&RequestOp]) -> Result<(), StoreError> {
-        if put.ignore_value || put.ignore_lease {
-            // A deletion with the range end `\0` may come before a put of the same key. etcd
-            // panics there; here the put finds no key.
-            let earlier = before.iter().rev().find_map(|op| match op {
-                RequestOp::Put(earlier) => (earlier.key == put.key).then_some(true),
-                RequestOp::DeleteRange(delete) => {
-                    let span = Span::new(&delete.key, &delete.range_end);
-                    span.contains(&put.key).then_some(false)
+    /// Checks the puts of `path` in order.
+    fn check_puts(&self, path: &[&RequestOp]) -> Result<(), StoreError> {
+        let needs_key = |put: &PutRequest| put.ignore_value || put.ignore_lease;
+        // The keys that some put needs, and those of them that exist at the current operation.
+        let needed: BTreeSet<&[u8]> = path
+            .iter()
+            .filter_map(|op| match op {
+                RequestOp::Put(put) if needs_key(put) => Some(&put.key[..]),
+                _ => None,
+            })
+            .collect();
+        let mut existing = needed.clone();
+        existing.retain(|key| self.index.get(key).and_then(KeyEntry::live).is_some());
+        for op in path {
+            match op {
+                RequestOp::Put(put) => {
+                    let is_created = needed.contains(&put.key[..]) && existing.insert(&put.key);
+                    if is_created && needs_key(put) {
+                        return Err(StoreError::KeyNotFound);
+                    }
+                    self.check_lease(put)?;
                 }
-                RequestOp::Range(_) | RequestOp::Txn(_) | RequestOp::Empty => None,
-            });
-            let is_alive = || self.index.get(&put.key).is_some_and(|key| key.live().is_some());
-            if !earlier.unwrap_or_else(is_alive) {
-                return Err(StoreError::KeyNotFound);
+                // A deletion with the range end `\0` may come before a put of the same key. etcd
+                // panics there; here the put finds no key.
+                RequestOp::DeleteRange(delete) => {
+                    if let Some(bounds) = Span::new(&delete.key, &delete.range_end).bounds() {
+                        existing.extract_if(bounds, |_| true).for_each(drop);
+                    }
+                }
+                RequestOp::Empty => return Err(StoreError::KeyNotFound),
+                RequestOp::Range(_) | RequestOp::Txn(_) => {}
             }
         }
-        self.check_lease(put)
+        Ok(())
     }
 }
 
