@@ -33,6 +33,9 @@ const STATE_MAGIC: [u8; 8] = *b"KTKSTORE";
 pub(crate) const STATE_BYTES: u64 = 64;
 /// Version 1 was a file of another kind.
 const STATE_VERSION: u32 = 2;
+/// The same layout, once trailers may hold metadata. Earlier releases reject this version instead
+/// of mistaking the metadata for corruption.
+const METADATA_VERSION: u32 = 3;
 /// What version 1 was kept in.
 const FORMER: &str = "events.redb";
 const SEGMENT: &str = "seg";
@@ -74,6 +77,7 @@ pub(crate) struct Files {
 pub(crate) struct Found {
     pub(crate) files: Files,
     pub(crate) mark: DurableMark,
+    pub(crate) has_metadata: bool,
     /// The segments, by their place in history and their generation.
     pub(crate) segments: BTreeMap<(u64, u32), PathBuf>,
     /// The checkpoints, by the last frame that is in them.
@@ -99,30 +103,35 @@ impl Files {
         }
         let mut files = Self { disk, dir: dir.to_owned(), epoch: 1, secret, _lock: lock.into() };
         let state = files.state().read(&*files.disk).map_err(|error| state_error(dir, error))?;
-        let mark = match state {
+        let (mark, has_metadata) = match state {
             Some(state) => {
                 let state = State::decode(&state, dir)?;
                 (files.epoch, files.secret) = (state.epoch, state.secret);
-                state.mark
+                (state.mark, state.has_metadata)
             }
             None if names.iter().any(|name| has_extension(name, SEGMENT)) => {
                 let what = "there are events, and nothing says which of them count";
                 return Err(OpenError::damaged(&dir.join(STATE), 0, what));
             }
             None => {
-                let written = files.write_state(DurableMark::default());
+                let written = files.write_state(DurableMark::default(), false);
                 let written = written.map_err(|fatal| OpenError::from_fatal(dir, fatal))?;
                 if !written {
                     return Err(io(io::ErrorKind::StorageFull.into()));
                 }
-                DurableMark::default()
+                (DurableMark::default(), false)
             }
         };
         // What was renamed before a crash may not be durable yet. What it stands for must not go
         // before it is.
         files.sync_dir().map_err(io)?;
-        let mut found =
-            Found { files, mark, segments: BTreeMap::new(), checkpoints: BTreeMap::new() };
+        let mut found = Found {
+            files,
+            mark,
+            has_metadata,
+            segments: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
+        };
         for name in names {
             found.sort_in(&name).map_err(io)?;
         }
@@ -205,8 +214,8 @@ impl Files {
 
     /// Says, durably, that this epoch counts, and how far it goes for certain. False if there
     /// is no room for that.
-    pub(crate) fn write_state(&self, mark: DurableMark) -> Result<bool, Fatal> {
-        let state = State { epoch: self.epoch, secret: self.secret, mark };
+    pub(crate) fn write_state(&self, mark: DurableMark, has_metadata: bool) -> Result<bool, Fatal> {
+        let state = State { epoch: self.epoch, secret: self.secret, mark, has_metadata };
         match self.state().replace(&*self.disk, &state.encode()) {
             Ok(()) => Ok(true),
             Err(DiskError::NoSpace { .. }) => Ok(false),
@@ -266,12 +275,14 @@ struct State {
     epoch: u64,
     secret: u64,
     mark: DurableMark,
+    has_metadata: bool,
 }
 
 impl State {
     fn encode(&self) -> Vec<u8> {
         let DurableMark { segment_seq, offset, frame_seq } = self.mark;
-        let mut bytes = STATE_VERSION.to_le_bytes().to_vec();
+        let version = if self.has_metadata { METADATA_VERSION } else { STATE_VERSION };
+        let mut bytes = version.to_le_bytes().to_vec();
         for number in [self.epoch, self.secret, segment_seq, offset, frame_seq] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
@@ -281,12 +292,13 @@ impl State {
     fn decode(bytes: &[u8], dir: &Path) -> Result<Self, OpenError> {
         let mut reader = ByteReader::new(bytes);
         let version = reader.u32().unwrap_or_default();
-        if version != STATE_VERSION {
+        if !(STATE_VERSION..=METADATA_VERSION).contains(&version) {
             let path = dir.join(STATE);
-            return Err(OpenError::Version { path, found: version, known: STATE_VERSION });
+            return Err(OpenError::Version { path, found: version, known: METADATA_VERSION });
         }
         let mut parse = || {
             Some(Self {
+                has_metadata: version == METADATA_VERSION,
                 epoch: reader.u64()?,
                 secret: reader.u64()?,
                 mark: DurableMark {

@@ -65,7 +65,7 @@ type Collected = (Key, Version, Place);
 pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, OpenError> {
     let chain = Chain::choose(&found)?;
     let threads = if options.background { 2 } else { 1 };
-    let Found { files, mark, checkpoints, .. } = found;
+    let Found { files, mark, has_metadata, checkpoints, .. } = found;
     let newest = checkpoints.values().next_back();
     let loaded = newest.and_then(|path| {
         load(&files, path, threads, &|seq, generation, end| chain.number(seq, generation, end))
@@ -85,6 +85,7 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
         None => chain.read(mark, &files, None, threads)?.open(&files, &options, None),
     };
     let (state, flushed, torn) = built.expect("every event that was read has its place");
+    let flushed = Flushed { has_metadata, ..flushed };
     if let Some(unfinished) = &chain.unfinished {
         remove(&files, &unfinished.path)?;
     }
@@ -460,6 +461,7 @@ impl Read {
             told_compact_revision: Position::default().compact_revision,
             since_checkpoint: scanned_bytes,
             is_replaced: false,
+            has_metadata: false,
         };
         Some((state, flushed, torn))
     }

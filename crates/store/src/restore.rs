@@ -96,7 +96,7 @@ impl Store {
         let told = {
             // The old state must not say again that it is the one that counts.
             let mut flushed = old.flushed.lock();
-            let told = opened.files.write_state(opened.flushed.mark);
+            let told = opened.files.write_state(opened.flushed.mark, opened.flushed.has_metadata);
             // After an error nobody can say which of the two a restart would find.
             flushed.is_replaced = told.map_err(|fatal| old.fail(fatal))?;
             flushed.is_replaced
@@ -448,6 +448,7 @@ impl Builder {
             told_compact_revision: compact_revision,
             since_checkpoint: 0,
             is_replaced: false,
+            has_metadata: state.tables.had_metadata(),
         };
         let (files, walked) = (self.files, compact_revision);
         Ok(Opened { files, state, flushed, walked, options, torn: None })

@@ -43,6 +43,7 @@ pub(crate) struct Tables {
     hash: u64,
     changed: Changed,
     are_used: bool,
+    had_metadata: bool,
     /// The next trailer must be a full listing.
     must_repeat: bool,
 }
@@ -72,6 +73,11 @@ impl Tables {
     /// Whether either table has ever had an entry. Until then, frames have no trailer.
     pub(crate) fn are_used(&self) -> bool {
         self.are_used
+    }
+
+    /// Whether any metadata entry was written or replayed.
+    pub(crate) fn had_metadata(&self) -> bool {
+        self.had_metadata
     }
 
     /// Stores or deletes a lease, and records the change for the next trailer.
@@ -104,6 +110,7 @@ impl Tables {
 
     /// Copies the key and value, so that the table never keeps a larger buffer alive.
     fn replace_metadata(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.had_metadata = true;
         if let Some(old) = self.metadata.remove(key) {
             self.hash = self.hash.wrapping_sub(metadata_hash(key, &old));
             self.metadata_bytes -= metadata_entry_bytes(key, &old);
@@ -176,7 +183,7 @@ impl Tables {
             } else {
                 let lease = read_lease(&mut reader).ok_or(TRUNCATED)?;
                 match kind {
-                    RESET => *self = Self::default(),
+                    RESET => *self = Self { had_metadata: self.had_metadata, ..Self::default() },
                     PUT_LEASE if lease.id != 0 && 0 < lease.ttl => {
                         self.replace_lease(lease.id, Some(lease));
                     }

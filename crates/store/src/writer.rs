@@ -47,6 +47,8 @@ pub(crate) struct Flushed {
     pub(crate) since_checkpoint: u64,
     /// Another epoch counts: `STATE` is not ours any more.
     pub(crate) is_replaced: bool,
+    /// `STATE` has the format version that allows metadata.
+    pub(crate) has_metadata: bool,
 }
 
 /// Starts the thread. It ends when it is told to stop, or at the first error, which the next
@@ -168,6 +170,14 @@ impl Shared {
         let (Some(first), Some(last)) = (chunks.first(), chunks.last()) else {
             return Ok(Written::Durable);
         };
+        if !flushed.has_metadata && !flushed.is_replaced && self.state.read().tables.had_metadata()
+        {
+            // The format version must be durable before the first frame that needs it.
+            flushed.has_metadata = self.files.write_state(flushed.mark, true)?;
+            if !flushed.has_metadata {
+                return Ok(Written::NoSpace);
+            }
+        }
         let known = self.state.read().segments.get(first.segment).and_then(|held| {
             let segment = held.segment.as_ref()?;
             Some(Arc::clone(segment))
@@ -224,7 +234,7 @@ impl Shared {
     /// Writes down how far everything is durable. A full disk is no error: then it is not told.
     pub(crate) fn tell(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
         let is_due = !flushed.is_replaced && flushed.told != flushed.mark;
-        if is_due && self.files.write_state(flushed.mark)? {
+        if is_due && self.files.write_state(flushed.mark, flushed.has_metadata)? {
             flushed.told = flushed.mark;
         }
         if flushed.told == flushed.mark {

@@ -85,6 +85,30 @@ fn a_table_larger_than_a_segment_is_not_rewritten_for_each_change() {
     assert!(store.size_bytes() < 65_000, "obsolete listings are reclaimed");
 }
 
+#[test]
+fn the_format_version_rises_with_the_first_record() {
+    let version = |disk: &MemoryDisk| disk.bytes(Path::new("/kv/STATE"))[16];
+    let disk = MemoryDisk::default();
+    let store = open(&disk).unwrap();
+    apply(&store, StoreCommand::Lease(LeaseCommand::Grant { id: 1, ttl: 5 }));
+    apply(&store, update(&[("a", None)]));
+    store.flush().unwrap();
+    assert_eq!(version(&disk), 2);
+    apply(&store, update(&[("a", Some("1"))]));
+    store.flush().unwrap();
+    assert_eq!(version(&disk), 3);
+
+    // Older frames still hold the record after it is deleted.
+    apply(&store, update(&[("a", None)]));
+    store.close().unwrap();
+    let (store, mut snapshot) = (open(&disk).unwrap(), Vec::new());
+    store.snapshot().unwrap().write_to(&mut snapshot).unwrap();
+    store.close().unwrap();
+    let target = MemoryDisk::default();
+    open(&target).unwrap().restore((9, 1), &mut &snapshot[..]).unwrap();
+    assert_eq!((version(&disk), version(&target)), (3, 3));
+}
+
 /// The metadata and the hash of the tables.
 type Contents = (Vec<(Bytes, Bytes)>, u64);
 
