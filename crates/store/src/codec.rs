@@ -27,6 +27,7 @@
 #![warn(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
 use bytes::Bytes;
+use kontiki_disk::ByteReader;
 
 use crate::{
     error::DecodeError,
@@ -37,6 +38,7 @@ use crate::{
         RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
     },
     store::StoreCommand,
+    varint,
 };
 
 const VERSION: u8 = 1;
@@ -92,7 +94,7 @@ impl MetadataCommand {
     }
 
     fn decode(body: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(body);
+        let mut input = Input(ByteReader::new(body));
         let changes = input.list(|input| {
             let (key, [has_value, ..]) = (input.bytes()?, input.flags(1)?);
             Ok((key, has_value.then(|| input.bytes()).transpose()?))
@@ -126,7 +128,7 @@ impl LeaseCommand {
                 encode_len(leases.len(), &mut out);
                 for (id, renewed_at) in leases {
                     encode_number(*id, &mut out);
-                    encode_varint(*renewed_at, &mut out);
+                    varint::put(&mut out, *renewed_at);
                 }
             }
         }
@@ -134,7 +136,7 @@ impl LeaseCommand {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(bytes);
+        let mut input = Input(ByteReader::new(bytes));
         let command = match (input.byte()?, input.byte()?) {
             (VERSION, GRANT) => Self::Grant { id: input.number()?, ttl: input.number()? },
             (VERSION, REVOKE) => Self::Revoke { id: input.number()? },
@@ -193,7 +195,7 @@ impl Request {
     }
 
     fn decode_as(expected: u8, bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(bytes);
+        let mut input = Input(ByteReader::new(bytes));
         let version = input.byte()?;
         if version != expected {
             return Err(DecodeError::Version(version));
@@ -227,16 +229,8 @@ fn flags(bits: [bool; 3]) -> u8 {
     bits.iter().rev().fold(0, |byte, bit| (byte << 1) | u8::from(*bit))
 }
 
-fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
-}
-
 fn encode_number(value: i64, out: &mut Vec<u8>) {
-    encode_varint(((value << 1) ^ (value >> 63)).cast_unsigned(), out);
+    varint::put(out, ((value << 1) ^ (value >> 63)).cast_unsigned());
 }
 
 fn encode_bytes(bytes: &[u8], out: &mut Vec<u8>) {
@@ -245,7 +239,7 @@ fn encode_bytes(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 fn encode_len(len: usize, out: &mut Vec<u8>) {
-    encode_varint(u64::try_from(len).expect("a length fits in 64 bits"), out);
+    varint::put(out, u64::try_from(len).expect("a length fits in 64 bits"));
 }
 
 fn encode_put(put: &PutRequest, out: &mut Vec<u8>) {
@@ -336,18 +330,20 @@ fn encode_range(range: &RangeRequest, out: &mut Vec<u8>) {
 }
 
 /// What is left to decode.
-struct Input<'a>(&'a [u8]);
+struct Input<'a>(ByteReader<'a>);
 
 impl Input<'_> {
     /// Returns `decoded` if the input is exhausted.
     fn finish<T>(self, decoded: T) -> Result<T, DecodeError> {
-        if self.0.is_empty() { Ok(decoded) } else { Err(DecodeError::Malformed("trailing bytes")) }
+        if self.0.rest().is_empty() {
+            Ok(decoded)
+        } else {
+            Err(DecodeError::Malformed("trailing bytes"))
+        }
     }
 
     fn byte(&mut self) -> Result<u8, DecodeError> {
-        let (&byte, rest) = self.0.split_first().ok_or(DecodeError::Truncated)?;
-        self.0 = rest;
-        Ok(byte)
+        self.0.u8().ok_or(DecodeError::Truncated)
     }
 
     fn flags(&mut self, known: u8) -> Result<[bool; 3], DecodeError> {
@@ -359,25 +355,7 @@ impl Input<'_> {
     }
 
     fn varint(&mut self) -> Result<u64, DecodeError> {
-        let mut value = 0_u64;
-        for shift in (0..64_u32).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            if shift == 63 && bits > 1 {
-                return Err(DecodeError::Malformed("number over 64 bits"));
-            }
-            value |= bits << shift;
-            if byte & 0x80 == 0 {
-                // A last byte of zero would be a second encoding of the same number.
-                let is_canonical = byte != 0 || shift == 0;
-                return if is_canonical {
-                    Ok(value)
-                } else {
-                    Err(DecodeError::Malformed("padded number"))
-                };
-            }
-        }
-        Err(DecodeError::Malformed("number over 64 bits"))
+        varint::decode(&mut self.0)
     }
 
     fn number(&mut self) -> Result<i64, DecodeError> {
@@ -387,9 +365,7 @@ impl Input<'_> {
 
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or(DecodeError::Truncated)?;
-        self.0 = rest;
-        Ok(Bytes::copy_from_slice(bytes))
+        self.0.bytes(len).map(Bytes::copy_from_slice).ok_or(DecodeError::Truncated)
     }
 
     /// A list. Nothing is reserved ahead: the count is a claim, the items are the proof.

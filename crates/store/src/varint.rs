@@ -3,6 +3,8 @@
 
 use kontiki_disk::ByteReader;
 
+use crate::error::DecodeError;
+
 /// Appends a number.
 pub(crate) fn put(out: &mut Vec<u8>, mut number: u64) {
     if let (Ok(byte), true) = (u8::try_from(number), number < 0x80) {
@@ -25,21 +27,29 @@ pub(crate) fn put(out: &mut Vec<u8>, mut number: u64) {
     out.extend_from_slice(used);
 }
 
-/// Takes a number. `None` if there is none that is whole.
-pub(crate) fn take(reader: &mut ByteReader<'_>) -> Option<u64> {
+/// Decodes a number. Accepts only the shortest encoding, which is what [`put`] writes.
+pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<u64, DecodeError> {
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
-        let byte = reader.u8()?;
+        let byte = reader.u8().ok_or(DecodeError::Truncated)?;
         let bits = u64::from(byte & 0x7F);
         if shift == 63 && 1 < bits {
-            return None;
+            break;
+        }
+        if byte == 0 && shift != 0 {
+            return Err(DecodeError::Malformed("padded number"));
         }
         number |= bits << shift;
         if byte & 0x80 == 0 {
-            return Some(number);
+            return Ok(number);
         }
     }
-    None
+    Err(DecodeError::Malformed("number over 64 bits"))
+}
+
+/// Like [`decode`], for callers that do not report the cause of an error.
+pub(crate) fn take(reader: &mut ByteReader<'_>) -> Option<u64> {
+    decode(reader).ok()
 }
 
 /// Takes a number that fits into less.
