@@ -77,6 +77,16 @@ type Fault = Arc<dyn Fn(&Path, Call) -> Option<io::Error> + Send + Sync>;
 struct Shared {
     state: Mutex<State>,
     fault: Mutex<Option<Fault>>,
+    calls: Mutex<CallCount>,
+    /// Nothing becomes durable, so files are held only once.
+    is_volatile: bool,
+}
+
+/// Counts writes and syncs.
+#[derive(Default)]
+struct CallCount {
+    done: u64,
+    limit: Option<u64>,
 }
 
 impl fmt::Debug for Shared {
@@ -106,6 +116,26 @@ struct Content {
 }
 
 impl MemoryDisk {
+    /// Creates a disk that keeps no durable copy of its files, which halves its memory use.
+    /// Nothing survives a [`crash`](Self::crash).
+    #[must_use]
+    pub fn volatile() -> Self {
+        Self { shared: Arc::new(Shared { is_volatile: true, ..Shared::default() }) }
+    }
+
+    /// Allows `calls` more writes, length changes and syncs. Later ones fail without any effect,
+    /// as after a power failure. `u64::MAX` removes the limit.
+    pub fn fail_after(&self, calls: u64) {
+        let mut count = lock(&self.shared.calls);
+        count.limit = count.done.checked_add(calls);
+    }
+
+    /// Returns how many writes, length changes and syncs have reached the disk.
+    #[must_use]
+    pub fn calls(&self) -> u64 {
+        lock(&self.shared.calls).done
+    }
+
     /// Asks `fault` before each call from now on; its error is that of the call.
     pub fn fail_when(
         &self,
@@ -118,9 +148,19 @@ impl MemoryDisk {
     /// were synced. Of each file there is what was synced, and those of the other sectors for which
     /// `survives` says so, given their number.
     #[must_use]
-    pub fn crash(&self, mut survives: impl FnMut(&Path, usize) -> bool) -> Self {
+    pub fn crash(&self, survives: impl FnMut(&Path, usize) -> bool) -> Self {
+        Self::recover(&lock(&self.shared.state).durable_names, survives)
+    }
+
+    /// Like [`crash`](Self::crash), but directory changes survive even if they were not synced.
+    #[must_use]
+    pub fn crash_keeping_names(&self, survives: impl FnMut(&Path, usize) -> bool) -> Self {
+        Self::recover(&lock(&self.shared.state).names, survives)
+    }
+
+    fn recover(files: &Names, mut survives: impl FnMut(&Path, usize) -> bool) -> Self {
         let mut names = Names::new();
-        for (path, content) in &lock(&self.shared.state).durable_names {
+        for (path, content) in files {
             let mut content = lock(content).clone();
             for sector in mem::take(&mut content.dirty) {
                 if survives(path, sector) {
@@ -132,7 +172,7 @@ impl MemoryDisk {
             names.insert(path.clone(), Arc::new(Mutex::new(content)));
         }
         let state = State { durable_names: names.clone(), names, locks: BTreeSet::new() };
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), fault: Mutex::default() }) }
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), ..Shared::default() }) }
     }
 
     /// What a process sees in a file; `None` if there is none.
@@ -152,6 +192,15 @@ impl MemoryDisk {
             let Content { live, durable, .. } = &mut *content;
             durable.clone_from(live);
         }
+    }
+
+    fn count_call(&self) -> io::Result<()> {
+        let mut count = lock(&self.shared.calls);
+        if count.limit == Some(count.done) {
+            return Err(io::Error::other("injected disk failure"));
+        }
+        count.done += 1;
+        Ok(())
     }
 
     fn ask(&self, path: &Path, call: Call) -> io::Result<()> {
@@ -209,7 +258,11 @@ impl Disk for MemoryDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.count_call()?;
         self.ask(dir, Call::SyncDir)?;
+        if self.shared.is_volatile {
+            return Ok(());
+        }
         let State { names, durable_names, .. } = &mut *lock(&self.shared.state);
         durable_names.retain(|path, _| path.parent() != Some(dir));
         let here = names.iter().filter(|(path, _)| path.parent() == Some(dir));
@@ -250,6 +303,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.disk.count_call()?;
         let (start, len) = (to_usize(offset)?, bytes.len());
         let grows = lock(&self.content).live.len() < start + len;
         let asked = self.ask(Call::Write { offset, len, grows });
@@ -259,8 +313,13 @@ impl DiskFile for MemoryFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.disk.count_call()?;
         let asked = self.ask(Call::Sync);
         let mut content = lock(&self.content);
+        if self.disk.shared.is_volatile {
+            content.dirty.clear();
+            return asked;
+        }
         let len = content.live.len();
         content.durable.resize(len, 0);
         for sector in mem::take(&mut content.dirty) {
@@ -277,6 +336,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.disk.count_call()?;
         self.ask(Call::SetLen)?;
         let len = to_usize(len)?;
         let mut content = lock(&self.content);

@@ -42,7 +42,6 @@
 //! | `watch` | who is told of which writes |
 //! | `snapshot`, `restore` | the whole state as a stream of bytes, and back |
 //! | `export` | backups: keys that leave, and snapshots that are made of them |
-//! | `memory` | a disk for stores that need none |
 //! | `beside` | work for other threads, if there are any |
 
 mod beside;
@@ -61,7 +60,6 @@ mod key;
 mod late;
 mod leases;
 mod measure;
-mod memory;
 mod metadata;
 mod open;
 mod range_end;

@@ -32,7 +32,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kontiki_disk::{Disk, RealDisk};
+use kontiki_disk::{Disk, MemoryDisk, RealDisk};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::{
@@ -42,7 +42,6 @@ use crate::{
     files::{Files, STATE_BYTES},
     late::{Pins, Unread},
     leases::{Lease, LeaseCommand, LeaseResponse},
-    memory::MemoryDisk,
     metadata::MetadataCommand,
     open::Opened,
     read::{FETCHED_BYTES_MAX, Fetched, Selection, readable, readable_in_txn},
@@ -296,7 +295,7 @@ impl Store {
     ///
     /// When the operating system gives no thread.
     pub fn in_memory(options: StoreOptions) -> std::io::Result<Self> {
-        let disk = Arc::new(MemoryDisk::default());
+        let disk = Arc::new(MemoryDisk::volatile());
         Self::open_on(disk, Path::new("/"), options).map_err(|error| match error {
             OpenError::Io { source, .. } => std::io::Error::other(source),
             other => unreachable!("memory is what it is: {other}"),

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+use kontiki_disk::MemoryDisk;
+
 use super::*;
-use crate::{
-    CompactRequest, Outcome, Request, Store, StoreCommand, StoreOptions, memory::MemoryDisk,
-};
+use crate::{CompactRequest, Outcome, Request, Store, StoreCommand, StoreOptions};
 
 fn options() -> StoreOptions {
     StoreOptions {

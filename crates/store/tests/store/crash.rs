@@ -3,7 +3,12 @@
 use std::{path::Path, sync::Arc};
 
 use crate::support::{
-    self, apply_put, disk::MemoryDisk, generate, model::Model, put, quiet, range, read, rng::Rng,
+    self, apply_put,
+    disk::{DiskExt, MemoryDisk},
+    generate,
+    model::Model,
+    put, quiet, range, read,
+    rng::Rng,
 };
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_store::{
@@ -72,7 +77,7 @@ fn apply_atomicity_whenever_the_power_fails() {
         let disk = MemoryDisk::default();
         disk.fail_after(call);
         let durable = open(&disk).map_or(0, |store| run(&store, &commands));
-        let store = open(&disk.crash(&mut rng)).unwrap();
+        let store = open(&disk.crash_randomly(&mut rng)).unwrap();
         let (applied, _) = store.applied();
         assert!(durable <= applied, "{durable} was promised, {applied} is there");
         let expected = hashes[usize::try_from(applied).unwrap()];
@@ -91,13 +96,13 @@ fn a_failed_sync_closes_the_store_for_good() {
     apply_put(&store, "b", "1");
     disk.fail_after(0);
     assert!(store.flush().is_err());
-    disk.mend();
+    disk.fail_after(u64::MAX);
     assert!(store.flush().is_err() && store.check().is_err());
     assert!(store.apply(&[(3, 1, Request::Put(put("c", "1")))], (3, 1)).is_err());
     assert!(matches!(store.range(&range("a", "")), Err(StoreError::Fatal(_))));
     assert_eq!(store.durable_applied(), 1);
     assert!(store.close().is_err());
-    let store = open(&disk.crash(&mut Rng::new(1))).unwrap();
+    let store = open(&disk.crash_randomly(&mut Rng::new(1))).unwrap();
     assert_eq!(read(&store, &range("a", "")).count, 1);
 }
 
@@ -212,7 +217,7 @@ fn a_new_store_survives_the_first_crash() {
     apply_put(&store, "k", "v");
     store.flush().unwrap();
     for seed in 0..20 {
-        let store = open(&disk.crash(&mut Rng::new(seed))).unwrap();
+        let store = open(&disk.crash_randomly(&mut Rng::new(seed))).unwrap();
         assert_eq!(store.applied(), (1, 1));
         assert_eq!(read(&store, &range("k", "")).count, 1);
     }
@@ -228,7 +233,7 @@ fn a_store_that_was_never_finished_is_made_again() {
         disk.fail_after(call);
         drop(open(&disk));
         for seed in 0..4 {
-            let after = disk.crash(&mut Rng::new(seed));
+            let after = disk.crash_randomly(&mut Rng::new(seed));
             let store = open(&after).unwrap();
             assert_eq!((store.applied(), store.revision()), ((0, 0), 1), "call {call}");
             assert_eq!(apply_put(&store, "k", "v"), 2);
@@ -278,16 +283,16 @@ fn leases_survive_two_power_failures_with_compaction_between() {
         support::apply_compact(&store, apply_put(&store, "k", "alive")).unwrap();
         store.flush().unwrap();
         (0..30).for_each(|_| lease(&store, LeaseCommand::Renew { ids: vec![7] }));
-        disk.fail_after(i64::try_from(seed % 16).unwrap());
+        disk.fail_after(seed % 16);
         drop(store.flush()); // fails at one call after the other
 
         let mut rng = Rng::new(seed);
-        let disk = disk.crash(&mut rng);
+        let disk = disk.crash_randomly(&mut rng);
         let restarted = open(&disk).unwrap();
         assert_eq!(restarted.leases().len(), 1);
         while restarted.compact_step().unwrap() {}
         assert_eq!(
-            open(&disk.crash(&mut rng)).unwrap().leases(),
+            open(&disk.crash_randomly(&mut rng)).unwrap().leases(),
             restarted.leases(),
             "seed {seed}"
         );

@@ -5,7 +5,11 @@ use std::{path::Path, sync::Arc};
 use kontiki_disk::Disk;
 use kontiki_store::{OpenError, Store, StoreOptions};
 
-use crate::support::{apply_put, disk::MemoryDisk, quiet, range, read};
+use crate::support::{
+    apply_put,
+    disk::{DiskExt, MemoryDisk},
+    quiet, range, read,
+};
 
 const DIR: &str = "/kv";
 

@@ -8,7 +8,7 @@ use std::{ops::ControlFlow, path::Path, sync::Arc};
 
 use crate::support::{
     self,
-    disk::MemoryDisk,
+    disk::{DiskExt, MemoryDisk},
     generate,
     model::{Model, Past},
     oracle::Oracle,
@@ -169,7 +169,7 @@ impl World {
     fn crash_and_open(&mut self) {
         let durable = self.store().durable_applied();
         let (last, _) = self.store().applied();
-        let after = self.disk.crash(&mut self.rng);
+        let after = self.disk.crash_randomly(&mut self.rng);
         self.disk = after;
         self.open();
         let (applied, _) = self.store().applied();

@@ -7,7 +7,13 @@ use kontiki_store::{
     StoreCommand, StoreOptions,
 };
 
-use crate::support::{self, apply_put, disk::MemoryDisk, put, quiet, rng::Rng, txn};
+use crate::support::{
+    self, apply_put,
+    disk::{DiskExt, MemoryDisk},
+    put, quiet,
+    rng::Rng,
+    txn,
+};
 
 const KEYS: u64 = 8;
 const LAST: u64 = KEYS + 34;
@@ -52,7 +58,7 @@ fn a_large_batch_resumes_after_a_crash_at_any_point() {
         let disk = MemoryDisk::default();
         disk.fail_after(call);
         drop(open(&disk).map(|store| store.apply(&log, (LAST, 1))));
-        let store = open(&disk.crash(&mut rng)).unwrap();
+        let store = open(&disk.crash_randomly(&mut rng)).unwrap();
         store.apply(&log[usize::try_from(store.applied().0).unwrap()..], (LAST, 1)).unwrap();
         assert_eq!(store.hash_kv(0).unwrap(), reference.hash_kv(0).unwrap(), "call {call}");
     }

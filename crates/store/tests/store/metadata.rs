@@ -7,7 +7,12 @@ use kontiki_store::{
     StoreCommand, StoreOptions, WatchRequest,
 };
 
-use crate::support::{self, bytes, compact_fully, disk::MemoryDisk, put, quiet, rng::Rng};
+use crate::support::{
+    self, bytes, compact_fully,
+    disk::{DiskExt, MemoryDisk},
+    put, quiet,
+    rng::Rng,
+};
 
 fn open(disk: &MemoryDisk) -> Result<Store, OpenError> {
     let options = StoreOptions { segment_bytes: 700, checkpoint_bytes: 4000, ..quiet() };
@@ -173,7 +178,7 @@ fn tables_match_the_applied_index_after_two_crashes_at_any_point() {
             disk.fail_after(call);
             let durable = open(&disk).map_or(0, |store| run(&store, &commands));
             for _ in 0..2 {
-                disk = disk.crash(&mut rng);
+                disk = disk.crash_randomly(&mut rng);
                 let store = open(&disk).unwrap();
                 assert!(durable <= store.applied().0);
                 let applied = usize::try_from(store.applied().0).unwrap();

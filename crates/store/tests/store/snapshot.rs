@@ -13,8 +13,12 @@ use std::{
 use kontiki_store::{Request, RestoreError, Store, StoreOptions};
 
 use crate::support::{
-    self, Ends, apply_compact, apply_put, compact_fully, delete, disk::MemoryDisk, generate,
-    model::Model, put, quiet, range, read, rng::Rng,
+    self, Ends, apply_compact, apply_put, compact_fully, delete,
+    disk::{DiskExt, MemoryDisk},
+    generate,
+    model::Model,
+    put, quiet, range, read,
+    rng::Rng,
 };
 
 const DIR: &str = "/kv";
@@ -140,7 +144,7 @@ fn a_crash_leaves_the_old_state_or_the_new() {
         if restored.is_err() && store.check().is_ok() {
             assert_eq!(store.hash_kv(0).unwrap(), old, "the old state is still served");
         }
-        let after = open(&disk.crash(&mut rng));
+        let after = open(&disk.crash_randomly(&mut rng));
         let hash = after.hash_kv(0).unwrap();
         match after.applied() {
             applied if applied == old_at => {
