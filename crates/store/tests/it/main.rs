@@ -14,6 +14,7 @@ mod differential;
 mod export;
 mod faults;
 mod full;
+mod golden;
 mod large_batches;
 mod metadata;
 mod put_delete;

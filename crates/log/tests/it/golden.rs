@@ -1,7 +1,7 @@
 //! Every kind of record, byte for byte, as `docs/log-format.md` shows it.
 //!
 //! A difference is a change of the format: logs that exist could not be read any more. To show
-//! a change that is meant: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test golden`.
+//! a change that is meant: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
 
 use std::{
     env,

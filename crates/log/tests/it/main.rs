@@ -1,0 +1,7 @@
+//! Integration tests of the log.
+
+mod full_disk;
+mod golden;
+mod real_disk;
+mod replay;
+mod torn_sector;
