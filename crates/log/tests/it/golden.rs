@@ -4,35 +4,23 @@
 //! a change that is meant: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
 
 use std::{
-    env,
-    fmt::Write as _,
     fs,
     io::Write as _,
-    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use kontiki_disk::RealDisk;
+use kontiki_golden::{
+    Field,
+    Shown::{Hex, Nothing, Number, Text},
+    check_page, render,
+};
 use kontiki_log::{IdentityRequest, KnownPeers, Log, LogOptions, Snapshots};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, StoreId,
     Term, WriteBatch,
 };
-
-/// A field: what it is called, how many bytes it has, how its value is shown.
-type Field = (&'static str, usize, Shown);
-
-#[derive(Clone, Copy)]
-enum Shown {
-    Number,
-    Hex,
-    Text,
-    /// Bytes speak for themselves.
-    Nothing,
-}
-
-use Shown::{Hex, Nothing, Number, Text};
 
 const SEGMENT: [Field; 13] = [
     ("magic", 8, Text),
@@ -123,34 +111,6 @@ const SNAPSHOT_END: [Field; 5] = [
 ];
 
 const CRC: Field = ("crc of all above", 4, Hex);
-
-/// The bytes in lines of 16 at most, with what they mean.
-fn render(bytes: &[u8], fields: &[Field]) -> String {
-    let mut text = String::new();
-    let mut at = 0;
-    for &(name, len, shown) in fields {
-        let value = &bytes[at..at + len];
-        let mut number = [0; 8];
-        if len <= 8 {
-            number[..len].copy_from_slice(value);
-        }
-        let number = u64::from_le_bytes(number);
-        let mut meaning = match shown {
-            Number => format!("{name} = {number}"),
-            Hex => format!("{name} = {number:#x}"),
-            Text => format!("{name} = {:?}", String::from_utf8_lossy(value)),
-            Nothing => name.to_owned(),
-        };
-        for line in value.chunks(16) {
-            let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
-            writeln!(text, "{at:>4}  {:<47}  {meaning}", hex.join(" ")).expect("into memory");
-            meaning.clear();
-            at += line.len();
-        }
-    }
-    assert_eq!(at, bytes.len(), "the fields take all bytes");
-    text.lines().map(|line| format!("{}\n", line.trim_end())).collect()
-}
 
 fn entry(index: u64, payload: Payload) -> Entry {
     Entry::new(EntryId::new(index, 5), payload)
@@ -328,27 +288,7 @@ fn doc_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/log-format.md")
 }
 
-/// Where the example stands in the page: in a fenced block with its name.
-fn block(page: &str, name: &str) -> Option<Range<usize>> {
-    let begin = format!("```text golden {name}\n");
-    let start = page.find(&begin)? + begin.len();
-    let len = page[start..].find("```")?;
-    Some(start..start + len)
-}
-
 #[test]
 fn every_byte_is_what_the_documentation_says() {
-    let mut page = fs::read_to_string(doc_path()).unwrap();
-    let is_update = env::var_os("UPDATE_GOLDEN").is_some();
-    for (name, rendered) in examples() {
-        let Some(place) = block(&page, name) else { panic!("no example of {name}") };
-        if is_update {
-            page.replace_range(place, &rendered);
-        } else {
-            assert_eq!(page[place], rendered, "{name}: the format has changed");
-        }
-    }
-    if is_update {
-        fs::write(doc_path(), page).unwrap();
-    }
+    check_page(&doc_path(), &examples());
 }

@@ -6,30 +6,18 @@
 #![expect(clippy::disallowed_methods, reason = "the files are looked at from outside")]
 
 use std::{
-    env,
-    fmt::Write as _,
     fs,
-    ops::Range,
     path::{Path, PathBuf},
 };
 
+use kontiki_golden::{
+    Field,
+    Shown::{Hex, Nothing, Number, Text},
+    check_page, render,
+};
 use kontiki_store::{
     CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest, Request, Store, StoreOptions,
 };
-
-/// A field: what it is called, how many bytes it has, how its value is shown.
-type Field = (&'static str, usize, Shown);
-
-#[derive(Clone, Copy)]
-enum Shown {
-    Number,
-    Hex,
-    Text,
-    /// Bytes speak for themselves.
-    Nothing,
-}
-
-use Shown::{Hex, Nothing, Number, Text};
 
 const STATE: [Field; 10] = [
     ("magic", 8, Text),
@@ -110,34 +98,6 @@ const BLOCK: [Field; 3] = [
 
 const CRC: Field = ("crc of all above", 4, Hex);
 
-/// The bytes in lines of 16 at most, with what they mean.
-fn render(bytes: &[u8], fields: &[Field]) -> String {
-    let mut text = String::new();
-    let mut at = 0;
-    for &(name, len, shown) in fields {
-        let value = &bytes[at..at + len];
-        let mut number = [0; 8];
-        if len <= 8 {
-            number[..len].copy_from_slice(value);
-        }
-        let number = u64::from_le_bytes(number);
-        let mut meaning = match shown {
-            Number => format!("{name} = {number}"),
-            Hex => format!("{name} = {number:#x}"),
-            Text => format!("{name} = {:?}", String::from_utf8_lossy(value)),
-            Nothing => name.to_owned(),
-        };
-        for line in value.chunks(16) {
-            let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
-            writeln!(text, "{at:>4}  {:<47}  {meaning}", hex.join(" ")).unwrap();
-            meaning.clear();
-            at += line.len();
-        }
-    }
-    assert_eq!(at, bytes.len(), "the fields take all bytes");
-    text.lines().map(|line| format!("{}\n", line.trim_end())).collect()
-}
-
 fn open(dir: &Path) -> Store {
     let options = StoreOptions { secret: 7, background: false, ..StoreOptions::default() };
     Store::open(dir, options).unwrap()
@@ -217,31 +177,13 @@ fn fixture() -> PathBuf {
     root().join("tests/fixtures/format-2")
 }
 
-/// Where the example stands in the page: in a fenced block with its name.
-fn block(page: &str, name: &str) -> Option<Range<usize>> {
-    let begin = format!("```text golden {name}\n");
-    let start = page.find(&begin)? + begin.len();
-    let len = page[start..].find("```")?;
-    Some(start..start + len)
-}
-
 #[test]
 fn every_byte_is_what_the_documentation_says() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path());
     let path = root().join("../../docs/store-format.md");
-    let mut page = fs::read_to_string(&path).unwrap();
-    let is_update = env::var_os("UPDATE_GOLDEN").is_some();
-    for (name, rendered) in examples(dir.path()) {
-        let Some(place) = block(&page, name) else { panic!("no example of {name}") };
-        if is_update {
-            page.replace_range(place, &rendered);
-        } else {
-            assert_eq!(page[place], rendered, "{name}: the format has changed");
-        }
-    }
-    if is_update {
-        fs::write(path, page).unwrap();
+    check_page(&path, &examples(dir.path()));
+    if kontiki_golden::is_update() {
         fs::create_dir_all(fixture()).unwrap();
         for name in FILES {
             fs::copy(dir.path().join(name), fixture().join(name)).unwrap();
