@@ -464,8 +464,8 @@ pub(crate) const MUTANTS: &[Mutant] = &[
         name: "take the frame that has all leases for torn (pitfall D7)",
         file: "crates/store/src/compaction.rs",
         patches: &[(
-            "let has_leases = self.state.read().leases.are_used();",
-            "let has_leases = self.state.read().leases.are_used() && self.options.segment_bytes == 0;",
+            "let has_tables = self.state.read().tables.are_used();",
+            "let has_tables = self.state.read().tables.are_used() && self.options.segment_bytes == 0;",
         )],
     },
     Mutant {
@@ -488,7 +488,7 @@ pub(crate) const MUTANTS: &[Mutant] = &[
         name: "forget a position without events",
         file: "crates/store/src/tail.rs",
         patches: &[(
-            "if self.open.position != *position || !leases.is_empty() {",
+            "if self.open.position != *position || !trailer.is_empty() {",
             "if self.open.position.revision != position.revision {",
         )],
     },

@@ -212,6 +212,6 @@ fn many_leases_leave_room_in_a_segment() {
         let put = PutRequest { key, value: "v".into(), ..PutRequest::default() };
         store.apply(&[(index, 1, Request::Put(put))], (index, 1)).unwrap();
     }
-    let leases = 100 * crate::tables::LEASE_ENTRY_BYTES as u64;
+    let leases = 100 * LEASE_ENTRY_BYTES as u64;
     assert!(settle() < written + 20 * leases, "all leases are written with each command");
 }
