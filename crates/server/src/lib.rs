@@ -33,80 +33,34 @@
 //! }
 //! ```
 //!
-//! Inside: `sockets` binds the addresses, `protection` knows which are encrypted, `listener` serves connections, `handshakes` has those of TLS take turns, `hang_up` notices HTTP/1 clients that have gone, `http2_fields` lets through
-//! what etcd's clients send and HTTP/2 forbids, `write_buffer` gathers what they are sent, `routes` knows which method is answered where,
-//! `service` is what they share, `grpc` turns bytes into messages and back, `kv`, `watch`, `leases`, `locks`, `cluster`, `maintenance` and `health` answer, `gateway`
-//! speaks JSON to them, `http` and `metrics` answer what is not gRPC, `page` is the live page, `trace` knows what each call is about and where its time goes, and
-//! `slow_log` tells of those that take too long, `top` of who asks for the most (`heavy_hitters`), `apply_counts` counts what was applied,
-//! `backup` writes and reads what `etcdutl` does, `auth` knows users and roles, and what each call needs, `from_wire` and `to_wire` translate, `machine` applies what was committed, `scrub` looks for damage, `repair` moves a damaged
-//! store aside and `alarms` tells of it, `background` does what no call asks for, `auto_compaction` forgets history, `reserve` keeps
-//! space for that, `data_dir` is the layout on disk, `faults` are troubles on purpose. Only [`status`] knows etcd's error texts.
+//! The crate is layered; `ARCHITECTURE.md` in the repository describes each layer. Only [`status`]
+//! contains etcd's error strings.
 
-mod alarms;
-mod apply_counts;
-mod auth;
-mod auto_compaction;
-mod background;
-mod backup;
-mod budget;
-mod buffers;
-mod cluster;
+mod api;
 mod config;
-mod connections;
-mod data_dir;
-mod downgrade;
-mod faults;
-mod features;
-mod from_wire;
-mod gateway;
-mod grpc;
-mod handshakes;
-mod hang_up;
-mod health;
-mod heavy_hitters;
-mod http;
-mod http2_fields;
-mod kv;
-mod leases;
-mod listener;
-mod locks;
-mod machine;
-mod maintenance;
-mod members;
-mod memory;
-pub mod metrics;
-mod options;
-pub mod page;
-mod protection;
+mod net;
 pub mod proto;
-mod range_stream;
-mod rebuild;
-mod repair;
-mod reserve;
-mod routes;
-mod scrub;
 mod server;
-mod service;
-mod slow_log;
-mod sockets;
+mod state;
 pub mod status;
-mod to_wire;
-mod top;
-mod trace;
-mod troubles;
-mod wake_ups;
-mod watch;
-mod write_buffer;
+mod storage;
+mod tasks;
+mod telemetry;
 
-pub use auth::JwtOptions;
-pub use auto_compaction::AutoCompaction;
-pub use backup::{BackupError, BackupSummary, Restore, Restored};
-pub use config::{ConfigError, ServerConfig};
-pub use faults::Faults;
-pub use features::Outgrown;
+pub use api::{
+    backup::{BackupError, BackupSummary, Restore, Restored},
+    http::page,
+    maintenance::API_VERSION,
+};
+pub use config::{
+    ConfigError, ServerConfig, faults::Faults, features::Outgrown, options::ServerOptions,
+};
 pub use kontiki_tls as tls;
-pub use maintenance::API_VERSION;
-pub use options::ServerOptions;
-pub use rebuild::{Rebuild, RebuildError, Rebuilt, Survivor};
-pub use repair::RepairError;
-pub use server::{RecoverError, RunningServer, Server, ServerFault, ShutdownError, StartError};
+pub use server::{
+    RecoverError, RunningServer, Server, ServerFault, ShutdownError, StartError,
+    rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
+};
+pub use state::auth::JwtOptions;
+pub use storage::repair::RepairError;
+pub use tasks::auto_compaction::AutoCompaction;
+pub use telemetry::metrics;

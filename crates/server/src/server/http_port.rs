@@ -7,8 +7,8 @@ use kontiki_tls::Tls;
 
 use crate::{
     RunningServer, StartError, config,
-    listener::{self, Manner},
-    sockets,
+    net::sockets,
+    server::listener::{self, Manner},
 };
 
 impl RunningServer {

@@ -13,7 +13,7 @@ use tokio::{
     time,
 };
 
-use crate::{RunningServer, StartError, config, http, service::Service, sockets};
+use crate::{RunningServer, StartError, api::http, config, net::sockets, state::service::Service};
 
 /// Whoever asks says what for within this time, and may be silent for as long in between.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);

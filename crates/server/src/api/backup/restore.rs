@@ -1,0 +1,442 @@
+//! A new cluster from a backup: each of its first servers is given the same file, and begins with the same
+//! state.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fs::{self, File},
+    hash::{BuildHasher as _, RandomState},
+    io::{self, Seek as _, SeekFrom},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki::{
+    Disk, EntryId, IdentityRequest, LogError, LogOptions, Membership, NodeId, RealDisk, StoreId,
+    begin_after,
+};
+use kontiki_store::{OpenError, RestoreError, SnapshotBuilder, Store, StoreOptions, StoredEvent};
+use prost::Message as _;
+
+use super::{BoltReader, KeptLease, SUM_BYTES, sum_of};
+use crate::{
+    ConfigError, ServerConfig, StartError,
+    config::Birth,
+    proto::mvccpb,
+    state::auth::Saved,
+    storage::data_dir::{self, Restoring, log_dir, store_dir},
+};
+
+/// Why a backup cannot be read or restored. No server starts in a directory that is half filled; the
+/// next restore fills it anew.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The file cannot be read, or is none.
+    #[error("{}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// The file is not what was saved.
+    #[error("{} is damaged or cut short: its checksum is wrong", path.display())]
+    Sum {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The file ends without a checksum.
+    #[error(
+        "{} has no checksum: it was copied from a data directory, not saved; --skip-hash-check takes \
+         it all the same", path.display()
+    )]
+    NoSum {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The data directory is in use.
+    #[error("{} has data already: give the server a new directory", dir.display())]
+    Occupied {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// The data directory is being filled at this moment.
+    #[error("another restore is at work in {}", dir.display())]
+    Busy {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// A setting is wrong.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The data directory cannot be made.
+    #[error(transparent)]
+    DataDir(#[from] StartError),
+    /// The store cannot be made.
+    #[error("cannot make the store")]
+    Open(#[source] OpenError),
+    /// The store does not take what is in the backup.
+    #[error("cannot fill the store")]
+    Store(#[source] RestoreError),
+    /// The log cannot be made.
+    #[error("cannot make the log")]
+    Log(#[source] LogError),
+}
+
+/// What is in a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupSummary {
+    /// Of all that is in it, as etcdutl computes it.
+    pub hash: u32,
+    /// The revision of the newest change.
+    pub revision: i64,
+    /// Keys that are there.
+    pub total_keys: u64,
+    /// Bytes, without the checksum.
+    pub total_size: u64,
+    /// What wrote it, if it says so.
+    pub version: String,
+}
+
+impl BackupSummary {
+    /// Reads a backup from front to back.
+    ///
+    /// # Errors
+    ///
+    /// When it cannot be read, or its checksum is wrong.
+    pub fn of(path: &Path) -> Result<Self, BackupError> {
+        let (reader, total_size) = open(path, true)?;
+        let failed = |source| BackupError::Read { path: path.to_owned(), source };
+        let mut buckets = Vec::new();
+        let listed = reader.buckets(&mut |name, place| {
+            buckets.push((name.to_vec(), place.to_vec()));
+            Ok(())
+        });
+        listed.map_err(failed)?;
+        let mut summary =
+            Self { hash: 0, revision: 0, total_keys: 0, total_size, version: String::new() };
+        let mut keys = HashSet::new();
+        for (name, place) in buckets {
+            summary.hash = crc32c::crc32c_append(summary.hash, &name);
+            let read = reader.pairs(&place, &mut |key, value| {
+                summary.hash = crc32c::crc32c_append(summary.hash, key);
+                summary.hash = crc32c::crc32c_append(summary.hash, value);
+                if name == b"key" {
+                    let (main, _, is_deletion) = revision(key)?;
+                    summary.revision = main;
+                    let kv = mvccpb::KeyValue::decode(value)?;
+                    if is_deletion {
+                        keys.remove(&kv.key)
+                    } else {
+                        keys.insert(kv.key)
+                    };
+                }
+                if name == b"meta" && key == b"storageVersion" {
+                    summary.version = String::from_utf8_lossy(value).into_owned();
+                }
+                Ok(())
+            });
+            read.map_err(failed)?;
+        }
+        summary.total_keys = keys.len() as u64;
+        Ok(summary)
+    }
+}
+
+/// The pages of a backup whose checksum is right, and how long they are.
+fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> {
+    let failed = |source| BackupError::Read { path: path.to_owned(), source };
+    let mut file = File::open(path).map_err(failed)?;
+    let metadata = file.metadata().map_err(failed)?;
+    if metadata.is_dir() {
+        return Err(failed(io::ErrorKind::IsADirectory.into()));
+    }
+    let length = metadata.len();
+    let length = match length % 512 {
+        SUM_BYTES => {
+            let pages = length - SUM_BYTES;
+            let sum = sum_of(&file, pages).map_err(failed)?;
+            let mut told = Vec::new();
+            file.seek(SeekFrom::Start(pages)).map_err(failed)?;
+            io::Read::read_to_end(&mut file, &mut told).map_err(failed)?;
+            if sum != told {
+                return Err(BackupError::Sum { path: path.to_owned() });
+            }
+            pages
+        }
+        0 if 0 < length && !needs_sum => length,
+        0 if 0 < length => return Err(BackupError::NoSum { path: path.to_owned() }),
+        _ => return Err(BackupError::Sum { path: path.to_owned() }),
+    };
+    Ok((BoltReader::new(file, length).map_err(failed)?, length))
+}
+
+/// Revision and place of a key, and whether it was deleted there.
+fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
+    let wrong = || io::Error::new(io::ErrorKind::InvalidData, "a revision makes no sense");
+    let (main, rest) = key.split_first_chunk().ok_or_else(wrong)?;
+    let (place, rest) = rest.get(1..).and_then(<[u8]>::split_first_chunk).ok_or_else(wrong)?;
+    let main = i64::from_be_bytes(*main);
+    let place = u32::try_from(i64::from_be_bytes(*place)).map_err(|_| wrong())?;
+    let is_sound = (1..i64::MAX / 4).contains(&main) && matches!(rest, [] | b"t");
+    if is_sound { Ok((main, place, !rest.is_empty())) } else { Err(wrong()) }
+}
+
+/// Makes the data directory of one of the first servers of a new cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Restore {
+    /// The backup.
+    pub path: PathBuf,
+    /// The settings that the server will be started with.
+    pub config: ServerConfig,
+    /// The new cluster goes on so many revisions later: clients may have seen some that are lost.
+    pub bump_revision: i64,
+    /// Takes a file that was copied from the data directory of an etcd.
+    pub skip_hash_check: bool,
+}
+
+/// What was restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The revision that the cluster begins with.
+    pub revision: i64,
+    /// How many keys there are.
+    pub keys: u64,
+}
+
+/// What a backup has beside its keys.
+struct Found {
+    /// The last change of each key that is there.
+    newest: BTreeMap<Vec<u8>, (i64, u32)>,
+    revision: i64,
+    leases: Vec<(i64, i64)>,
+    saved: Saved,
+}
+
+impl Restore {
+    /// The restoration of a backup for a server with these settings.
+    #[must_use]
+    pub fn new(path: PathBuf, config: ServerConfig) -> Self {
+        Self { path, config, bump_revision: 1_000_000_000, skip_hash_check: false }
+    }
+
+    /// Reads all of the backup, then makes the directory. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError`].
+    pub fn run(&self) -> Result<Restored, BackupError> {
+        self.run_for(std::slice::from_ref(&self.config), &mut |_, _| {})
+    }
+
+    /// The same for several servers of the cluster, with these settings instead of
+    /// [`config`](Self::config). None of them starts before all directories are there. `tell` hears how much
+    /// of all the work is done.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError`].
+    pub fn run_for(
+        &self,
+        servers: &[ServerConfig],
+        tell: &mut dyn FnMut(u64, u64),
+    ) -> Result<Restored, BackupError> {
+        let mut founders = Vec::new();
+        for config in servers {
+            let Birth::Founder { me, voters } = config.check(false)?.birth else {
+                let why = "must be new: only the first servers of a cluster begin with a backup";
+                return Err(ConfigError::new("initial-cluster-state", why).into());
+            };
+            founders.push((Self { config: config.clone(), ..self.clone() }, me, voters));
+        }
+        let failed = |source| BackupError::Read { path: self.path.clone(), source };
+        let (reader, length) = open(&self.path, !self.skip_hash_check)?;
+        // Once to find the keys, and for each server once to write them and once to read that again.
+        let all = length * (1 + 2 * founders.len() as u64);
+        let mut meter = Meter { done: 0, all, tell };
+        let found = find(&reader, &mut meter).map_err(failed)?;
+        let begun = founders.iter().map(|(one, ..)| one.begin());
+        let begun: Vec<Restoring> = begun.collect::<Result<_, _>>()?;
+        for (at, (one, me, voters)) in (0..).zip(&founders) {
+            meter.reach(length * (1 + 2 * at));
+            one.make(&reader, length, &found, (*me, voters), &mut meter)?;
+        }
+        for (restoring, (one, ..)) in begun.into_iter().zip(&founders) {
+            restoring.finish().map_err(|source| one.in_data_dir(source))?;
+        }
+        meter.reach(all);
+        let keys = found.newest.len() as u64;
+        Ok(Restored { revision: found.revision + self.bump_revision, keys })
+    }
+
+    fn in_data_dir(&self, source: io::Error) -> BackupError {
+        StartError::DataDir { path: self.config.data_dir.clone(), source }.into()
+    }
+
+    /// Takes the directory, if there is nothing in it.
+    fn begin(&self) -> Result<Restoring, BackupError> {
+        let dir = &self.config.data_dir;
+        let begun = Restoring::begin(dir).map_err(|source| match source.kind() {
+            io::ErrorKind::WouldBlock => BackupError::Busy { dir: dir.clone() },
+            _ => self.in_data_dir(source),
+        });
+        begun?.ok_or_else(|| BackupError::Occupied { dir: dir.clone() })
+    }
+
+    /// Fills the directory of one server.
+    fn make(
+        &self,
+        reader: &BoltReader,
+        length: u64,
+        found: &Found,
+        (me, voters): (u64, &[(u64, String)]),
+        meter: &mut Meter<'_>,
+    ) -> Result<(), BackupError> {
+        let data_dir = &self.config.data_dir;
+        data_dir::prepare(data_dir, None)?;
+        let begin = self.fill_store(reader, found, meter)?;
+        let voters: Vec<(NodeId, &str)> =
+            voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())).collect();
+        let genesis = Membership::of_voters(voters);
+        // The same for all who begin with this file, and another one than before.
+        let known = (&self.config.initial_cluster_token, length, found.revision, &genesis);
+        let identity = IdentityRequest {
+            cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()),
+            node: NodeId(me),
+            genesis,
+            new_store: StoreId(RandomState::new().hash_one(data_dir)),
+        };
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        let options =
+            LogOptions { segment_bytes: self.config.log_segment_bytes, ..LogOptions::default() };
+        begin_after(&disk, &log_dir(data_dir), &identity, begin, options).map_err(BackupError::Log)
+    }
+
+    fn fill_store(
+        &self,
+        reader: &BoltReader,
+        found: &Found,
+        meter: &mut Meter<'_>,
+    ) -> Result<EntryId, BackupError> {
+        let failed = |source| BackupError::Read { path: self.path.clone(), source };
+        let data_dir = &self.config.data_dir;
+        let path = data_dir.join("restore.tmp");
+        let made = File::options().read(true).write(true).create_new(true).open(&path);
+        let made = made.and_then(|file| fs::remove_file(&path).map(|()| file));
+        let file = made.map_err(|source| StartError::DataDir { path, source })?;
+        let written = write_snapshot(file, reader, found, self.bump_revision, meter);
+        let (file, at) = written.map_err(|source| match source.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                StartError::DataDir { path: data_dir.clone(), source }.into()
+            }
+            _ => failed(source),
+        })?;
+        let options = StoreOptions { background: false, ..StoreOptions::default() };
+        let store = Store::open(&store_dir(data_dir), options).map_err(BackupError::Open)?;
+        store.restore(at, &mut Metered { file, meter }).map_err(BackupError::Store)?;
+        store.finish().map_err(|fatal| BackupError::Store(fatal.into()))?;
+        Ok(EntryId::new(at.0, at.1))
+    }
+}
+
+/// How much of the work is done, in bytes.
+struct Meter<'a> {
+    done: u64,
+    all: u64,
+    tell: &'a mut dyn FnMut(u64, u64),
+}
+
+impl Meter<'_> {
+    fn add(&mut self, bytes: usize) {
+        self.reach(self.done + bytes as u64);
+    }
+
+    fn reach(&mut self, done: u64) {
+        self.done = done.min(self.all);
+        (self.tell)(self.done, self.all);
+    }
+}
+
+struct Metered<'a, 'b> {
+    file: File,
+    meter: &'a mut Meter<'b>,
+}
+
+impl io::Read for Metered<'_, '_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.read(into)?;
+        self.meter.add(read);
+        Ok(read)
+    }
+}
+
+/// Looks through a backup, and remembers which events are of keys that are there.
+fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
+    let mut found =
+        Found { newest: BTreeMap::new(), revision: 1, leases: Vec::new(), saved: Saved::default() };
+    reader.bucket("key", &mut |key, value| {
+        meter.add(key.len() + value.len());
+        let (main, place, is_deletion) = revision(key)?;
+        found.revision = found.revision.max(main);
+        let kv = mvccpb::KeyValue::decode(value)?;
+        if is_deletion {
+            found.newest.remove(&kv.key[..]);
+        } else {
+            found.newest.insert(kv.key.to_vec(), (main, place));
+        }
+        Ok(())
+    })?;
+    reader.bucket("meta", &mut |key, value| {
+        if key == b"finishedCompactRev" || key == b"scheduledCompactRev" {
+            found.revision = found.revision.max(revision(value)?.0);
+        }
+        Ok(())
+    })?;
+    reader.bucket("lease", &mut |_, value| {
+        let lease = KeptLease::decode(value)?;
+        if lease.id != 0 && 0 < lease.ttl {
+            found.leases.push((lease.id, lease.ttl));
+        }
+        Ok(())
+    })?;
+    for bucket in ["auth", "authUsers", "authRoles"] {
+        reader.bucket(bucket, &mut |key, value| found.saved.read(bucket, key, value))?;
+    }
+    Ok(found)
+}
+
+/// The keys of a backup as a snapshot of a store.
+fn write_snapshot(
+    file: File,
+    reader: &BoltReader,
+    found: &Found,
+    bump_revision: i64,
+    meter: &mut Meter<'_>,
+) -> io::Result<(File, (u64, u64))> {
+    let revision = found.revision.saturating_add(bump_revision);
+    let mut snapshot = SnapshotBuilder::new(file, revision, found.leases.iter().copied())?;
+    let is_there = |lease: i64| found.leases.iter().any(|(id, _)| *id == lease);
+    let mut last = (0, 0);
+    reader.bucket("key", &mut |key, value| {
+        meter.add(key.len() + value.len());
+        let (main, place, _) = self::revision(key)?;
+        let kv = mvccpb::KeyValue::decode(value)?;
+        if found.newest.get(&kv.key[..]) != Some(&(main, place)) {
+            return Ok(());
+        }
+        last = (main, place);
+        let event = StoredEvent::new(&kv.key, &kv.value, main)
+            .with_history(kv.create_revision, kv.version)
+            .with_lease(if is_there(kv.lease) { kv.lease } else { 0 });
+        snapshot.put(event, place)
+    })?;
+    if found.saved != Saved::default() {
+        let value = found.saved.encode_to_vec();
+        let (main, place) = if last.0 == revision { (last.0, last.1 + 1) } else { (revision, 0) };
+        snapshot.put(StoredEvent::new(&[], &value, main).with_history(main, 1), place)?;
+    }
+    snapshot.finish()
+}

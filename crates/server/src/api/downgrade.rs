@@ -1,0 +1,113 @@
+//! `Maintenance.Downgrade`: whether the servers can go back to the version before, one by one.
+//!
+//! They can as long as the cluster's feature level is one that the version before knows. `ENABLE`
+//! keeps the level there, also when all servers know more, until `CANCEL`. The target is a version of
+//! etcd's API, as etcd's tools name it: one minor version below the present one.
+
+use kontiki::Change;
+
+use crate::{
+    api::{cluster, maintenance::API_VERSION},
+    config::features,
+    net::grpc::Received,
+    proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
+    state::{members::Member, service::Service},
+    status::{self, Failure, Refusal},
+};
+
+/// `Maintenance.Downgrade`.
+pub(crate) async fn downgrade(
+    service: &Service,
+    call: Received<pb::DowngradeRequest>,
+) -> Result<pb::DowngradeResponse, Failure> {
+    let action = call.message.action();
+    if action == DowngradeAction::Cancel {
+        change(service, |members| {
+            let is_under_way = members.iter().any(|member| !member.downgrade_target.is_empty());
+            if is_under_way { Ok(String::new()) } else { Err(Refusal::NoDowngrade.into()) }
+        })
+        .await?;
+        tracing::info!("a downgrade was cancelled: the feature level may rise again");
+        return Ok(answer(service));
+    }
+    service.raft.read_barrier().await?;
+    let target = target(&call.message.version)?;
+    let check = |members: &[Member]| {
+        if members.iter().any(|member| !member.downgrade_target.is_empty()) {
+            return Err(Refusal::DowngradeInProgress.into());
+        }
+        let (level, _) = service.roster.levels();
+        if features::PREVIOUS_LEVEL < level {
+            return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
+        }
+        Ok(target.clone())
+    };
+    if action == DowngradeAction::Enable {
+        change(service, check).await?;
+        tracing::info!(target, "a downgrade was enabled: the feature level stays as it is");
+    } else {
+        check(&service.roster.members())?;
+    }
+    Ok(answer(service))
+}
+
+fn answer(service: &Service) -> pb::DowngradeResponse {
+    let version = minor(API_VERSION).map_or_else(String::new, |(major, minor)| {
+        format!("{major}.{minor}") // etcd leaves out the patch
+    });
+    pb::DowngradeResponse { header: Some(service.header(service.store.revision())), version }
+}
+
+/// Writes the target, or that there is none, into the record of each member.
+async fn change(
+    service: &Service,
+    target: impl Fn(&[Member]) -> Result<String, Failure>,
+) -> Result<(), Failure> {
+    let plan = |members: &[Member]| {
+        let downgrade_target = target(members)?;
+        let changed = members.iter().filter(|member| member.downgrade_target != downgrade_target);
+        let update = |member: &Member| -> Change {
+            let downgrade_target = downgrade_target.clone();
+            service.roster.update(&Member { downgrade_target, ..member.clone() })
+        };
+        Ok(changed.map(update).collect())
+    };
+    cluster::change_all(service, plan).await.map(drop)
+}
+
+/// The target in full, `3.5.0` for `3.5`.
+fn target(text: &str) -> Result<String, Refusal> {
+    let target = minor(text).ok_or(Refusal::WrongDowngradeFormat)?;
+    let allowed = minor(API_VERSION).map(|(major, minor)| (major, minor.saturating_sub(1)));
+    if Some(target) != allowed {
+        return Err(Refusal::InvalidDowngradeTarget);
+    }
+    Ok(format!("{}.{}.0", target.0, target.1))
+}
+
+/// Major and minor version of `3.5` or `3.5.0`.
+fn minor(text: &str) -> Option<(u64, u64)> {
+    let mut parts = text.splitn(3, '.').map(|part| part.parse().ok());
+    let (major, minor) = (parts.next()??, parts.next()??);
+    match parts.next() {
+        Some(None) => None,
+        _ => Some((major, minor)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_is_one_minor_version_lower() {
+        assert_eq!(target("3.5"), Ok("3.5.0".to_owned()));
+        assert_eq!(target("3.5.9"), Ok("3.5.0".to_owned()));
+        for other in ["3.4", "3.6", "3.7.0", "2.5"] {
+            assert_eq!(target(other), Err(Refusal::InvalidDowngradeTarget), "{other}");
+        }
+        for wrong in ["", "3", "3.", "x", "3.x", "3.5.x", "v3.5"] {
+            assert_eq!(target(wrong), Err(Refusal::WrongDowngradeFormat), "{wrong}");
+        }
+    }
+}

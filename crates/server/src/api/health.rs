@@ -1,0 +1,90 @@
+//! The service `grpc.health.v1.Health`: whether calls may be sent to this server.
+//!
+//! They may from its start until it stops. As in etcd, a lost quorum changes nothing: supervisors
+//! restart a server that is not healthy, and that brings no quorum back. Whether keys can be read
+//! and written is what `/readyz` tells. Only the server as a whole has a health, under the empty
+//! name.
+
+use std::{collections::BTreeMap, pin::Pin};
+
+use prost::Message;
+use tokio::sync::watch;
+use tokio_stream::{Stream, StreamExt, wrappers::WatchStream};
+use tonic::{Response, Status};
+use tonic_health::pb::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server,
+};
+use tower_service::Service as _;
+
+use crate::net::grpc;
+
+/// Answers the health checks of one server.
+#[derive(Clone, Debug)]
+pub(crate) struct Health {
+    is_stopping: watch::Receiver<bool>,
+}
+
+/// The answer to `List`, which the protocol has since 2025.
+#[derive(Clone, PartialEq, Message)]
+struct HealthListResponse {
+    #[prost(btree_map = "string, message", tag = "1")]
+    statuses: BTreeMap<String, HealthCheckResponse>,
+}
+
+impl Health {
+    pub(crate) fn new(is_stopping: watch::Receiver<bool>) -> Self {
+        Self { is_stopping }
+    }
+
+    /// Whether the server is about to stop.
+    pub(crate) fn is_stopping(&self) -> watch::Receiver<bool> {
+        self.is_stopping.clone()
+    }
+
+    /// Answers a call of any method of the service.
+    pub(crate) async fn answer(&self, call: grpc::Request) -> grpc::Response {
+        if call.uri().path().ends_with("/List") {
+            let own = (String::new(), response(*self.is_stopping.borrow()));
+            return grpc::reply(&HealthListResponse { statuses: BTreeMap::from([own]) });
+        }
+        let mut server = health_server::HealthServer::new(self.clone());
+        match server.call(call).await {
+            Ok(response) => response.map(grpc::Body::Stream),
+            Err(never) => match never {},
+        }
+    }
+}
+
+fn response(is_stopping: bool) -> HealthCheckResponse {
+    let status = if is_stopping { ServingStatus::NotServing } else { ServingStatus::Serving };
+    HealthCheckResponse { status: status.into() }
+}
+
+#[tonic::async_trait]
+impl health_server::Health for Health {
+    async fn check(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
+        if !request.get_ref().service.is_empty() {
+            return Err(Status::not_found("unknown service"));
+        }
+        Ok(Response::new(response(*self.is_stopping.borrow())))
+    }
+
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
+
+    /// An unknown service may yet come to be, says the protocol, so its stream does not end.
+    async fn watch(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        if !request.get_ref().service.is_empty() {
+            let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+            let once = tokio_stream::once(Ok(unknown));
+            return Ok(Response::new(Box::pin(once.chain(tokio_stream::pending()))));
+        }
+        let changes = WatchStream::new(self.is_stopping.clone());
+        Ok(Response::new(Box::pin(changes.map(|is_stopping| Ok(response(is_stopping))))))
+    }
+}

@@ -1,0 +1,348 @@
+//! The API as JSON over plain HTTP, at `/v3/…`: etcd's gateway.
+//!
+//! Messages are translated by their descriptions: fields have the names of the `.proto` files, bytes are
+//! base64, 64-bit numbers are strings, and what is not set is left out. A stream of answers is one
+//! JSON object a line.
+//!
+//! A web page can send such a request from the browser of anybody who reads it, to servers that only
+//! he can reach. So one that names a foreign origin is refused, unless `--cors` allows it.
+
+mod json;
+
+use std::{
+    pin::Pin,
+    sync::{Arc, LazyLock},
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http::{
+    HeaderValue, Method, StatusCode,
+    header::{CONTENT_TYPE, HOST, ORIGIN},
+};
+use http_body::Frame;
+use prost::Message;
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
+};
+use serde_json::json;
+use tonic::{Code, Status};
+
+use crate::{
+    api::routes::{self, STREAMS},
+    net::{
+        budget::Share,
+        grpc::{self, Answered, Body, Call, Request, Response},
+    },
+    state::{auth::Caller, service::Service},
+    status::Failure,
+    telemetry::trace,
+};
+use json::{Json, translate};
+
+/// Where each method is: `/v3` and this.
+pub(crate) const PATHS: &[(&str, &str)] = &[
+    ("/kv/range", "etcdserverpb.KV.Range"),
+    ("/kv/put", "etcdserverpb.KV.Put"),
+    ("/kv/deleterange", "etcdserverpb.KV.DeleteRange"),
+    ("/kv/txn", "etcdserverpb.KV.Txn"),
+    ("/kv/compaction", "etcdserverpb.KV.Compact"),
+    ("/watch", "etcdserverpb.Watch.Watch"),
+    ("/lease/grant", "etcdserverpb.Lease.LeaseGrant"),
+    ("/lease/revoke", "etcdserverpb.Lease.LeaseRevoke"),
+    ("/kv/lease/revoke", "etcdserverpb.Lease.LeaseRevoke"),
+    ("/lease/keepalive", "etcdserverpb.Lease.LeaseKeepAlive"),
+    ("/lease/timetolive", "etcdserverpb.Lease.LeaseTimeToLive"),
+    ("/kv/lease/timetolive", "etcdserverpb.Lease.LeaseTimeToLive"),
+    ("/lease/leases", "etcdserverpb.Lease.LeaseLeases"),
+    ("/kv/lease/leases", "etcdserverpb.Lease.LeaseLeases"),
+    ("/cluster/member/add", "etcdserverpb.Cluster.MemberAdd"),
+    ("/cluster/member/remove", "etcdserverpb.Cluster.MemberRemove"),
+    ("/cluster/member/update", "etcdserverpb.Cluster.MemberUpdate"),
+    ("/cluster/member/list", "etcdserverpb.Cluster.MemberList"),
+    ("/cluster/member/promote", "etcdserverpb.Cluster.MemberPromote"),
+    ("/maintenance/alarm", "etcdserverpb.Maintenance.Alarm"),
+    ("/maintenance/status", "etcdserverpb.Maintenance.Status"),
+    ("/maintenance/defragment", "etcdserverpb.Maintenance.Defragment"),
+    ("/maintenance/hash", "etcdserverpb.Maintenance.Hash"),
+    ("/maintenance/hashkv", "etcdserverpb.Maintenance.HashKV"),
+    ("/maintenance/snapshot", "etcdserverpb.Maintenance.Snapshot"),
+    ("/maintenance/transfer-leadership", "etcdserverpb.Maintenance.MoveLeader"),
+    ("/maintenance/downgrade", "etcdserverpb.Maintenance.Downgrade"),
+    ("/auth/enable", "etcdserverpb.Auth.AuthEnable"),
+    ("/auth/disable", "etcdserverpb.Auth.AuthDisable"),
+    ("/auth/status", "etcdserverpb.Auth.AuthStatus"),
+    ("/auth/authenticate", "etcdserverpb.Auth.Authenticate"),
+    ("/auth/user/add", "etcdserverpb.Auth.UserAdd"),
+    ("/auth/user/get", "etcdserverpb.Auth.UserGet"),
+    ("/auth/user/list", "etcdserverpb.Auth.UserList"),
+    ("/auth/user/delete", "etcdserverpb.Auth.UserDelete"),
+    ("/auth/user/changepw", "etcdserverpb.Auth.UserChangePassword"),
+    ("/auth/user/grant", "etcdserverpb.Auth.UserGrantRole"),
+    ("/auth/user/revoke", "etcdserverpb.Auth.UserRevokeRole"),
+    ("/auth/role/add", "etcdserverpb.Auth.RoleAdd"),
+    ("/auth/role/get", "etcdserverpb.Auth.RoleGet"),
+    ("/auth/role/list", "etcdserverpb.Auth.RoleList"),
+    ("/auth/role/delete", "etcdserverpb.Auth.RoleDelete"),
+    ("/auth/role/grant", "etcdserverpb.Auth.RoleGrantPermission"),
+    ("/auth/role/revoke", "etcdserverpb.Auth.RoleRevokePermission"),
+    ("/lock/lock", "v3lockpb.Lock.Lock"),
+    ("/lock/unlock", "v3lockpb.Lock.Unlock"),
+    ("/election/campaign", "v3electionpb.Election.Campaign"),
+    ("/election/proclaim", "v3electionpb.Election.Proclaim"),
+    ("/election/leader", "v3electionpb.Election.Leader"),
+    ("/election/observe", "v3electionpb.Election.Observe"),
+    ("/election/resign", "v3electionpb.Election.Resign"),
+];
+
+/// Text takes more room than the message that it stands for.
+const JSON_FACTOR: usize = 2;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+    DescriptorPool::decode(&bytes[..]).expect("the build has written it")
+});
+
+/// Whether a path belongs to the gateway.
+pub(crate) fn is_for(path: &str) -> bool {
+    path.starts_with("/v3/")
+}
+
+/// Whether a call of this path may last until its client cancels it.
+pub(crate) fn may_wait_for_ever(path: &str) -> bool {
+    matches!(path, "/v3/watch" | "/v3/lock/lock" | "/v3/election/campaign" | "/v3/election/observe")
+}
+
+/// Answers one request.
+pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
+    let page = call.headers().get(ORIGIN).filter(|origin| is_allowed(service, origin)).cloned();
+    let mut response = match serve(service, share, call).await {
+        Ok(response) => response,
+        Err(Failure(status)) => {
+            trace::failed(&status);
+            let body = json!({
+                "code": i32::from(status.code()),
+                "message": status.message(),
+                "details": [],
+            });
+            respond(http_status(status.code()), Body::Plain(body.to_string().into()))
+        }
+    };
+    if let Some(page) = page {
+        crate::api::http::let_read(&mut response, page);
+    }
+    response
+}
+
+async fn serve(
+    service: &Arc<Service>,
+    share: &Arc<Share>,
+    call: Request,
+) -> Result<Response, Failure> {
+    if *call.method() == Method::OPTIONS {
+        return Ok(respond(StatusCode::OK, Body::Done)); // a browser asks whether it may ask
+    }
+    check_origin(service, &call)?;
+    if service.limits.has_no_gateway {
+        return Err(Status::not_found("--enable-grpc-gateway is off at this server").into());
+    }
+    let path = call.uri().path().strip_prefix("/v3").unwrap_or_default();
+    let method = method_at(path).ok_or_else(|| Status::not_found("Not Found"))?;
+    if *call.method() != Method::POST {
+        return Err(Status::unimplemented("Method Not Allowed").into());
+    }
+    let caller = Caller::of(call.headers(), None, false);
+    let text = grpc::read_all(call, routes::request_bytes_max(service) * JSON_FACTOR).await?;
+    let messages = encode(&method, &text)?;
+    let is_one = messages.len() == 1;
+    let message = Call::Messages(messages);
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    if STREAMS.contains(&path.as_str()) {
+        let (answers, answered) = grpc::answers();
+        let (service, share) = (Arc::clone(service), Arc::clone(share));
+        let client = routes::Client { service, caller, share, needs_leader: false };
+        tokio::spawn(client.stream(path, message, answers));
+        let lines = Lines { answered: Some(answered), kind: method.output() };
+        return Ok(respond(StatusCode::OK, Body::Stream(tonic::body::Body::new(lines))));
+    }
+    if !is_one {
+        return Err(Status::invalid_argument("there is more than one request in the body").into());
+    }
+    trace::begin(service, &path, None);
+    let answer = routes::unary((service, &caller), share, &path, message).await?;
+    let Body::Message(frame) = answer.into_body() else {
+        return Err(Status::internal("an answer without a message").into());
+    };
+    trace::answered();
+    let json = Json::of(method.output(), frame.slice(grpc::HEADER_LEN..));
+    Ok(respond(StatusCode::OK, json::body(service, json)?))
+}
+
+fn method_at(path: &str) -> Option<MethodDescriptor> {
+    let (_, name) = PATHS.iter().find(|(known, _)| *known == path)?;
+    let (service, method) = name.rsplit_once('.')?;
+    DESCRIPTORS.get_service_by_name(service)?.methods().find(|found| found.name() == method)
+}
+
+/// Whether `--cors` names the origin of a web page.
+pub(crate) fn is_allowed(service: &Service, origin: &HeaderValue) -> bool {
+    let mut allowed = service.limits.cors.iter();
+    allowed.any(|allowed| allowed == "*" || allowed.as_bytes() == origin.as_bytes())
+}
+
+/// Refuses a web page of somewhere else.
+fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
+    let Some(origin) = call.headers().get(ORIGIN) else { return Ok(()) };
+    if is_own(origin, call) || is_allowed(service, origin) {
+        return Ok(());
+    }
+    let origin = String::from_utf8_lossy(origin.as_bytes());
+    let text = format!("web pages of {origin} may not use this server; --cors allows them to");
+    Err(Status::permission_denied(text))
+}
+
+/// Whether a web page asks the server that it is from.
+pub(crate) fn is_own(origin: &HeaderValue, call: &Request) -> bool {
+    // HTTP/2 names the host in the URL, and HTTP/1.1 beside it.
+    let host = match call.uri().authority() {
+        Some(authority) => Some(authority.as_str().as_bytes()),
+        None => call.headers().get(HOST).map(HeaderValue::as_bytes),
+    };
+    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    origin.is_some_and(|(_, own)| host == Some(own.as_bytes()))
+}
+
+/// Messages from their JSON, one after the other. As in etcd, fields that nobody knows are passed over.
+fn encode(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
+    let text = if text.iter().all(u8::is_ascii_whitespace) { b"{}" } else { text };
+    let mut reader = serde_json::Deserializer::from_slice(text);
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    let mut messages = Vec::new();
+    loop {
+        let message =
+            DynamicMessage::deserialize_with_options(method.input(), &mut reader, &options)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        messages.push(message.encode_to_vec().into());
+        if reader.end().is_ok() {
+            return Ok(messages);
+        }
+    }
+}
+
+fn respond(status: StatusCode, body: Body) -> Response {
+    let mut response = http::Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
+}
+
+/// As grpc-gateway does.
+pub(crate) fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Cancelled | Code::Unknown | Code::Internal | Code::DataLoss => {
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+    }
+}
+
+/// The answers of a stream, a line each.
+struct Lines {
+    /// None after the last one.
+    answered: Option<Answered>,
+    kind: MessageDescriptor,
+}
+
+impl http_body::Body for Lines {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(answered) = &mut self.answered else { return Poll::Ready(None) };
+        let Some(answer) = ready!(answered.poll_recv(cx)) else { return Poll::Ready(None) };
+        let mut lines = String::new();
+        let added = answer.and_then(|frames| add_lines(&mut lines, &self.kind, frames));
+        if let Err(status) = added {
+            self.answered = None;
+            let http = http_status(status.code());
+            // Newer clients read `code`, those of etcd 3.5 `grpc_code`.
+            let error = json!({ "error": {
+                "code": i32::from(status.code()),
+                "grpc_code": i32::from(status.code()),
+                "http_code": http.as_u16(),
+                "message": status.message(),
+                "http_status": http.canonical_reason(),
+                "details": [],
+            }});
+            lines += &format!("{error}\n");
+        }
+        Poll::Ready(Some(Ok(Frame::data(lines.into()))))
+    }
+}
+
+/// A line for each answer.
+fn add_lines(
+    lines: &mut String,
+    kind: &MessageDescriptor,
+    mut frames: Bytes,
+) -> Result<(), Status> {
+    while let Some(frame) = grpc::split_frame(&mut frames) {
+        let value = translate(kind.clone(), frame.slice(grpc::HEADER_LEN..))?;
+        *lines += &format!("{}\n", json!({ "result": value }));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_path_leads_to_a_method_and_every_method_has_one() {
+        for (path, name) in PATHS {
+            assert!(method_at(path).is_some_and(|method| method.full_name() == *name), "{path}");
+        }
+        let without: Vec<String> = routes::API
+            .iter()
+            .flat_map(|(service, methods)| methods.iter().map(move |it| format!("{service}.{it}")))
+            .filter(|name| PATHS.iter().all(|(_, known)| known != name))
+            .collect();
+        assert_eq!(without, ["etcdserverpb.KV.RangeStream"], "as in etcd");
+    }
+
+    #[test]
+    fn messages_are_written_as_etcds_gateway_does() {
+        let put = method_at("/kv/put").unwrap();
+        let text = br#" {"key": "Zm9v", "value": "YmFy", "lease": "7", "what": 1} "#;
+        let message =
+            DynamicMessage::decode(put.input(), encode(&put, text).unwrap().remove(0)).unwrap();
+        assert_eq!(message.get_field_by_name("lease").unwrap().as_i64(), Some(7));
+        assert_eq!(encode(&put, b"").unwrap(), [Bytes::new()]);
+        assert_eq!(encode(&put, b"{}\n{}").unwrap().len(), 2);
+        assert!(encode(&put, b"{").is_err());
+        assert!(encode(&put, br#"{"key": 1}"#).is_err());
+
+        let range = method_at("/kv/range").unwrap().output();
+        let text = br#"{"header":{"revision":"3"},"kvs":[{"key":"Zm9v","create_revision":"2"}],"count":"1"}"#;
+        let mut reader = serde_json::Deserializer::from_slice(text);
+        let message = DynamicMessage::deserialize(range.clone(), &mut reader).unwrap();
+        let expected: serde_json::Value = serde_json::from_slice(text).unwrap();
+        assert_eq!(translate(range, message.encode_to_vec().into()).unwrap(), expected);
+    }
+}

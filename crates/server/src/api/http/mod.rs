@@ -1,0 +1,283 @@
+//! What is answered to HTTP that is not gRPC, on the same port: health, metrics, version.
+//!
+//! Paths, bodies and status codes are etcd's, for load balancers, kubelets and Prometheus to be
+//! at home. HTTP/1.1 and HTTP/2 are told apart by how a connection begins, gRPC from the rest
+//! by its content type.
+
+pub(crate) mod gateway;
+pub mod page;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{
+    HeaderValue, Method, StatusCode,
+    header::{ALLOW, CONTENT_TYPE, HOST},
+};
+use kontiki_store::RangeRequest;
+use tokio::time;
+
+use crate::{
+    api::maintenance::API_VERSION,
+    net::grpc::{self, Body, Response},
+    state::{alarms::Alarms, service::Service},
+    status::{Failure, Refusal},
+    telemetry::metrics,
+};
+
+const TEXT: &str = "text/plain; charset=utf-8";
+const JSON: &str = "application/json";
+
+/// What a web page may send, as in etcd.
+const PAGE_HEADERS: &str = "accept, content-type, authorization";
+const PAGE_METHODS: &str = "POST, GET, OPTIONS, PUT, DELETE";
+
+/// How long one read of a health check may take: load balancers and kubelets do not wait for long.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers one request.
+pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Response {
+    let path = request.uri().path().to_owned();
+    let query = Query(request.uri().query().unwrap_or_default());
+    let mut answer = match path.as_str() {
+        // A browser asks first whether it may ask. As in etcd, for any path.
+        _ if *request.method() == Method::OPTIONS => text(StatusCode::OK, ""),
+        _ if !is_known(&path) => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        _ if *request.method() != Method::GET => {
+            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+            answer
+        }
+        "/health" => health(service, &query).await,
+        "/metrics" => metrics_text(service).await,
+        "/version" => respond(
+            StatusCode::OK,
+            JSON,
+            format!(
+                "{{\"etcdserver\":\"{API_VERSION}\",\"etcdcluster\":\"{API_VERSION}\",\
+                 \"storage\":\"{API_VERSION}\"}}"
+            ),
+        ),
+        path => checks(service, path, &query).await,
+    };
+    let_read(&mut answer, HeaderValue::from_static("*")); // as in etcd, on every answer
+    answer
+}
+
+/// Refuses a request for a host that is not on the list. A web page that gives its own name to this
+/// machine's address (DNS rebinding) would get past the check of its origin.
+pub(crate) fn check_host(allowed: &[String], request: &grpc::Request) -> Option<Response> {
+    let (named, host) = (request.uri().host(), request.headers().get(HOST));
+    let host = named.or_else(|| host.and_then(|host| host.to_str().ok())).unwrap_or_default();
+    if is_allowed(allowed, host) {
+        return None;
+    }
+    let body =
+        format!("this server is not asked for as {host:?}: --host-whitelist has its names\n");
+    Some(text(StatusCode::MISDIRECTED_REQUEST, body))
+}
+
+/// The answer where only gRPC is spoken.
+pub(crate) fn elsewhere() -> Response {
+    text(StatusCode::NOT_FOUND, "HTTP is answered at --listen-client-http-urls\n")
+}
+
+fn is_allowed(allowed: &[String], host: &str) -> bool {
+    // An IPv6 address has colons of its own, and brackets.
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let bare = name.trim_start_matches('[').trim_end_matches(']');
+    allowed.is_empty()
+        || allowed.iter().any(|it| it == "*" || it.eq_ignore_ascii_case(name) || it == bare)
+}
+
+/// Lets the web pages of an origin read an answer.
+pub(crate) fn let_read(answer: &mut Response, origin: HeaderValue) {
+    let headers = [
+        ("access-control-allow-headers", HeaderValue::from_static(PAGE_HEADERS)),
+        ("access-control-allow-methods", HeaderValue::from_static(PAGE_METHODS)),
+        ("access-control-allow-origin", origin),
+    ];
+    for (name, value) in headers {
+        answer.headers_mut().insert(name, value);
+    }
+}
+
+fn is_known(path: &str) -> bool {
+    let is_check = |prefix, checks: &[Check]| {
+        path.strip_prefix(prefix).is_some_and(|rest| {
+            rest.is_empty() || checks.iter().any(|check| rest.strip_prefix('/') == Some(check.0))
+        })
+    };
+    matches!(path, "/health" | "/metrics" | "/version")
+        || is_check("/livez", LIVE)
+        || is_check("/readyz", READY)
+}
+
+/// The part of a URL after its question mark.
+struct Query<'a>(&'a str);
+
+impl Query<'_> {
+    /// All values of `name`. None of those that are asked for needs an escape.
+    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.all(name).next().is_some()
+    }
+}
+
+/// `GET /health`: whether this server can serve, or with `serializable=true` whether it could by
+/// itself. Its own alarms make it unhealthy, unless `exclude` names them; those of the others do
+/// not, unlike in etcd, for it serves on; nor does a conflict about the state, which all have.
+async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
+    let is_local = query.all("serializable").any(|value| value == "true");
+    let own = Alarms { conflict: false, ..service.roster.own_alarms() };
+    let mut alarms = own.kinds().map(|kind| kind.as_str_name());
+    let alarm = alarms.find(|name| query.all("exclude").all(|excluded| excluded != *name));
+    let reason = if let Some(name) = alarm {
+        Some(format!("ALARM {name}"))
+    } else if !is_local && service.soft_state().leader.is_none() {
+        Some("RAFT NO LEADER".to_owned())
+    } else {
+        read(service, is_local).await.err().map(|why| format!("RANGE ERROR:{why}"))
+    };
+    service.meters.health(reason.is_none());
+    match reason {
+        None => respond(StatusCode::OK, TEXT, "{\"health\":\"true\",\"reason\":\"\"}"),
+        Some(reason) => {
+            let body = format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
+            respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, body)
+        }
+    }
+}
+
+/// Whether a key can be read: any key. Whoever probes waits for an answer, and not for a leader.
+async fn read(service: &Arc<Service>, is_local: bool) -> Result<(), String> {
+    if !is_local && service.soft_state().leader.is_none() {
+        return Err(Refusal::NoLeader.message().to_owned());
+    }
+    let answer = time::timeout(PROBE_TIMEOUT, read_now(service, is_local)).await;
+    answer.unwrap_or_else(|_| Err(Refusal::TimedOut.message().to_owned()))
+}
+
+async fn read_now(service: &Arc<Service>, is_local: bool) -> Result<(), String> {
+    let told = |Failure(status)| status.message().to_owned();
+    if !is_local {
+        service.read_barrier().await.map_err(told)?;
+    } else {
+        service.check_local().map_err(told)?;
+    }
+    let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+    if let Some(answer) = service.store.try_get(&request) {
+        return service.noted(answer).map(drop).map_err(|error| told(error.into()));
+    }
+    let read = move |service: &Service, _: &dyn Fn() -> bool| {
+        service.noted(service.store.range(&request)).map(drop).map_err(Failure::from)
+    };
+    service.beside(read).await.map_err(told)
+}
+
+/// One thing that `/livez` or `/readyz` looks at, by its name.
+#[derive(Clone, Copy)]
+struct Check(&'static str);
+
+const LIVE: &[Check] = &[Check("serializable_read")];
+const READY: &[Check] = &[
+    Check("data_corruption"),
+    Check("serializable_read"),
+    Check("linearizable_read"),
+    Check("non_learner"),
+];
+
+impl Check {
+    async fn run(self, service: &Arc<Service>) -> Result<(), String> {
+        match self.0 {
+            "serializable_read" => read(service, true).await,
+            "linearizable_read" => read(service, false).await,
+            "non_learner" if service.roster.is_learner() => Err("this server is a learner".into()),
+            "data_corruption" if service.roster.own_alarms().corrupt => {
+                Err("the store was damaged and is being fetched from the others".into())
+            }
+            "data_corruption" => service.store.check().map_err(|fatal| fatal.to_string()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// `GET /livez`, `GET /readyz`, and each of their checks by itself.
+async fn checks(service: &Arc<Service>, path: &str, query: &Query<'_>) -> Response {
+    let (name, one) = match path.split_at(1).1.split_once('/') {
+        Some((name, one)) => (name, Some(one)),
+        None => (path.split_at(1).1, None),
+    };
+    let all = if name == "livez" { LIVE } else { READY };
+    let mut report = String::new();
+    let mut is_ok = true;
+    for check in all {
+        if one.is_some_and(|one| one != check.0) || query.all("exclude").any(|out| out == check.0) {
+            continue;
+        }
+        let line = match check.run(service).await {
+            Ok(()) => format!("[+]{} ok\n", check.0),
+            Err(why) => {
+                is_ok = false;
+                format!("[-]{} failed: {why}\n", check.0)
+            }
+        };
+        report.push_str(&line);
+    }
+    if !is_ok {
+        return text(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{name} check failed\n"));
+    }
+    if query.has("verbose") {
+        return text(StatusCode::OK, format!("{report}ok\n"));
+    }
+    text(StatusCode::OK, "ok\n")
+}
+
+async fn metrics_text(service: &Service) -> Response {
+    let mut body = String::with_capacity(16 << 10);
+    if let Err(error) = metrics::write(service, &mut body).await {
+        return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"));
+    }
+    respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", body)
+}
+
+fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {
+    respond(status, TEXT, body)
+}
+
+fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = http::Response::new(Body::Plain(body.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_there_is_known() {
+        for path in ["/health", "/livez", "/livez/serializable_read", "/readyz/non_learner"] {
+            assert!(is_known(path), "{path}");
+        }
+        for path in ["/", "", "/healthz", "/livez/non_learner", "/readyz/", "/livezx", "/v3/kv/put"]
+        {
+            assert!(!is_known(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_query_may_name_a_thing_twice() {
+        let query = Query("exclude=a&verbose&exclude=b");
+        assert_eq!(query.all("exclude").collect::<Vec<_>>(), ["a", "b"]);
+        assert!(query.has("verbose") && !query.has("serializable"));
+    }
+}

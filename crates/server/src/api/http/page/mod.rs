@@ -1,0 +1,147 @@
+//! The live page at `/` of the clients' port: its files, which are part of the program, and the
+//! stream of what this server is doing.
+//!
+//! Its policy lets it load nothing from elsewhere, and connect to the members of the cluster alone.
+//! What it reads and writes of the store goes through the `gateway`, as everybody
+//! else's requests do.
+
+mod files;
+mod status;
+
+use std::{fmt, sync::Arc};
+
+use http::{
+    HeaderMap, HeaderValue, Method, StatusCode,
+    header::{self, HeaderName},
+};
+
+use crate::{
+    net::grpc::{Body, Request, Response},
+    state::service::Service,
+};
+
+pub use files::{PageFile, page_file};
+
+/// `--web-page`: what the live page at `/` offers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WebPage {
+    /// All of it.
+    #[default]
+    On,
+    /// No buttons that write. This takes no right from anybody: for that there are users and roles.
+    Read,
+    /// There is none.
+    Off,
+}
+
+/// Answers a request for the page. `None` if it is for something else, or if there is no page.
+pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<Response> {
+    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    if service.limits.web_page == WebPage::Off || !is_read {
+        return None;
+    }
+    let path = request.uri().path().strip_prefix('/')?;
+    if path == "page/status" {
+        return Some(status::answer(service, request).await);
+    }
+    let file = page_file(path)?;
+    let policy = policy(&connect_sources(service));
+    Some(respond(request.method(), request.headers(), file, &policy))
+}
+
+/// Where the page may connect to, beside its own server: the members, as they are advertised.
+fn connect_sources(service: &Service) -> Vec<String> {
+    let members = service.roster.list();
+    let mut origins: Vec<String> = members
+        .iter()
+        .flat_map(|member| &member.client_ur_ls)
+        .filter_map(|url| origin_of(url))
+        .collect();
+    origins.sort();
+    origins.dedup();
+    origins
+}
+
+/// The origin that a browser names for pages of this URL. `None` for what is no plain URL: it
+/// goes into a header.
+fn origin_of(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.trim_end_matches('/');
+    let is_plain = authority.bytes().all(|b| b.is_ascii_alphanumeric() || b".-:[]".contains(&b));
+    let is_web = scheme == "http" || scheme == "https";
+    (is_web && is_plain && !authority.is_empty()).then(|| {
+        let default_port = if scheme == "http" { ":80" } else { ":443" };
+        let authority = authority.strip_suffix(default_port).unwrap_or(authority);
+        format!("{scheme}://{}", authority.to_ascii_lowercase())
+    })
+}
+
+/// The content policy of the page, with these sources that it may connect to.
+#[must_use]
+pub fn policy(connect_to: &[impl fmt::Display]) -> String {
+    let mut policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; connect-src 'self'"
+        .to_owned();
+    for source in connect_to {
+        policy.push_str(&format!(" {source}"));
+    }
+    policy
+}
+
+/// The headers of a file: what a browser may do with it.
+///
+/// `policy` is the [content policy](policy) of the page.
+#[must_use]
+pub fn page_headers(file: &PageFile, policy: &str) -> HeaderMap {
+    let text = |text: &str| HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""));
+    let fixed = HeaderValue::from_static;
+    let headers: [(HeaderName, HeaderValue); 8] = [
+        (header::CONTENT_TYPE, fixed(file.kind)),
+        (header::CONTENT_SECURITY_POLICY, text(policy)),
+        (header::ETAG, text(&file.etag(policy))),
+        (header::CACHE_CONTROL, fixed("no-cache")), // asked for again each time, and not sent again
+        (header::X_CONTENT_TYPE_OPTIONS, fixed("nosniff")),
+        (header::X_FRAME_OPTIONS, fixed("DENY")),
+        (header::REFERRER_POLICY, fixed("no-referrer")),
+        (HeaderName::from_static("cross-origin-resource-policy"), fixed("same-origin")),
+    ];
+    headers.into_iter().collect()
+}
+
+fn respond(method: &Method, asked: &HeaderMap, file: PageFile, policy: &str) -> Response {
+    let mut response = http::Response::new(Body::Done);
+    *response.headers_mut() = page_headers(&file, policy);
+    let known = asked.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
+    let etag = file.etag(policy);
+    if known.is_some_and(|known| known.split(',').any(|one| one.trim().ends_with(&etag))) {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+    } else if method == Method::HEAD {
+        response.headers_mut().insert(header::CONTENT_LENGTH, file.text.len().into());
+    } else {
+        *response.body_mut() = Body::Plain(file.text.into());
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_origin_is_written_as_browsers_write_it() {
+        let cases = [
+            ("http://n1:2379", Some("http://n1:2379")),
+            ("https://N1.Example:443/", Some("https://n1.example")),
+            ("http://[::1]:80", Some("http://[::1]")),
+            ("unix://n1", None),
+            ("http://n1:2379; script-src *", None),
+            ("http://", None),
+            ("n1:2379", None),
+        ];
+        for (url, origin) in cases {
+            assert_eq!(origin_of(url).as_deref(), origin, "{url}");
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! `GET /page/status`: what this server is doing, one JSON object a line, for as long as somebody
+//! listens. A line comes at each change of the role, the term or the leader, twice a second while
+//! the log moves, and every two seconds otherwise.
+//!
+//! It tells what `Maintenance.Status` and `/metrics` do, and needs the same right as the former.
+//! Pages of the other members may read it, too: so the page of one shows all, and no server has to
+//! ask another in the name of a user.
+
+use std::{pin::Pin, sync::Arc, task::Context, task::Poll, time::Duration};
+
+use bytes::Bytes;
+use http::{
+    HeaderValue, StatusCode,
+    header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN},
+};
+use http_body::Frame;
+use kontiki::{MemberRole, ProgressState, Promotion, Role, Status, with_causes};
+use serde_json::{Value, json};
+use tokio::{
+    sync::mpsc,
+    time::{self, Instant, MissedTickBehavior},
+};
+
+use super::{WebPage, connect_sources};
+use crate::{
+    api::{http::gateway, watch::stopped},
+    net::grpc::{Body, Request, Response},
+    proto::etcdserverpb::StatusRequest,
+    state::{
+        auth::{self, Caller},
+        service::Service,
+    },
+    status::Failure,
+    telemetry::metrics::process,
+};
+
+/// How often it is looked whether the log has moved.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A line comes so often, whatever happens: who hears nothing for longer has lost the server.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Answers a request for the stream.
+pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Response {
+    let origin = request.headers().get(ORIGIN);
+    if !may_read(service, request) {
+        let text = "this page may not see what the server does: open that of a member, at the URL \
+                    that it advertises";
+        return refuse(StatusCode::FORBIDDEN, text);
+    }
+    let caller = Caller::of(request.headers(), None, false);
+    let mut response = match auth::check(service, &caller, &StatusRequest {}).await {
+        Ok(_) => {
+            let (lines, taken) = mpsc::channel(1);
+            tokio::spawn(tell(Arc::clone(service), caller, lines));
+            http::Response::new(Body::Stream(tonic::body::Body::new(Lines(taken))))
+        }
+        Err(Failure(status)) => refuse(gateway::http_status(status.code()), status.message()),
+    };
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if let Some(origin) = origin {
+        crate::api::http::let_read(&mut response, origin.clone());
+    }
+    response
+}
+
+/// Whether the page that asks, if one does, is that of a member. A browser names no origin when a
+/// page asks its own server, and when one embeds what it cannot read.
+fn may_read(service: &Service, request: &Request) -> bool {
+    let Some(origin) = request.headers().get(ORIGIN) else {
+        return request.headers().get("sec-fetch-site").is_none_or(|site| site != "cross-site");
+    };
+    let is_member =
+        || connect_sources(service).iter().any(|own| own.as_bytes() == origin.as_bytes());
+    gateway::is_own(origin, request) || gateway::is_allowed(service, origin) || is_member()
+}
+
+fn refuse(status: StatusCode, why: &str) -> Response {
+    let body = json!({ "error": why }).to_string();
+    let mut response = http::Response::new(Body::Plain(body.into()));
+    *response.status_mut() = status;
+    response
+}
+
+/// Sends lines until the listener goes, loses his right to them, or the server stops.
+async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>) {
+    let mut is_stopping = service.health.is_stopping();
+    let mut soft_state = service.watch_soft_state();
+    let mut looks = time::interval(LOOK_INTERVAL);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut told: Option<(Instant, [u64; 5])> = None;
+    loop {
+        let is_news = tokio::select! {
+            biased;
+            () = stopped(&mut is_stopping) => return,
+            () = lines.closed() => return,
+            Ok(()) = soft_state.changed() => true,
+            _ = looks.tick() => false,
+        };
+        let status = match service.raft.status().await {
+            Ok(status) => status,
+            Err(error) => {
+                drop(lines.send(format!("{}\n", json!({ "error": with_causes(&error) }))).await);
+                return;
+            }
+        };
+        let places = log_places(&status);
+        let is_due = told.is_none_or(|(at, last)| last != places || SILENCE_MAX <= at.elapsed());
+        if !is_news && !is_due {
+            continue;
+        }
+        if let Err(Failure(status)) = auth::check(&service, &caller, &StatusRequest {}).await {
+            drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
+            return;
+        }
+        told = Some((Instant::now(), places));
+        if lines.send(format!("{}\n", line(&service, &status))).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn log_places(status: &Status) -> [u64; 5] {
+    [
+        status.log_start.index.get(),
+        status.applied_index.get(),
+        status.commit_index.get(),
+        status.durable_index.get(),
+        status.last.index.get(),
+    ]
+}
+
+/// All that the page shows of this server. Fields are only ever added: the page may be that of a
+/// member of another version.
+fn line(service: &Service, status: &Status) -> Value {
+    let roster = &service.roster;
+    let me = roster.me();
+    let [start, applied, committed, durable, end] = log_places(status);
+    let (requests, answered, latency) = service.meters.methods.answered();
+    let leader = status.soft_state.leader;
+    json!({
+        "member": format!("{:x}", me.id),
+        "name": roster.name_of(me.node),
+        "node": me.node.0,
+        "cluster": format!("{:x}", roster.cluster_id()),
+        "version": env!("CARGO_PKG_VERSION"),
+        "can_write": service.limits.web_page != WebPage::Read,
+        "has_users": service.auth.is_enabled(),
+        "role": role(status.soft_state.role),
+        "term": status.soft_state.term.get(),
+        "vote": status.voted_for.map(|node| node.0),
+        "leader": leader.map(|leader| leader.0),
+        "leader_for_ms": leader.and(service.meters.leader_for()).map(millis),
+        "log": {
+            "start": start + 1,
+            "applied": applied,
+            "committed": committed,
+            "durable": durable,
+            "end": end,
+            "end_term": status.last.term.get(),
+            "bytes": status.log_bytes,
+            "cut": status.last_cut.as_ref().map(|cut| [cut.start().get(), cut.end().get()]),
+        },
+        "store": {
+            "revision": service.store.revision(),
+            "compacted": service.store.compact_revision(),
+            "bytes": service.store.size_bytes(),
+            "free_bytes": Some(service.meters.free_bytes()).filter(|bytes| *bytes != u64::MAX),
+        },
+        "memory_bytes": process::memory_bytes(),
+        "requests": requests,
+        "answered": answered,
+        "latency_us": micros(latency),
+        "election_timeout_ms": millis(service.limits.election_timeout),
+        "faults": faults(service, status),
+        "members": members(service, status),
+        "peers": peers(status),
+    })
+}
+
+/// What a leader knows of the others.
+fn peers(status: &Status) -> Vec<Value> {
+    let peers = status.progress.iter().map(|peer| {
+        json!({
+            "node": peer.id.0,
+            "match": peer.match_index.get(),
+            "sends": match peer.state {
+                ProgressState::Probe => "probe",
+                ProgressState::Snapshot => "snapshot",
+                _ => "entries",
+            },
+            "silent_ms": millis(status.now - peer.acked_at),
+            "round_trip_us": peer.round_trip.map(micros),
+            "is_full": peer.report.is_full,
+            "is_damaged": peer.report.damaged.is_some(),
+            "needs_snapshot": peer.report.needs_snapshot.is_some(),
+        })
+    });
+    peers.collect()
+}
+
+fn role(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Candidate => "candidate",
+        Role::PreCandidate => "pre-candidate",
+        Role::Stopped => "stopped",
+        _ => "follower",
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// What is wrong with this server: a word for each section of the runbook.
+fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
+    let alarms = service.roster.own_alarms();
+    let is_stalled = status.oldest_write.is_some_and(|at| Duration::from_secs(1) < status.now - at);
+    let all = [
+        ("full", status.is_storage_full),
+        ("damaged-log", status.damaged.is_some()),
+        ("damaged-store", alarms.corrupt || status.needs_snapshot.is_some()),
+        ("conflict", alarms.conflict),
+        ("stalled-disk", is_stalled),
+    ];
+    all.into_iter().filter_map(|(name, is_so)| is_so.then_some(name)).collect()
+}
+
+/// All members, those that are on their way out, too.
+fn members(service: &Service, status: &Status) -> Vec<Value> {
+    let known = service.roster.list();
+    let of = |node| {
+        let id = service.roster.id_of(Some(node));
+        known.iter().find(|member| member.id == id)
+    };
+    let members = status.membership.members.iter().map(|member| {
+        let (role, replaces) = match member.role {
+            MemberRole::Voter => ("voter", None),
+            MemberRole::Learner { promotion: Promotion::Replacing(old) } => {
+                ("learner", Some(old.0))
+            }
+            MemberRole::Learner { .. } => ("learner", None),
+            _ => ("leaving", None),
+        };
+        json!({
+            "node": member.id.0,
+            "id": of(member.id).map(|member| format!("{:x}", member.id)),
+            "name": service.roster.name_of(member.id),
+            "role": role,
+            "replaces": replaces,
+            "urls": of(member.id).map(|member| &member.client_ur_ls),
+        })
+    });
+    members.collect()
+}
+
+/// The lines on their way out.
+struct Lines(mpsc::Receiver<String>);
+
+impl http_body::Body for Lines {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        self.0.poll_recv(cx).map(|line| line.map(|line| Ok(Frame::data(line.into()))))
+    }
+}

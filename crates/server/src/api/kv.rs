@@ -1,0 +1,199 @@
+//! The service `KV`: ranges, puts, deletions, transactions and compaction.
+//!
+//! A request is checked for what is wrong with it whatever the state, in etcd's order. A write
+//! is then proposed, on whichever server it arrived, and answered when it is applied here; a read
+//! waits until this server has applied all that was committed when it asked, and is answered from
+//! the store without a log entry.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki_store::{
+    CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, StoreError,
+};
+use tokio::time;
+
+use crate::{
+    api::{from_wire, to_wire},
+    net::grpc::{self, Received},
+    proto::etcdserverpb as pb,
+    state::{machine::Reply, service::Service},
+    status::{Failure, Refusal},
+    telemetry::trace,
+};
+
+/// How often it is asked whether a compaction is done.
+const COMPACTION_INTERVAL: Duration = Duration::from_millis(50);
+
+/// `KV.Range`.
+pub(crate) async fn range(
+    service: &Arc<Service>,
+    call: Received<pb::RangeRequest>,
+) -> Result<grpc::Response, Failure> {
+    let request = from_wire::range(call.message);
+    request.validate()?;
+    service.meters.ranges(1);
+    if !request.serializable {
+        service.read_barrier().await?;
+    } else {
+        service.check_local()?;
+    }
+    let answered = |service: &Service, answer: RangeResponse| {
+        let header = service.header(answer.revision);
+        to_wire::range(answer, header)
+    };
+    // To take up another thread and come back costs about 50 µs, more than most reads.
+    if let Some(answer) = service.store.try_get(&request) {
+        let answer = answered(service, service.noted(answer)?);
+        if let Some(response) = grpc::try_reply(&answer, &call.share) {
+            return Ok(response);
+        }
+    }
+    drop(call.charge); // whoever waits for memory holds none
+    let request = Arc::new(request);
+    let read = move |service: &Service, bounds: ReadBounds<'_>| {
+        service.store.range_within(&request, bounds).map(|answer| answered(service, answer))
+    };
+    service.read(&call.share, read).await
+}
+
+/// `KV.Put`.
+pub(crate) async fn put(
+    service: &Arc<Service>,
+    call: Received<pb::PutRequest>,
+) -> Result<pb::PutResponse, Failure> {
+    let request = Request::Put(from_wire::put(call.message));
+    match write(service, request, call.bytes).await? {
+        Response::Put(answer) => {
+            let header = service.header(answer.revision);
+            Ok(to_wire::put(answer, header))
+        }
+        other => unreachable!("a put was answered by {other:?}"),
+    }
+}
+
+/// `KV.DeleteRange`.
+pub(crate) async fn delete_range(
+    service: &Arc<Service>,
+    call: Received<pb::DeleteRangeRequest>,
+) -> Result<pb::DeleteRangeResponse, Failure> {
+    let request = Request::DeleteRange(from_wire::delete_range(call.message));
+    match write(service, request, call.bytes).await? {
+        Response::DeleteRange(answer) => {
+            let header = service.header(answer.revision);
+            Ok(to_wire::delete_range(answer, header))
+        }
+        other => unreachable!("a deletion was answered by {other:?}"),
+    }
+}
+
+/// `KV.Txn`.
+pub(crate) async fn txn(
+    service: &Arc<Service>,
+    call: Received<pb::TxnRequest>,
+) -> Result<grpc::Response, Failure> {
+    let request = from_wire::txn(call.message);
+    if request.is_read_only() {
+        request.validate(service.limits.txn_ops_max)?;
+        service.meters.ranges(request.success.len());
+        if !request.is_serializable() {
+            service.read_barrier().await?;
+        } else {
+            service.check_local()?;
+        }
+        drop(call.charge); // whoever waits for memory holds none
+        let request = Arc::new(request);
+        let read = move |service: &Service, bounds: ReadBounds<'_>| {
+            let answer = service.store.txn_read_within(&request, bounds)?;
+            let header = service.header(answer.revision);
+            Ok(to_wire::txn(answer, header))
+        };
+        return service.read(&call.share, read).await;
+    }
+    match write(service, Request::Txn(request), call.bytes).await? {
+        Response::Txn(answer) => {
+            let header = service.header(answer.revision);
+            Ok(grpc::reply_within(&to_wire::txn(answer, header), &call.share))
+        }
+        other => unreachable!("a transaction was answered by {other:?}"),
+    }
+}
+
+/// `KV.Compact`. With `physical` the answer waits until the space is free, for as long as the client
+/// does.
+pub(crate) async fn compact(
+    service: &Arc<Service>,
+    call: Received<pb::CompactionRequest>,
+) -> Result<pb::CompactionResponse, Failure> {
+    let request = from_wire::compact(call.message);
+    let (revision, is_physical) = (request.revision, request.physical);
+    let Response::Compact(answer) = write(service, Request::Compact(request), call.bytes).await?
+    else {
+        unreachable!("a compaction is answered by a compaction")
+    };
+    if is_physical {
+        until_compacted(service, revision).await?;
+    }
+    Ok(pb::CompactionResponse { header: Some(service.header(answer.revision)) })
+}
+
+/// Returns when the space is free that the history before a revision has taken.
+pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
+    let is_done = move |service: &Service, _: &dyn Fn() -> bool| {
+        service.store.check().map_err(StoreError::from)?;
+        Ok(service.store.wait_compacted(revision, Duration::ZERO))
+    };
+    while !service.beside(is_done).await? {
+        time::sleep(COMPACTION_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Forgets the history before a revision, on behalf of nobody.
+pub(crate) async fn compact_to(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
+    let request = CompactRequest { revision, physical: false };
+    write(service, Request::Compact(request), 0).await.map(drop)
+}
+
+/// Checks a request, replicates it, and waits until it is applied here.
+pub(crate) async fn write(
+    service: &Arc<Service>,
+    request: Request,
+    bytes: usize,
+) -> Result<Response, Failure> {
+    kontiki_store::validate(&request, service.limits.txn_ops_max)?;
+    if service.limits.request_bytes_max < bytes {
+        return Err(Refusal::RequestTooLarge.into());
+    }
+    let counted = service.under_way.count(bytes);
+    if let Some(quota) = service.limits.quota_bytes
+        && request.needs_space()
+        && quota <= service.store.size_in_use_bytes() + counted.before
+    {
+        return Err(Refusal::NoSpace.into());
+    }
+    match propose(service, request.encode()).await? {
+        Outcome::Response(response) => Ok(response),
+        // Beside the thread that applies, for which others wait.
+        Outcome::Unread(unread) => {
+            let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
+                let bounds = ReadBounds { is_wanted, ..ReadBounds::NONE };
+                Ok(service.noted(unread.read(bounds))?)
+            };
+            service.beside(read).await
+        }
+        other => unreachable!("a request was answered by {other:?}"),
+    }
+}
+
+/// Replicates a command, and waits until it is applied here.
+pub(crate) async fn propose(service: &Service, command: Vec<u8>) -> Result<Outcome, Failure> {
+    let pending = service.meters.proposal();
+    let (proposed, _) =
+        trace::waiting(true, service.raft.propose(command), |applied| applied.at.index).await;
+    pending.answered();
+    let applied = proposed.inspect_err(|_| service.meters.proposal_failed())?;
+    match applied.response {
+        Reply::Store(answer) => answer.map_err(Failure::from),
+        Reply::Announced => unreachable!("a command of the store is no announcement"),
+    }
+}

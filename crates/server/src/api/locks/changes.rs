@@ -1,0 +1,81 @@
+//! The server's own watch on the keys of a lock or an election.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kontiki_store::{StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId};
+use tokio::{sync::Notify, time};
+
+use crate::{state::service::Service, status::Failure};
+
+/// How many bytes of events are taken at a time.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// [`Change::Quiet`] comes after this long without an event.
+const QUIET_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Watches the keys below a name.
+pub(super) struct Changes {
+    service: Arc<Service>,
+    name: Bytes,
+    notify: Arc<Notify>,
+    stream: WatchStream,
+}
+
+pub(super) enum Change {
+    /// The next events, in order.
+    Events(Vec<Arc<WatchEvent>>),
+    /// Events were compacted before they were read. The watch goes on from the current revision.
+    Gap,
+    /// Nothing has happened for a while, or this server is cut off.
+    Quiet,
+}
+
+impl Changes {
+    /// Begins at the current revision.
+    pub(super) async fn below(service: &Arc<Service>, name: &Bytes) -> Result<Self, Failure> {
+        let notify = Arc::new(Notify::new());
+        let woken = Arc::clone(&notify);
+        let wake_ups = Arc::clone(&service.wake_ups);
+        let stream = service.store.open_watch_stream(Arc::new(move || wake_ups.add(0, &woken)));
+        let (key, range_end) = super::below(name);
+        let request = WatchRequest { key, range_end, ..WatchRequest::default() };
+        let add = move |service: &Service, _: &dyn Fn() -> bool| {
+            service.store.watch(&stream, &request)?;
+            Ok(stream)
+        };
+        let stream = service.beside(add).await?;
+        Ok(Self { service: Arc::clone(service), name: name.clone(), notify, stream })
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Change, Failure> {
+        loop {
+            match self.stream.take(BATCH_BYTES) {
+                Some(Told::Events(_, events)) => return Ok(Change::Events(events)),
+                Some(Told::Behind(watcher)) => return self.catch_up(watcher).await,
+                None if time::timeout(QUIET_INTERVAL, self.notify.notified()).await.is_err() => {
+                    return Ok(Change::Quiet);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Reads on in the history: the caller was slow, or a snapshot was installed.
+    async fn catch_up(&mut self, watcher: WatcherId) -> Result<Change, Failure> {
+        let read = move |service: &Service, _: &dyn Fn() -> bool| {
+            Ok(service.noted(service.store.read_missed(watcher, BATCH_BYTES)))
+        };
+        match self.service.beside(read).await? {
+            Ok(missed) => {
+                self.stream.go_on(watcher, &missed);
+                Ok(Change::Events(missed.events))
+            }
+            Err(StoreError::Compacted) => {
+                *self = Self::below(&self.service, &self.name).await?;
+                Ok(Change::Gap)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}

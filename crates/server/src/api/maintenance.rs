@@ -1,0 +1,173 @@
+//! The service `Maintenance`: what one server tells about itself.
+
+use std::sync::Arc;
+
+use kontiki::Role;
+
+use crate::{
+    api::kv,
+    net::grpc::Received,
+    proto::etcdserverpb::{self as pb, alarm_request::AlarmAction},
+    state::{alarms, machine, service::Service},
+    status::{self, Failure, Refusal},
+};
+
+/// The version of the API that is spoken. kube-apiserver wants at least 3.5.13 before it asks
+/// for the progress of watches, and 3.6 has the semantics that are implemented.
+pub const API_VERSION: &str = "3.6.0";
+
+/// `Maintenance.Status`.
+pub(crate) async fn status(
+    service: &Service,
+    _: Received<pb::StatusRequest>,
+) -> Result<pb::StatusResponse, Failure> {
+    let status = service.raft.status().await?;
+    let leader = service.roster.id_of(status.soft_state.leader);
+    let mut errors = Vec::new();
+    if leader == 0 {
+        errors.push(Refusal::NoLeader.message().to_owned());
+    }
+    if let Some(damaged) = &status.damaged {
+        errors.push(format!(
+            "kontiki: entries {} to {} of the log are damaged; they come back from the other \
+             servers, and until then this one does not vote",
+            damaged.start(),
+            damaged.end()
+        ));
+    }
+    if status.needs_snapshot.is_some() {
+        errors.push(
+            "kontiki: the store was lost, and is being fetched from another server".to_owned(),
+        );
+    }
+    if status.is_storage_full {
+        let what =
+            "the disk is full, or the quota is reached; delete keys and compact, or make space";
+        errors.push(format!("kontiki: {what}"));
+    }
+    errors.extend(service.roster.alarms().iter().map(alarms::text));
+    let downgrade_target = service.roster.downgrade_target();
+    Ok(pb::StatusResponse {
+        header: Some(service.header(service.store.revision())),
+        version: API_VERSION.to_owned(),
+        // What is not on the disk yet is in use, too.
+        db_size: signed(service.store.size_bytes().max(service.store.size_in_use_bytes())),
+        db_size_in_use: signed(service.store.size_in_use_bytes()),
+        leader,
+        raft_index: status.commit_index.get(),
+        raft_term: status.soft_state.term.get(),
+        raft_applied_index: status.applied_index.get(),
+        errors,
+        is_learner: service.roster.is_learner(),
+        storage_version: API_VERSION.to_owned(),
+        db_size_quota: signed(quota_bytes(service)),
+        downgrade_info: Some(pb::DowngradeInfo {
+            enabled: !downgrade_target.is_empty(),
+            target_version: downgrade_target,
+        }),
+    })
+}
+
+/// How large the store can become: its quota, or what its disk has room for. Dashboards and alerts for etcd divide
+/// by it, and never see a 0 there.
+pub(crate) fn quota_bytes(service: &Service) -> u64 {
+    let room = service.store.size_bytes().saturating_add(service.meters.free_bytes());
+    room.min(service.limits.quota_bytes.unwrap_or(u64::MAX))
+}
+
+/// `Maintenance.HashKV`. Equal on all members with equal data, and on no server of another kind.
+pub(crate) async fn hash_kv(
+    service: &Arc<Service>,
+    call: Received<pb::HashKvRequest>,
+) -> Result<pb::HashKvResponse, Failure> {
+    let revision = call.message.revision;
+    service
+        .beside(move |service, _| {
+            let found = service.noted(service.store.hash_kv(revision))?;
+            Ok(pb::HashKvResponse {
+                header: Some(service.header(found.revision)),
+                hash: found.hash,
+                compact_revision: found.compact_revision,
+                hash_revision: found.hash_revision,
+            })
+        })
+        .await
+}
+
+/// `Maintenance.Defragment`: the store gives space back by itself, so all there is to do is to wait until
+/// the last compaction has. Its answer has no header, as in etcd.
+pub(crate) async fn defragment(
+    service: &Arc<Service>,
+    _: Received<pb::DefragmentRequest>,
+) -> Result<pb::DefragmentResponse, Failure> {
+    kv::until_compacted(service, service.store.compact_revision()).await?;
+    Ok(pb::DefragmentResponse { header: None })
+}
+
+/// `Maintenance.Hash`: of all that the store holds now.
+pub(crate) async fn hash(
+    service: &Arc<Service>,
+    call: Received<pb::HashRequest>,
+) -> Result<pb::HashResponse, Failure> {
+    let Received { bytes, share, charge, .. } = call;
+    let message = pb::HashKvRequest { revision: 0 };
+    let pb::HashKvResponse { header, hash, .. } =
+        hash_kv(service, Received { message, bytes, share, charge }).await?;
+    Ok(pb::HashResponse { header, hash })
+}
+
+/// `Maintenance.MoveLeader`. Its answer has no header, as in etcd.
+pub(crate) async fn move_leader(
+    service: &Service,
+    call: Received<pb::MoveLeaderRequest>,
+) -> Result<pb::MoveLeaderResponse, Failure> {
+    let target = call.message.target_id;
+    if service.soft_state().role != Role::Leader {
+        return Err(Refusal::NotLeader.into());
+    }
+    if target != service.roster.me().id {
+        let member = service.roster.member(target).filter(|member| !member.is_learner);
+        let member = member.ok_or(Refusal::BadLeaderTransferee)?;
+        // Raft hands over to no full server: the call would only time out.
+        let full = pb::AlarmMember { member_id: target, alarm: pb::AlarmType::Nospace.into() };
+        if service.roster.alarms().contains(&full) {
+            return Err(status::transferee_is_full(target).into());
+        }
+        let transferred = service.raft.transfer_leadership(Some(member.node)).await;
+        transferred.map_err(|error| status::of_transfer(&error))?;
+    }
+    Ok(pb::MoveLeaderResponse { header: None })
+}
+
+/// `Maintenance.Alarm`. An alarm says what is, so none is raised by hand, and one that is
+/// disarmed while it is true comes back.
+pub(crate) async fn alarm(
+    service: &Service,
+    call: Received<pb::AlarmRequest>,
+) -> Result<pb::AlarmResponse, Failure> {
+    let pb::AlarmRequest { action, member_id, alarm: kind } = call.message;
+    let is_of_kind = |alarm: &pb::AlarmMember| kind == 0 || alarm.alarm == kind;
+    let is_meant = |alarm: &pb::AlarmMember| is_of_kind(alarm) && alarm.member_id == member_id;
+    let mut alarms = service.roster.alarms();
+    if action == i32::from(AlarmAction::Get) {
+        service.raft.read_barrier().await?;
+        alarms = service.roster.alarms();
+        alarms.retain(is_of_kind); // of whichever member, as in etcd
+    } else {
+        alarms.retain(is_meant);
+        if action == i32::from(AlarmAction::Activate) && alarms.is_empty() {
+            return Err(status::no_alarm_by_hand().into());
+        }
+        if action == i32::from(AlarmAction::Deactivate) {
+            for alarm in &alarms {
+                service.raft.propose(machine::disarming(alarm)).await?;
+            }
+        }
+    }
+    let header = Some(service.header(service.store.revision()));
+    Ok(pb::AlarmResponse { header, alarms })
+}
+
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}

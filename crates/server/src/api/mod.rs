@@ -1,0 +1,19 @@
+//! Request handlers for the etcd API.
+//!
+//! The gRPC handlers reach time, randomness, threads and Raft only through
+//! [`environment`](crate::environment), so the simulator runs them unchanged.
+
+pub(crate) mod backup;
+pub(crate) mod cluster;
+pub(crate) mod downgrade;
+pub(crate) mod from_wire;
+pub(crate) mod health;
+pub(crate) mod http;
+pub(crate) mod kv;
+pub(crate) mod leases;
+pub(crate) mod locks;
+pub(crate) mod maintenance;
+pub(crate) mod range_stream;
+pub(crate) mod routes;
+pub(crate) mod to_wire;
+pub(crate) mod watch;

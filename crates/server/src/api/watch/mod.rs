@@ -1,0 +1,513 @@
+//! The service `Watch`: one task for each stream, which has its client's watchers.
+//!
+//! A client that takes nothing keeps no more than a frame or two waiting for it: the others stay in the
+//! store, where its watchers have their places.
+
+mod outbox;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kontiki_store::{
+    MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
+};
+use tokio::{
+    sync::{Notify, watch},
+    time::{self, Instant},
+};
+use tonic::Code;
+
+use crate::{
+    net::{
+        budget::Share,
+        grpc::{Answers, Requests},
+    },
+    proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
+    state::{
+        auth::{self, Caller},
+        service::Service,
+    },
+    status::{Failure, Refusal},
+};
+use outbox::{Answers as EventAnswers, Outbox, Wanted};
+
+/// Events are put into one answer until they take this much. Those of one revision are never taken
+/// apart.
+const ANSWER_BYTES: usize = 1 << 20;
+
+/// What is larger counts as memory that the client takes.
+const CHARGED_BYTES_MIN: usize = 4 << 10;
+
+/// How long to wait when there is no memory for an answer.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A stream that wants a leader ends when there is none for so many election timeouts.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// `watch_id` of what concerns all watchers of a stream, or none.
+const NO_WATCHER: i64 = -1;
+
+/// Serves a stream of watchers, until the client or the server has enough. One that `needs_leader`
+/// ends when there is none.
+pub(crate) async fn watch(
+    service: Arc<Service>,
+    caller: Caller,
+    share: Arc<Share>,
+    requests: Requests<pb::WatchRequest>,
+    answers: Answers,
+    needs_leader: bool,
+) {
+    let notify = Arc::new(Notify::new());
+    let (woken, wake_ups) = (Arc::clone(&notify), Arc::clone(&service.wake_ups));
+    let connection = share.connection_id();
+    let wake = move || wake_ups.add(connection, &woken);
+    let stream = service.store.open_watch_stream(Arc::new(wake));
+    let session = Session {
+        service,
+        caller,
+        share,
+        stream: Arc::new(stream),
+        notify,
+        watchers: BTreeMap::new(),
+        ids: BTreeMap::new(),
+        next_id: 0,
+        outbox: Outbox::default(),
+        behind: VecDeque::new(),
+        may_read_history: true,
+        wants_progress: false,
+    };
+    session.run(requests, answers, needs_leader).await;
+}
+
+/// One client's stream.
+struct Session {
+    service: Arc<Service>,
+    caller: Caller,
+    share: Arc<Share>,
+    stream: Arc<WatchStream>,
+    /// There is something for one of the watchers.
+    notify: Arc<Notify>,
+    watchers: BTreeMap<WatcherId, Watcher>,
+    /// The watchers by the ids that the client knows.
+    ids: BTreeMap<i64, WatcherId>,
+    next_id: i64,
+    /// To be sent.
+    outbox: Outbox,
+    /// Watchers that wait for their history to be read.
+    behind: VecDeque<WatcherId>,
+    /// The outbox has had room since history was last put into it. Otherwise a slow client would have a
+    /// part of the history waiting for each of its watchers.
+    may_read_history: bool,
+    /// The client has asked how far it is, and is not answered yet.
+    wants_progress: bool,
+}
+
+struct Watcher {
+    /// As the client knows it.
+    id: i64,
+    /// What was asked for, to be asked again when permissions change.
+    asked: Box<pb::WatchCreateRequest>,
+    /// It wants to hear of nothing before this revision.
+    start: i64,
+    wanted: Wanted,
+    /// Word of the revision is sent when there was nothing else for a while.
+    wants_progress: bool,
+    /// It was sent something since that was looked at last.
+    was_told: bool,
+}
+
+/// Why a watcher is not let in, in the words of etcd. `None` if that is not why.
+fn denial(Failure(status): &Failure) -> Option<String> {
+    let code = match status.code() {
+        Code::PermissionDenied => "PermissionDenied",
+        Code::Unauthenticated => "Unauthenticated",
+        Code::InvalidArgument => "InvalidArgument",
+        _ => return None,
+    };
+    Some(format!("rpc error: code = {code} desc = {}", status.message()))
+}
+
+/// A part of the history, for the watcher that lacks it.
+type Read = (WatcherId, Result<Result<MissedEvents, StoreError>, Failure>);
+
+impl Session {
+    async fn run(
+        mut self,
+        mut requests: Requests<pb::WatchRequest>,
+        answers: Answers,
+        needs_leader: bool,
+    ) {
+        let service = Arc::clone(&self.service);
+        let mut is_stopping = service.health.is_stopping();
+        let mut reading: Option<Pin<Box<dyn Future<Output = Read> + Send>>> = None;
+        let mut has_requests = true;
+        let mut starved_until = None;
+        let interval = service.limits.watch_progress_interval;
+        let mut progress = time::interval_at(Instant::now() + interval, interval);
+        let mut permissions = service.auth.changes();
+        let leaderless = leaderless(&service);
+        tokio::pin!(leaderless);
+        let end = loop {
+            let mut is_idle = !self.collect();
+            // As a rule the client has taken all before: then nothing else is looked at first.
+            if !is_idle
+                && starved_until.is_none()
+                && let Ok(permit) = answers.try_reserve()
+                && let Some(frame) = self.next_frame()
+            {
+                permit.send(Ok(frame));
+                is_idle = !self.collect();
+            }
+            if reading.is_none()
+                && self.may_read_history
+                && let Some(watcher) = self.behind.pop_front()
+            {
+                reading = Some(Box::pin(read_missed(Arc::clone(&service), watcher)));
+            }
+            tokio::select! {
+                biased;
+                () = stopped(&mut is_stopping) => break Refusal::Stopped.into(),
+                () = answers.closed() => return,
+                () = &mut leaderless, if needs_leader => break Refusal::NoLeader.into(),
+                request = requests.next(), if has_requests => match request {
+                    Ok(Some(request)) => if let Err(failure) = self.hear(request).await {
+                        break failure;
+                    },
+                    Ok(None) => has_requests = false, // it may go on listening
+                    Err(failure) => break failure,
+                },
+                (watcher, read) = async { reading.as_mut().expect("see below").await },
+                    if reading.is_some() => {
+                    reading = None;
+                    if let Err(failure) = read.and_then(|read| self.tell_missed(watcher, read)) {
+                        break failure;
+                    }
+                }
+                permit = answers.reserve(), if !is_idle && starved_until.is_none() => {
+                    let Ok(permit) = permit else { return };
+                    match self.next_frame() {
+                        Some(frame) => permit.send(Ok(frame)),
+                        None => starved_until = Some(Instant::now() + MEMORY_INTERVAL),
+                    }
+                }
+                Ok(()) = permissions.changed() => self.end_denied().await,
+                () = until(starved_until), if starved_until.is_some() => starved_until = None,
+                () = self.notify.notified(), if is_idle => {}
+                _ = progress.tick() => self.tell_progress(),
+            }
+        };
+        // Whoever does not take it has gone.
+        drop(answers.send(Err(end.0)).await);
+    }
+
+    /// Takes what there is for the watchers out of the store, as much as is sent together. False if
+    /// there is nothing.
+    fn collect(&mut self) -> bool {
+        self.may_read_history |= self.outbox.has_room();
+        while self.outbox.has_room() {
+            match self.stream.take(ANSWER_BYTES) {
+                Some(Told::Events(watchers, events)) => self.tell(&watchers, &events),
+                Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
+                None => break,
+            }
+        }
+        if self.outbox.is_empty()
+            && self.wants_progress
+            && let Some(revision) = self.synced()
+        {
+            self.wants_progress = false;
+            self.answer(&pb::WatchResponse { watch_id: NO_WATCHER, ..self.response(revision) });
+        }
+        !self.outbox.is_empty()
+    }
+
+    /// The next frame, if there is memory for it.
+    fn next_frame(&mut self) -> Option<Bytes> {
+        let length = self.outbox.next_length()?;
+        if length < CHARGED_BYTES_MIN {
+            return self.outbox.pop();
+        }
+        let charge = self.share.try_take_for_stream(length)?;
+        Some(self.share.hold(self.outbox.pop()?, charge))
+    }
+
+    // ------------------------------------------------------------------------ requests
+
+    async fn hear(&mut self, request: pb::WatchRequest) -> Result<(), Failure> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => return self.create(create).await,
+            Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
+                self.cancel(watch_id);
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.wants_progress = true,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Ends a watcher, and says so. Of one that is not there nothing is said.
+    fn cancel(&mut self, watch_id: i64) {
+        if self.remove(watch_id) {
+            let response = self.response(self.revision());
+            self.answer(&pb::WatchResponse { watch_id, canceled: true, ..response });
+        }
+    }
+
+    /// Ends the watchers that may not go on.
+    async fn end_denied(&mut self) {
+        let asked: Vec<_> = self.watchers.values().map(|it| (it.id, it.asked.clone())).collect();
+        for (id, asked) in asked {
+            if let Err(failure) = auth::check(&self.service, &self.caller, &*asked).await
+                && let Some(cancel_reason) = denial(&failure)
+                && self.remove(id)
+            {
+                let response = self.response(self.revision());
+                let ended = pb::WatchResponse { watch_id: id, canceled: true, ..response };
+                self.answer(&pb::WatchResponse { cancel_reason, ..ended });
+            }
+        }
+    }
+
+    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Failure> {
+        let revision = self.revision();
+        let refused = |reason: &str| pb::WatchResponse {
+            watch_id: NO_WATCHER,
+            created: true,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..pb::WatchResponse::default()
+        };
+        if let Err(failure) = auth::check(&self.service, &self.caller, &request).await {
+            let Some(reason) = denial(&failure) else { return Err(failure) };
+            let header = self.response(revision).header;
+            self.answer(&pb::WatchResponse { header, ..refused(&reason) });
+            return Ok(());
+        }
+        let asked = request.clone();
+        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
+        let is_open = request.range_end == [0][..];
+        let reason = if !request.range_end.is_empty() && !is_open && request.range_end <= key {
+            Some("mvcc: watcher range is empty")
+        } else {
+            (request.start_revision < 0).then_some(Refusal::Compacted.message())
+        };
+        if let Some(reason) = reason {
+            let header = self.response(revision).header;
+            self.answer(&pb::WatchResponse { header, ..refused(reason) });
+            return Ok(());
+        }
+        let Some(id) = self.free_id(request.watch_id) else {
+            let refused = refused("mvcc: duplicate watch ID provided on the WatchStream");
+            self.answer(&pb::WatchResponse { header: self.response(revision).header, ..refused });
+            return Ok(());
+        };
+        let wanted = WatchRequest {
+            key,
+            range_end: request.range_end,
+            start_revision: request.start_revision,
+            prev_kv: request.prev_kv,
+        };
+        let created =
+            |revision| pb::WatchResponse { watch_id: id, created: true, ..self.response(revision) };
+        let (store_id, revision) = match self.add(wanted).await? {
+            Ok(added) => added,
+            Err(StoreError::Compacted) => {
+                self.answer(&created(revision));
+                self.answer_compacted(id);
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.answer(&created(revision));
+        self.ids.insert(id, store_id);
+        self.watchers.insert(
+            store_id,
+            Watcher {
+                id,
+                wanted: Wanted::of(&asked),
+                asked: Box::new(asked),
+                start: request.start_revision,
+                wants_progress: request.progress_notify,
+                was_told: false,
+            },
+        );
+        Ok(())
+    }
+
+    /// Adds a watcher to the store; beside this thread if something is being applied.
+    async fn add(
+        &self,
+        wanted: WatchRequest,
+    ) -> Result<Result<(WatcherId, i64), StoreError>, Failure> {
+        if let Some(added) = self.service.store.try_watch(&self.stream, &wanted) {
+            return Ok(added);
+        }
+        let stream = Arc::clone(&self.stream);
+        self.service.beside(move |service, _| Ok(service.store.watch(&stream, &wanted))).await
+    }
+
+    /// The id that the client wants, or the next one that it does not use.
+    fn free_id(&mut self, wanted: i64) -> Option<i64> {
+        if wanted != 0 {
+            return (!self.ids.contains_key(&wanted)).then_some(wanted);
+        }
+        while self.ids.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        Some(self.next_id - 1)
+    }
+
+    /// Ends a watcher. False if there is none of this id.
+    fn remove(&mut self, id: i64) -> bool {
+        let Some(watcher) = self.ids.remove(&id) else { return false };
+        self.watchers.remove(&watcher);
+        self.behind.retain(|behind| *behind != watcher);
+        self.stream.unwatch(watcher);
+        true
+    }
+
+    // ------------------------------------------------------------------------- answers
+
+    /// What a watcher has missed, or that it is gone.
+    fn tell_missed(
+        &mut self,
+        watcher: WatcherId,
+        read: Result<MissedEvents, StoreError>,
+    ) -> Result<(), Failure> {
+        let Some(&Watcher { id, .. }) = self.watchers.get(&watcher) else { return Ok(()) };
+        match read {
+            Ok(missed) => {
+                self.tell(&[watcher], &missed.events);
+                self.stream.go_on(watcher, &missed);
+                self.may_read_history = false;
+            }
+            Err(StoreError::Compacted) => {
+                self.remove(id);
+                self.answer_compacted(id);
+            }
+            // A store that has failed: the client goes on at another server.
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Tells watchers of events. What they want to hear is encoded once for all who want the same.
+    fn tell(&mut self, watchers: &[WatcherId], events: &[Arc<WatchEvent>]) {
+        let Some(revision) = events.last().map(|event| event.kv.mod_revision) else { return };
+        let bytes_max = self.service.limits.request_bytes_max;
+        let header = self.service.header(revision);
+        let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
+        // Both are in order, and most often the next is the next: to search for each takes longer than all
+        // the rest.
+        let mut others = self.watchers.range_mut(..);
+        for (at, id) in watchers.iter().enumerate() {
+            let mut next = others.next();
+            if next.as_ref().is_none_or(|(next, _)| *next != id) {
+                others = self.watchers.range_mut(id..);
+                next = others.next();
+            }
+            let Some((_, watcher)) = next.filter(|(next, _)| *next == id) else { continue };
+            let answers = match made.iter().position(|answers| answers.wanted == watcher.wanted) {
+                Some(known) => &made[known],
+                None => {
+                    made.push_mut(EventAnswers::new(&header, events, watcher.wanted, bytes_max))
+                }
+            };
+            watcher.was_told |= 0 < answers.event_count;
+            sent += answers.event_count;
+            self.outbox.push_events(watcher.id, answers, watchers.len() - at);
+        }
+        self.service.meters.events_sent(sent);
+    }
+
+    /// Says how far it is to each watcher that wants to know and has heard nothing for a while. One that
+    /// waits for a revision that is still to come hears nothing until then.
+    fn tell_progress(&mut self) {
+        let taken = self.taken();
+        let mut quiet = Vec::new();
+        for watcher in self.watchers.values_mut() {
+            if !mem::take(&mut watcher.was_told) && watcher.wants_progress {
+                quiet.push((watcher.id, watcher.start));
+            }
+        }
+        for (watch_id, start) in quiet {
+            if let Some(revision) = taken.filter(|revision| start <= revision + 1) {
+                self.answer(&pb::WatchResponse { watch_id, ..self.response(revision) });
+            }
+        }
+    }
+
+    /// Up to which revision the client has everything. None while some is on its way.
+    fn taken(&self) -> Option<i64> {
+        self.stream.synced().filter(|_| self.outbox.is_empty())
+    }
+
+    /// The same for all watchers together: none of them waits for a revision that is still to come.
+    fn synced(&self) -> Option<i64> {
+        let newest = self.watchers.values().map(|watcher| watcher.start).max().unwrap_or(0);
+        self.taken().filter(|revision| newest <= revision + 1)
+    }
+
+    /// The revision that watchers are told of now. Before the first watcher of a server it is that of
+    /// the store.
+    fn revision(&self) -> i64 {
+        match self.stream.revision() {
+            0 => self.service.store.revision(),
+            revision => revision,
+        }
+    }
+
+    /// History has ended before what a watcher wants.
+    fn answer_compacted(&mut self, watch_id: i64) {
+        let compact_revision = self.service.store.compact_revision();
+        let response = self.response(self.revision());
+        self.answer(&pb::WatchResponse { watch_id, canceled: true, compact_revision, ..response });
+    }
+
+    fn response(&self, revision: i64) -> pb::WatchResponse {
+        let header = Some(self.service.header(revision));
+        pb::WatchResponse { header, ..pb::WatchResponse::default() }
+    }
+
+    fn answer(&mut self, response: &pb::WatchResponse) {
+        self.outbox.push(response);
+    }
+}
+
+/// Reads what a watcher has missed, on another thread.
+async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
+    let read =
+        service.beside(move |service, _| Ok(service.store.read_missed(watcher, ANSWER_BYTES)));
+    (watcher, read.await)
+}
+
+/// Waits until the server stops. A sender that is gone means the same.
+pub(crate) async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
+    drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
+}
+
+async fn until(moment: Option<Instant>) {
+    if let Some(moment) = moment {
+        time::sleep_until(moment).await;
+    }
+}
+
+/// Waits until there was no leader for too long.
+async fn leaderless(service: &Service) {
+    let patience = service.limits.election_timeout * LEADERLESS_TIMEOUTS;
+    let mut soft_state = service.watch_soft_state();
+    loop {
+        let lost = soft_state.wait_for(|state| state.leader.is_none()).await.is_ok();
+        let found = soft_state.wait_for(|state| state.leader.is_some());
+        if !lost || time::timeout(patience, found).await.is_err() {
+            return;
+        }
+    }
+}

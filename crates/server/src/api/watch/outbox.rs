@@ -1,0 +1,200 @@
+//! What a stream of watchers is to be sent, as it goes over the wire.
+//!
+//! Events are encoded once, however many are told of them. The answers to watchers that want the same
+//! differ in nothing but the watcher's id:
+//!
+//! ```text
+//!   │ gRPC │ header │ watch_id │ events │ gRPC │ header │ watch_id │ events │ …
+//! ```
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kontiki_store::WatchEvent;
+use prost::{
+    Message,
+    encoding::{self, encode_varint},
+};
+
+use crate::{
+    api::to_wire,
+    net::{buffers, grpc::HEADER_LEN},
+    proto::{
+        etcdserverpb::{self as pb, watch_create_request::FilterType},
+        mvccpb,
+    },
+};
+
+/// Small answers are sent together, up to so much.
+const JOINED_BYTES_MAX: usize = 64 << 10;
+
+/// The fields of `WatchResponse` that are written here one by one.
+const HEADER_FIELD: u32 = 1;
+const WATCH_ID_FIELD: u32 = 2;
+const FRAGMENT_FIELD: u32 = 7;
+const EVENTS_FIELD: u32 = 11;
+
+/// To be sent, in order: each has one answer, or many small ones.
+#[derive(Debug, Default)]
+pub(super) struct Outbox(VecDeque<BytesMut>);
+
+/// What a watcher wants to hear of events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Wanted {
+    /// What a key was before.
+    pub(super) prev: bool,
+    pub(super) puts: bool,
+    pub(super) deletions: bool,
+    /// Large answers in parts.
+    pub(super) fragments: bool,
+}
+
+/// The answers to all who want to hear the same of some events.
+#[derive(Debug)]
+pub(super) struct Answers {
+    pub(super) wanted: Wanted,
+    pub(super) event_count: usize,
+    /// The field `header`.
+    header: BytesMut,
+    /// What follows the watcher's id, of each answer.
+    rests: Vec<BytesMut>,
+}
+
+impl Wanted {
+    pub(super) fn of(request: &pb::WatchCreateRequest) -> Self {
+        let skips = |kind: FilterType| request.filters.contains(&i32::from(kind));
+        Self {
+            prev: request.prev_kv,
+            puts: !skips(FilterType::Noput),
+            deletions: !skips(FilterType::Nodelete),
+            fragments: request.fragment,
+        }
+    }
+}
+
+impl Answers {
+    /// Fragments have less than `bytes_max`, but for events that are larger.
+    pub(super) fn new(
+        header: &pb::ResponseHeader,
+        events: &[Arc<WatchEvent>],
+        wanted: Wanted,
+        bytes_max: usize,
+    ) -> Self {
+        let is_wanted = |event: &&Arc<WatchEvent>| {
+            if event.is_deletion() { wanted.deletions } else { wanted.puts }
+        };
+        let events: Vec<&[u8]> =
+            events.iter().filter(is_wanted).map(|event| encoded(event, wanted.prev)).collect();
+        let mut field = BytesMut::new();
+        encoding::message::encode(HEADER_FIELD, header, &mut field);
+        let (mut rests, mut left) = (Vec::new(), &events[..]);
+        while !left.is_empty() {
+            let mut bytes = 0;
+            let fits = |event: &&&[u8]| {
+                bytes += event.len();
+                !wanted.fragments || bytes < bytes_max
+            };
+            let count = left.iter().take_while(fits).count().max(1);
+            let (answer, others) = left.split_at(count);
+            rests.push(encode_events(answer, !others.is_empty()));
+            left = others;
+        }
+        Self { wanted, event_count: events.len(), header: field, rests }
+    }
+}
+
+impl Outbox {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether another answer is sent together with what is here.
+    pub(super) fn has_room(&self) -> bool {
+        match self.0.len() {
+            0 => true,
+            1 => self.0[0].len() < JOINED_BYTES_MAX,
+            _ => false,
+        }
+    }
+
+    /// How long the next frame is.
+    pub(super) fn next_length(&self) -> Option<usize> {
+        self.0.front().map(BytesMut::len)
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Bytes> {
+        self.0.pop_front().map(buffers::freeze)
+    }
+
+    pub(super) fn push(&mut self, response: &pb::WatchResponse) {
+        let length = response.encoded_len();
+        let frame = self.frame(length, 1);
+        response.encode(frame).expect("the buffer grows as needed");
+    }
+
+    /// Tells a watcher of events. So many watchers, this one included, are told next.
+    pub(super) fn push_events(&mut self, watch_id: i64, answers: &Answers, watchers: usize) {
+        for rest in &answers.rests {
+            let id_len = encoding::int64::encoded_len(WATCH_ID_FIELD, &watch_id);
+            let frame = self.frame(answers.header.len() + id_len + rest.len(), watchers);
+            frame.put_slice(&answers.header);
+            encoding::int64::encode(WATCH_ID_FIELD, &watch_id, frame);
+            frame.put_slice(rest);
+        }
+    }
+
+    /// Where a message of this length goes, after its gRPC header. About so many like it follow.
+    fn frame(&mut self, length: usize, count: usize) -> &mut BytesMut {
+        let framed = HEADER_LEN + length;
+        if self.0.back().is_none_or(|last| JOINED_BYTES_MAX < last.len() + framed) {
+            let expected = framed.saturating_mul(count).min(JOINED_BYTES_MAX);
+            self.0.push_back(buffers::take(framed.max(expected)));
+        }
+        let frame = self.0.back_mut().expect("see above");
+        frame.put_u8(0);
+        frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+        frame
+    }
+}
+
+/// The fields `fragment` and `events`.
+fn encode_events(events: &[&[u8]], is_fragment: bool) -> BytesMut {
+    let mut fields =
+        BytesMut::with_capacity(events.iter().map(|event| event.len() + 12).sum::<usize>() + 2);
+    if is_fragment {
+        encoding::bool::encode(FRAGMENT_FIELD, &true, &mut fields);
+    }
+    for event in events {
+        encoding::encode_key(EVENTS_FIELD, encoding::WireType::LengthDelimited, &mut fields);
+        encode_varint(event.len() as u64, &mut fields);
+        fields.put_slice(event);
+    }
+    fields
+}
+
+/// An event as it goes over the wire, with what was before or without. Both are encoded once:
+///
+/// ```text
+///   │ length of the event alone │ event │ prev_kv │
+/// ```
+fn encoded(event: &WatchEvent, with_prev: bool) -> &[u8] {
+    let both = event.encoded_by(|event| {
+        let kind = if event.is_deletion() {
+            mvccpb::event::EventType::Delete
+        } else {
+            mvccpb::event::EventType::Put
+        };
+        let kv = Some(to_wire::key_value(event.kv.clone()));
+        let alone = mvccpb::Event { r#type: kind.into(), kv, prev_kv: None };
+        let prev_kv = event.prev_kv.clone().map(to_wire::key_value);
+        let before = mvccpb::Event { prev_kv, ..mvccpb::Event::default() };
+        let mut bytes = BytesMut::with_capacity(4 + alone.encoded_len() + before.encoded_len());
+        bytes.put_u32(u32::try_from(alone.encoded_len()).expect("requests are far below 4 GiB"));
+        alone.encode(&mut bytes).expect("the buffer has room for all of it");
+        before.encode(&mut bytes).expect("the buffer has room for all of it");
+        bytes.freeze()
+    });
+    let (length, both) = both.split_first_chunk::<4>().expect("it was made so");
+    let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+    if with_prev { both } else { &both[..length] }
+}

@@ -1,0 +1,41 @@
+//! The feature level: what all servers of a cluster know, from version to version.
+//!
+//! A command, a field of the log, a larger size or another rule of `apply` that the version before
+//! does not know is given the next level here, and is used when
+//! [`Roster::require`](crate::state::members::Roster::require) allows it. [`kontiki::FeatureLevels`] says
+//! when that is, and the records of the members keep it.
+//!
+//! | level | what needs it |
+//! | --- | --- |
+//! | 1 | all that version 0.1.0 knows |
+//! | 2 | the log has the client URLs of each member, so that they are listed while it is down |
+//! | 3 | leases, users and roles |
+
+/// What this version knows.
+pub(crate) const LEVEL: u64 = 3;
+
+/// What the version before this one knows.
+pub(crate) const PREVIOUS_LEVEL: u64 = 1;
+
+/// The records of the members have their client URLs.
+pub(crate) const CLIENT_URLS: u64 = 2;
+
+/// The store has leases.
+pub(crate) const LEASES: u64 = 3;
+
+/// Every server asks who somebody is.
+pub(crate) const AUTH: u64 = 3;
+
+/// The cluster uses what this server does not know.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster has reached feature level {level}, and this server stays below it with {known}: \
+     there is no way back. Start kontiki {version} or a newer one here, without a lower \
+     --feature-level-max"
+)]
+pub struct Outgrown {
+    /// What this server knows, or is told to stay at.
+    pub(crate) known: u64,
+    pub(crate) level: u64,
+    pub(crate) version: String,
+}

@@ -1,0 +1,383 @@
+//! Memory for what clients make a server hold: requests on their way in, answers on their way out.
+//!
+//! There is one budget for all. Each connection may take a part of it, and so may each user over all
+//! connections. What is taken is given back when the bytes have left, or their connection has ended.
+//! Small requests do not wait for large ones: they have a pool of their own, also within a user's part.
+
+use std::{
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{self, Instant},
+};
+
+use crate::{config::memory, state::wakeups::ConnectionId, status::Refusal};
+
+/// Whoever takes no more than this is small.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
+
+/// A quarter of the budget is for those, and as much for each connection.
+const PARTS: usize = 4;
+
+/// How many of these parts a user has, over all his connections.
+const USER_PARTS: usize = 2;
+
+/// A client can read so much at one go, however small the machine is: as much as one write can return.
+const ANSWER_BYTES_MIN: usize = 256 << 20;
+
+/// Semaphores count in 32 bits.
+const UNIT_BYTES: usize = 1 << 10;
+
+/// How long a request waits for memory before it is refused.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// A client that takes nothing of its answers for this long loses its connection.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The memory of a whole server, or the part of it that one user may take.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    bytes_max: usize,
+    small: Arc<Semaphore>,
+    large: Arc<Semaphore>,
+}
+
+/// What one connection has of it.
+#[derive(Clone, Debug)]
+pub(crate) struct Share {
+    budget: Arc<Budget>,
+    own: Arc<Semaphore>,
+    /// That of the user who has made the call, where servers ask for users.
+    user: Option<Arc<Budget>>,
+    answers: Arc<Answers>,
+}
+
+/// What a user may take over all his connections. It is sized when he makes his first call.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UserMemory(Arc<OnceLock<Arc<Budget>>>);
+
+/// The answers of one connection that have not left completely.
+#[derive(Debug)]
+struct Answers {
+    count: AtomicUsize,
+    /// When the client took something last.
+    moved_at: Mutex<Instant>,
+}
+
+/// Memory that was taken. It is given back when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    all: OwnedSemaphorePermit,
+    own: OwnedSemaphorePermit,
+    user: Option<OwnedSemaphorePermit>,
+}
+
+impl Budget {
+    /// What suits this machine.
+    pub(crate) fn new() -> Arc<Self> {
+        Self::with_bytes(memory::client_bytes_max())
+    }
+
+    fn with_bytes(bytes_max: usize) -> Arc<Self> {
+        let small = bytes_max / PARTS;
+        Arc::new(Self {
+            bytes_max,
+            small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
+            large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
+        })
+    }
+
+    fn pool(&self, is_small: bool) -> Arc<Semaphore> {
+        Arc::clone(if is_small { &self.small } else { &self.large })
+    }
+
+    /// How much there is, and how much of it is taken.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        let free = self.small.available_permits() + self.large.available_permits();
+        (self.bytes_max, self.bytes_max.saturating_sub(free * UNIT_BYTES))
+    }
+
+    /// The share of a new connection.
+    pub(crate) fn share(self: &Arc<Self>) -> Share {
+        let own = Arc::new(Semaphore::new(self.bytes_max / PARTS / UNIT_BYTES));
+        let answers = Answers { count: AtomicUsize::new(0), moved_at: Mutex::new(Instant::now()) };
+        Share { budget: Arc::clone(self), own, user: None, answers: Arc::new(answers) }
+    }
+}
+
+impl Share {
+    /// The same share, for a call of a user.
+    pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
+        let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
+        let user = memory.0.get_or_init(|| Budget::with_bytes(bytes_max));
+        Self { user: Some(Arc::clone(user)), ..self.clone() }
+    }
+
+    /// No other connection of the moment has this one.
+    pub(crate) fn connection_id(&self) -> ConnectionId {
+        Arc::as_ptr(&self.answers).addr()
+    }
+
+    /// The largest answer to a read: more would take the memory of everything else.
+    pub(crate) fn answer_bytes_max(&self) -> usize {
+        self.budget.bytes_max.max(ANSWER_BYTES_MIN)
+    }
+
+    /// Takes memory, and waits for it if need be. Whoever wants more than there is gets all of it:
+    /// one at a time.
+    ///
+    /// # Errors
+    ///
+    /// When there is none for too long.
+    pub(crate) async fn take(&self, bytes: usize) -> Result<Charge, Refusal> {
+        let is_small = bytes <= SMALL_BYTES_MAX;
+        let all_max = self.budget.bytes_max / PARTS * if is_small { 1 } else { 3 };
+        let (own_units, all_units) = (self.own_units(bytes), units(bytes.min(all_max)));
+        // Its own first: so it never keeps from others what it cannot use yet.
+        let taken = time::timeout(PATIENCE, async {
+            let own = Arc::clone(&self.own).acquire_many_owned(own_units).await.ok()?;
+            // No connection may take more than a user.
+            let user = match &self.user {
+                Some(user) => Some(user.pool(is_small).acquire_many_owned(own_units).await.ok()?),
+                None => None,
+            };
+            let all = self.budget.pool(is_small).acquire_many_owned(all_units).await.ok()?;
+            Some(Charge { all, own, user })
+        });
+        taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
+    }
+
+    /// As [`take`](Self::take), if nobody has to wait.
+    pub(crate) fn try_take(&self, bytes: usize) -> Option<Charge> {
+        self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes)
+    }
+
+    /// The same for a part of a stream, which lies here for as long as its client takes nothing. However
+    /// many do that, what is small finds memory.
+    pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
+        self.try_take_of(false, bytes)
+    }
+
+    fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
+        let own_units = self.own_units(bytes);
+        let own = Arc::clone(&self.own).try_acquire_many_owned(own_units).ok()?;
+        let user = match &self.user {
+            Some(user) => Some(user.pool(is_small).try_acquire_many_owned(own_units).ok()?),
+            None => None,
+        };
+        let all = self.budget.pool(is_small).try_acquire_many_owned(units(bytes)).ok()?;
+        Some(Charge { all, own, user })
+    }
+
+    fn own_units(&self, bytes: usize) -> u32 {
+        units(bytes.min(self.budget.bytes_max / PARTS))
+    }
+
+    /// Lets an answer keep its memory until all of it has left.
+    pub(crate) fn hold(&self, answer: Bytes, mut charge: Charge) -> Bytes {
+        charge.shrink(answer.len());
+        self.answers.moved();
+        self.answers.count.fetch_add(1, Ordering::Relaxed);
+        Bytes::from_owner(Held { answer, _charge: charge, answers: Arc::clone(&self.answers) })
+    }
+
+    /// The client has taken something.
+    pub(crate) fn moved(&self) {
+        if 0 < self.answers.count.load(Ordering::Relaxed) {
+            self.answers.moved();
+        }
+    }
+
+    /// Waits until the client has taken nothing for `patience`, from now on.
+    pub(crate) async fn quiet(&self, patience: Duration) {
+        let began = Instant::now();
+        loop {
+            let idle = self.answers.moved_at().max(began).elapsed();
+            if patience <= idle {
+                return;
+            }
+            time::sleep(patience - idle).await;
+        }
+    }
+
+    /// Waits until the client has left its answers lying for too long.
+    pub(crate) async fn stalled(&self) {
+        loop {
+            let idle = self.answers.moved_at().elapsed();
+            let is_waiting = 0 < self.answers.count.load(Ordering::Relaxed);
+            if is_waiting && STALL_TIMEOUT <= idle {
+                return;
+            }
+            time::sleep(if is_waiting { STALL_TIMEOUT - idle } else { STALL_TIMEOUT }).await;
+        }
+    }
+}
+
+impl Answers {
+    fn moved_at(&self) -> Instant {
+        *self.moved_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn moved(&self) {
+        *self.moved_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+}
+
+impl Charge {
+    /// Gives back what is more than `bytes`.
+    fn shrink(&mut self, bytes: usize) {
+        for permit in [&mut self.all, &mut self.own].into_iter().chain(&mut self.user) {
+            let more = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
+            drop(permit.split(more));
+        }
+    }
+}
+
+/// An answer, as long as somebody sends it.
+struct Held {
+    answer: Bytes,
+    _charge: Charge,
+    answers: Arc<Answers>,
+}
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        &self.answer
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.answers.moved();
+        self.answers.count.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn units(bytes: usize) -> u32 {
+    u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// A budget of 80 MiB: 20 for what is small, and 20 for each connection.
+    fn budget() -> Arc<Budget> {
+        Budget::with_bytes(80 * MIB)
+    }
+
+    #[tokio::test]
+    async fn an_answer_keeps_its_memory_until_its_last_piece_has_left() {
+        let budget = budget();
+        let share = budget.share();
+        let charge = share.take(10 * MIB).await.unwrap();
+        assert_eq!(budget.usage(), (80 * MIB, 10 * MIB));
+        let mut answer = share.hold(Bytes::from(vec![7; 4 * MIB]), charge);
+        assert_eq!(budget.usage().1, 4 * MIB, "it took less than was feared");
+        let last = answer.split_off(4 * MIB - 1);
+        drop(answer);
+        assert_eq!(budget.usage().1, 4 * MIB);
+        drop(last);
+        assert_eq!(budget.usage().1, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_large_leaves_room_for_others() {
+        let budget = budget();
+        let greedy: Vec<Share> = (0..4).map(|_| budget.share()).collect();
+        let mut taken = Vec::new();
+        for share in &greedy[..3] {
+            taken.push(share.take(20 * MIB).await.unwrap());
+            assert!(share.try_take(1).is_none(), "this connection has its part");
+        }
+        let refused = greedy[3].take(20 * MIB).await.unwrap_err();
+        assert_eq!(refused, Refusal::TooManyRequests);
+        assert!(greedy[3].take(SMALL_BYTES_MAX).await.is_ok());
+        drop(taken);
+        assert!(greedy[3].take(20 * MIB).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_leave_room_for_what_is_small() {
+        let budget = budget();
+        let watchers: Vec<Share> = (0..100).map(|_| budget.share()).collect();
+        let held: Vec<_> =
+            watchers.iter().filter_map(|share| share.try_take_for_stream(MIB)).collect();
+        assert_eq!(held.len(), 60, "all that there is for what is large");
+        assert!(budget.share().take(SMALL_BYTES_MAX).await.is_ok());
+    }
+
+    /// However many connections he opens.
+    #[tokio::test(start_paused = true)]
+    async fn a_user_leaves_room_for_others() {
+        let (budget, ann, bob) = (budget(), UserMemory::default(), UserMemory::default());
+        let connections: Vec<Share> = (0..4).map(|_| budget.share()).collect();
+        let of_ann: Vec<Share> = connections.iter().map(|share| share.of_user(&ann)).collect();
+        let _taken =
+            (of_ann[0].take(20 * MIB).await.unwrap(), of_ann[1].take(10 * MIB).await.unwrap());
+        assert_eq!(of_ann[2].take(3 * MIB).await.unwrap_err(), Refusal::TooManyRequests);
+        let _small: Vec<_> = std::iter::from_fn(|| of_ann[2].try_take(MIB)).collect();
+        assert!(of_ann[3].try_take(1).is_none());
+        assert_eq!(budget.usage().1, 40 * MIB);
+        assert!(connections[3].of_user(&bob).take(20 * MIB).await.is_ok());
+        assert!(connections[3].of_user(&bob).take(MIB).await.is_ok());
+    }
+
+    /// All API servers of a Kubernetes cluster are one user.
+    #[tokio::test(start_paused = true)]
+    async fn small_calls_of_a_user_do_not_wait_for_large_ones() {
+        let (budget, ann) = (budget(), UserMemory::default());
+        let connect = || budget.share().of_user(&ann);
+        let _lists: Vec<_> = std::iter::from_fn(|| connect().try_take(10 * MIB)).collect();
+        assert!(connect().take(SMALL_BYTES_MAX).await.is_ok());
+    }
+
+    /// Otherwise it could never be answered.
+    #[tokio::test]
+    async fn whoever_needs_more_than_there_is_gets_all_of_it() {
+        let budget = budget();
+        let charge = budget.share().take(usize::MAX).await.unwrap();
+        assert_eq!(budget.usage().1, 60 * MIB);
+        assert!(budget.share().try_take(3 * MIB).is_none());
+        drop(charge);
+        assert_eq!(budget.usage().1, 0);
+    }
+
+    /// A server that stops waits for a client that reads a large answer.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_takes_its_answers_is_not_quiet() {
+        let share = budget().share();
+        let charge = share.take(MIB).await.unwrap();
+        let _answer = share.hold(Bytes::from(vec![7; MIB]), charge);
+        time::sleep(Duration::from_secs(60)).await;
+        let mut quiet = std::pin::pin!(share.quiet(Duration::from_secs(2)));
+        for _ in 0..5 {
+            assert!(time::timeout(Duration::from_secs(1), &mut quiet).await.is_err());
+            share.moved();
+        }
+        assert!(time::timeout(Duration::from_secs(3), quiet).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_takes_nothing_of_its_answers_has_stalled() {
+        let share = budget().share();
+        let is_stalled = async |patience| time::timeout(patience, share.stalled()).await.is_ok();
+        assert!(!is_stalled(STALL_TIMEOUT * 5).await, "nothing waits for it");
+        let charge = share.take(MIB).await.unwrap();
+        let answer = share.hold(Bytes::from(vec![7; MIB]), charge);
+        assert!(!is_stalled(STALL_TIMEOUT / 2).await);
+        share.moved();
+        assert!(!is_stalled(STALL_TIMEOUT * 3 / 4).await);
+        assert!(is_stalled(STALL_TIMEOUT).await);
+        drop(answer);
+    }
+}

@@ -1,0 +1,568 @@
+//! gRPC calls on HTTP/2: one message in, one message and a status out, or streams of them.
+//!
+//! A frame of gRPC is one byte for compression, four for the length, and a message. What this
+//! module adds to that, and why it is not tonic's codec: etcd's answer to a message that is too
+//! large (tonic has another code and text), and no copies. A request that came in one DATA frame,
+//! as all small ones do, is decoded where it lies, and its keys and values are slices of it.
+
+mod stream;
+
+use std::{
+    future::{Future, poll_fn},
+    io::Read,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::read::GzDecoder;
+use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
+use http_body::{Frame, SizeHint};
+use prost::Message;
+use tokio::time;
+use tonic::{Code, Status};
+
+use crate::{
+    net::budget::{Charge, Share},
+    status::{Failure, Refusal},
+};
+
+pub(crate) use stream::{Answered, Answers, Requests, answers, stream};
+
+/// A call as hyper hands it over.
+pub(crate) type Request = http::Request<hyper::body::Incoming>;
+/// A call, from wherever it comes.
+pub(crate) enum Call {
+    Http(Box<Request>),
+    /// The messages themselves: one, if it is no stream.
+    Messages(Vec<Bytes>),
+}
+
+/// What goes back to hyper.
+pub(crate) type Response = http::Response<Body>;
+
+pub(crate) const HEADER_LEN: usize = 5;
+
+/// The largest answer that is sent, in bytes: what grpc-go takes for the limit if nothing else is
+/// set, and what no client in use could take anyway.
+const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
+
+/// Requests and answers up to this are not counted: they take less than the call itself.
+const CHARGED_BYTES_MIN: usize = 4 << 10;
+
+/// How much of an answer is handed over at a time.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// A request that has begun goes on within this time, or ends.
+const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+
+/// A decoded request, and how large it was on the wire.
+#[derive(Debug)]
+pub(crate) struct Received<M> {
+    pub(crate) message: M,
+    pub(crate) bytes: usize,
+    /// The memory of its connection.
+    pub(crate) share: Arc<Share>,
+    /// What a large request has taken of it.
+    pub(crate) charge: Option<Charge>,
+}
+
+/// Reads the one message of a unary call.
+///
+/// # Errors
+///
+/// What the client is to hear: grpc-go's own texts, as etcd's clients know them.
+pub(crate) async fn receive<M, B>(
+    call: http::Request<B>,
+    bytes_max: usize,
+    share: &Arc<Share>,
+) -> Result<Received<M>, Failure>
+where
+    M: Message + Default,
+    B: http_body::Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    let (head, mut body) = call.into_parts();
+    let mut frame = next_data(&mut body).await?.ok_or_else(cut_short)?;
+    let mut charge = None;
+    while !is_complete(&frame, bytes_max)? {
+        let length = announced(&frame).unwrap_or_default();
+        if charge.is_none() && CHARGED_BYTES_MIN < length {
+            charge = Some(share.take(length).await?);
+        }
+        let mut joined = frame.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
+        joined.put(next_data(&mut body).await?.ok_or_else(cut_short)?);
+        frame = joined.freeze();
+    }
+    // The end of the stream may come by itself, in an empty frame. To answer before it is read
+    // would reset the stream.
+    if !body.is_end_stream() && next_data(&mut body).await?.is_some_and(|data| !data.is_empty()) {
+        return Err(Status::internal("grpc: more than one message in a unary call").into());
+    }
+
+    let is_compressed = frame[0] != 0;
+    frame.advance(HEADER_LEN);
+    if is_compressed {
+        frame = decompress(&frame, head.headers.get("grpc-encoding"), bytes_max)?;
+    }
+    let bytes = frame.len();
+    let message = M::decode(frame).map_err(|error| not_decoded(&error))?;
+    Ok(Received { message, bytes, share: Arc::clone(share), charge })
+}
+
+/// The same for a message that is here already.
+pub(crate) fn received<M: Message + Default>(
+    message: Bytes,
+    share: &Arc<Share>,
+) -> Result<Received<M>, Failure> {
+    let bytes = message.len();
+    let message = M::decode(message).map_err(|error| not_decoded(&error))?;
+    Ok(Received { message, bytes, share: Arc::clone(share), charge: None })
+}
+
+/// All of a body that is no gRPC.
+///
+/// # Errors
+///
+/// When it is longer than `bytes_max`, or does not come.
+pub(crate) async fn read_all(call: Request, bytes_max: usize) -> Result<Bytes, Status> {
+    let (mut body, mut read) = (call.into_body(), BytesMut::new());
+    while let Some(data) = next_data(&mut body).await? {
+        if bytes_max < read.len() + data.len() {
+            return Err(Status::resource_exhausted(format!("more than {bytes_max} bytes")));
+        }
+        read.put(data);
+    }
+    Ok(read.freeze())
+}
+
+/// The answer to a message that is none.
+fn not_decoded(error: &prost::DecodeError) -> Failure {
+    let error = error.to_string();
+    // The decoder protects the stack, and only transactions can nest. Its error names every
+    // level, and says at the end which it is.
+    if error.ends_with("recursion limit reached") {
+        return Refusal::TooManyOperations.into();
+    }
+    Status::internal(format!("grpc: error unmarshalling request: {error}")).into()
+}
+
+/// The length of the message that begins with `frame`.
+fn announced(frame: &[u8]) -> Option<usize> {
+    let &[_, a, b, c, d] = frame.first_chunk::<HEADER_LEN>()?;
+    Some(usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX))
+}
+
+/// Takes the first of some frames.
+pub(crate) fn split_frame(frames: &mut Bytes) -> Option<Bytes> {
+    let length = announced(frames)?.saturating_add(HEADER_LEN);
+    Some(frames.split_to(length.min(frames.len())))
+}
+
+/// Whether `frame` holds a whole message.
+fn is_complete(frame: &[u8], bytes_max: usize) -> Result<bool, Status> {
+    let Some(length) = announced(frame) else { return Ok(false) };
+    let message = &frame[HEADER_LEN..];
+    if bytes_max < length {
+        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+        return Err(Status::resource_exhausted(text));
+    }
+    if length < message.len() {
+        return Err(Status::internal("grpc: more than one message in a unary call"));
+    }
+    Ok(message.len() == length)
+}
+
+/// The message in a compressed frame. As in etcd, gzip is known and nothing else.
+fn decompress(
+    frame: &[u8],
+    encoding: Option<&HeaderValue>,
+    bytes_max: usize,
+) -> Result<Bytes, Status> {
+    match encoding.map_or(&b"identity"[..], HeaderValue::as_bytes) {
+        b"gzip" => {}
+        b"" | b"identity" => {
+            let text = "grpc: compressed flag set with identity or empty encoding";
+            return Err(Status::internal(text));
+        }
+        other => {
+            let name = String::from_utf8_lossy(other);
+            let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
+            return Err(Status::unimplemented(text));
+        }
+    }
+    let mut message = Vec::new();
+    // A small frame can hold a large message: one byte more than fits is enough to know.
+    let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
+    if let Err(error) = GzDecoder::new(frame).take(limit).read_to_end(&mut message) {
+        let text = format!("grpc: failed to decompress the received message: {error}");
+        return Err(Status::internal(text));
+    }
+    if bytes_max < message.len() {
+        let text =
+            format!("grpc: received message after decompression larger than max {bytes_max}");
+        return Err(Status::resource_exhausted(text));
+    }
+    Ok(message.into())
+}
+
+/// The next bytes of the body; `None` at its end.
+async fn next_data<B>(body: &mut B) -> Result<Option<Bytes>, Status>
+where
+    B: http_body::Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    let mut next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
+    // Most often it is there, and needs no timer.
+    let frame = match poll_fn(|cx| Poll::Ready(Pin::new(&mut next).poll(cx))).await {
+        Poll::Ready(frame) => frame,
+        Poll::Pending => match time::timeout(BODY_TIMEOUT, next).await {
+            Ok(frame) => frame,
+            Err(_) => {
+                return Err(Status::cancelled("the rest of the request did not come in time"));
+            }
+        },
+    };
+    match frame.transpose() {
+        Ok(frame) => Ok(frame.and_then(|frame| frame.into_data().ok())),
+        Err(error) => Err(Status::cancelled(error.to_string())),
+    }
+}
+
+fn cut_short() -> Status {
+    Status::internal("grpc: the request ended before its message did")
+}
+
+/// A successful answer that is small.
+pub(crate) fn reply<M: Message>(answer: &M) -> Response {
+    encode_answer(answer).map_or_else(|status| refuse(&status), message)
+}
+
+/// A successful answer, unless it is too large to be sent. It takes memory of its connection if there
+/// is some: that of a write has to go out in any case.
+pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
+    match encode_answer(answer) {
+        Ok(frame) => match share.try_take(frame.len()).filter(|_| is_charged(&frame)) {
+            Some(charge) => message(share.hold(frame, charge)),
+            None => message(frame),
+        },
+        Err(status) => refuse(&status),
+    }
+}
+
+/// The same if there is memory for it.
+pub(crate) fn try_reply<M: Message>(answer: &M, share: &Share) -> Option<Response> {
+    let frame = encode_answer(answer).ok()?;
+    if !is_charged(&frame) {
+        return Some(message(frame));
+    }
+    share.try_take(frame.len()).map(|charge| message(share.hold(frame, charge)))
+}
+
+/// What is small takes less than the call itself.
+fn is_charged(frame: &Bytes) -> bool {
+    CHARGED_BYTES_MIN < frame.len()
+}
+
+/// The frame of an answer.
+///
+/// # Errors
+///
+/// When it is too large to be sent.
+pub(crate) fn encode_answer<M: Message>(answer: &M) -> Result<Bytes, Status> {
+    encode(answer, ANSWER_BYTES_MAX)
+}
+
+/// A successful answer.
+pub(crate) fn message(frame: Bytes) -> Response {
+    response(Body::Message(frame))
+}
+
+/// The frame that holds `message`.
+///
+/// # Errors
+///
+/// When it takes more than `bytes_max`, in grpc-go's words.
+fn encode<M: Message>(message: &M, bytes_max: usize) -> Result<Bytes, Status> {
+    let length = message.encoded_len();
+    let too_large = || {
+        let text =
+            format!("grpc: trying to send message larger than max ({length} vs. {bytes_max})");
+        Status::resource_exhausted(text)
+    };
+    if bytes_max < length {
+        return Err(too_large());
+    }
+    let prefix = u32::try_from(length).map_err(|_| too_large())?;
+    let mut frame = BytesMut::with_capacity(HEADER_LEN + length);
+    frame.put_u8(0);
+    frame.put_u32(prefix);
+    message.encode(&mut frame).expect("the buffer has room for all of it");
+    Ok(frame.freeze())
+}
+
+/// An answer that is only a status.
+pub(crate) fn refuse(status: &Status) -> Response {
+    let mut response = response(Body::Done);
+    if status.add_header(response.headers_mut()).is_err() {
+        // Only binary details could be unfit for a header, and no status of ours has any.
+        response.headers_mut().insert("grpc-status", HeaderValue::from(Code::Internal as i32));
+    }
+    response
+}
+
+fn response(body: Body) -> Response {
+    let mut response = http::Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response
+}
+
+/// The body of an answer.
+#[derive(Debug)]
+pub(crate) enum Body {
+    /// A message to send, then the trailers.
+    Message(Bytes),
+    /// The trailers: `grpc-status: 0`.
+    Trailers,
+    /// Nothing, or nothing more.
+    Done,
+    /// An answer to something that is not gRPC: bytes, and no trailers.
+    Plain(Bytes),
+    /// Many messages, one after the other.
+    Frames(stream::Frames),
+    /// A stream that tonic drives.
+    Stream(tonic::body::Body),
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = match &mut *self {
+            // Piece by piece, so that it shows whether the client takes them.
+            Self::Message(message) if PIECE_BYTES < message.len() => {
+                Frame::data(message.split_to(PIECE_BYTES))
+            }
+            Self::Message(message) => {
+                let frame = Frame::data(std::mem::take(message));
+                *self = Self::Trailers;
+                frame
+            }
+            Self::Trailers => {
+                *self = Self::Done;
+                let mut trailers = HeaderMap::with_capacity(1);
+                trailers.insert("grpc-status", HeaderValue::from_static("0"));
+                Frame::trailers(trailers)
+            }
+            Self::Plain(bytes) => {
+                let frame = Frame::data(std::mem::take(bytes));
+                *self = Self::Done;
+                frame
+            }
+            Self::Frames(frames) => {
+                let frame = ready!(frames.poll(cx));
+                if frame.is_trailers() {
+                    *self = Self::Done;
+                }
+                frame
+            }
+            Self::Done => return Poll::Ready(None),
+            Self::Stream(stream) => return Pin::new(stream).poll_frame(cx),
+        };
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Message(_) | Self::Trailers | Self::Plain(_) | Self::Frames(_) => false,
+            Self::Done => true,
+            Self::Stream(stream) => stream.is_end_stream(),
+        }
+    }
+
+    /// HTTP/1.1 says the length before the body, if it is known.
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Plain(bytes) => {
+                SizeHint::with_exact(bytes.len().try_into().expect("a length fits in 64 bits"))
+            }
+            Self::Done => SizeHint::with_exact(0),
+            Self::Message(_) | Self::Trailers | Self::Frames(_) => SizeHint::new(),
+            Self::Stream(stream) => stream.size_hint(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use flate2::{Compression, read::GzEncoder};
+
+    use super::*;
+    use crate::{net::budget::Budget, proto::etcdserverpb::PutRequest};
+
+    /// A body that arrives in these pieces.
+    struct Pieces(VecDeque<Bytes>);
+
+    impl http_body::Body for Pieces {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        }
+    }
+
+    fn receive_pieces(pieces: impl IntoIterator<Item = Bytes>) -> Result<PutRequest, Status> {
+        receive_encoded(pieces, "identity")
+    }
+
+    fn receive_encoded(
+        pieces: impl IntoIterator<Item = Bytes>,
+        encoding: &'static str,
+    ) -> Result<PutRequest, Status> {
+        let mut call = http::Request::new(Pieces(pieces.into_iter().collect()));
+        call.headers_mut().insert("grpc-encoding", HeaderValue::from_static(encoding));
+        let share = Arc::new(Budget::new().share());
+        let mut receiving = std::pin::pin!(receive(call, 100, &share));
+        match receiving.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())) {
+            Poll::Ready(received) => {
+                received.map(|received| received.message).map_err(|Failure(status)| status)
+            }
+            Poll::Pending => panic!("the body never waits"),
+        }
+    }
+
+    fn request() -> PutRequest {
+        PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() }
+    }
+
+    #[test]
+    fn a_message_is_the_same_however_it_is_cut() {
+        let frame = encode(&request(), 100).unwrap();
+        for size in 1..=frame.len() {
+            let pieces = frame.chunks(size).map(Bytes::copy_from_slice);
+            assert_eq!(receive_pieces(pieces).unwrap(), request());
+        }
+        let then_empty = [frame, Bytes::new()];
+        assert_eq!(receive_pieces(then_empty).unwrap(), request());
+    }
+
+    #[test]
+    fn a_message_in_one_piece_is_not_copied() {
+        let frame = encode(&request(), 100).unwrap();
+        let place = frame.as_ptr_range();
+        let received = receive_pieces([frame]).unwrap();
+        assert!(place.contains(&received.key.as_ptr()));
+        assert!(place.contains(&received.value.as_ptr()));
+    }
+
+    #[test]
+    fn a_frame_that_is_not_one_message_is_refused() {
+        let frame = encode(&request(), 100).unwrap();
+        let doubled = Bytes::from([&frame[..], &frame[..]].concat());
+        let compressed = Bytes::from([&[1], &frame[1..]].concat());
+        let cases = [
+            (vec![], Code::Internal),
+            (vec![frame.slice(..3)], Code::Internal),
+            (vec![frame.slice(..frame.len() - 1)], Code::Internal),
+            (vec![doubled], Code::Internal),
+            (vec![frame.clone(), frame.clone()], Code::Internal),
+            (vec![compressed], Code::Internal),
+            (vec![Bytes::from_static(&[0, 0, 0, 0, 101])], Code::ResourceExhausted),
+            (vec![Bytes::from_static(&[0, 255, 255, 255, 255])], Code::ResourceExhausted),
+        ];
+        for (pieces, code) in cases {
+            let status = receive_pieces(pieces.clone()).unwrap_err();
+            assert_eq!(status.code(), code, "{pieces:?}");
+        }
+    }
+
+    /// A body of which the rest never comes.
+    struct Endless(Option<Bytes>);
+
+    impl http_body::Body for Endless {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Some(Ok(Frame::data(piece)))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_its_end_is_not_waited_for_for_ever() {
+        let budget = Budget::new();
+        let share = Arc::new(budget.share());
+        let begun = Bytes::from_static(&[0, 0, 16, 0, 0, 1, 2, 3]);
+        for piece in [None, Some(begun)] {
+            let call = http::Request::new(Endless(piece));
+            let received = receive::<PutRequest, _>(call, 2 << 20, &share).await;
+            assert_eq!(received.unwrap_err().0.code(), Code::Cancelled);
+            assert_eq!(budget.usage().1, 0);
+        }
+    }
+
+    fn gzipped(message: &[u8]) -> Bytes {
+        let mut packed = Vec::new();
+        GzEncoder::new(message, Compression::best()).read_to_end(&mut packed).unwrap();
+        let length = u32::try_from(packed.len()).unwrap().to_be_bytes();
+        [&[1], &length[..], &packed].concat().into()
+    }
+
+    #[test]
+    fn a_request_may_come_compressed() {
+        let packed = gzipped(&request().encode_to_vec());
+        assert_eq!(receive_encoded([packed.clone()], "gzip").unwrap(), request());
+        let unknown = receive_encoded([packed.clone()], "snappy").unwrap_err();
+        assert_eq!(unknown.code(), Code::Unimplemented);
+        assert!(unknown.message().ends_with("for grpc-encoding \"snappy\""), "{unknown}");
+        let mut cut = packed.to_vec();
+        cut.truncate(cut.len() - 9);
+        cut[4] -= 9;
+        assert_eq!(receive_encoded([cut.into()], "gzip").unwrap_err().code(), Code::Internal);
+    }
+
+    /// What it is packed from counts, not how small it came.
+    #[test]
+    fn a_request_that_grows_too_large_is_refused() {
+        let refused = receive_encoded([gzipped(&[0; 10_000])], "gzip").unwrap_err();
+        assert_eq!(refused.code(), Code::ResourceExhausted);
+        let text = "grpc: received message after decompression larger than max 100";
+        assert_eq!(refused.message(), text);
+    }
+
+    /// The length alone decides: what is too large is never kept.
+    #[test]
+    fn the_refusal_of_a_large_message_names_both_sizes() {
+        let status = receive_pieces([Bytes::from_static(&[0, 0, 0, 1, 0])]).unwrap_err();
+        assert_eq!(status.message(), "grpc: received message larger than max (256 vs. 100)");
+    }
+
+    /// A range can select more than fits into a message, and that is no reason to panic.
+    #[test]
+    fn an_answer_that_is_too_large_is_refused() {
+        let length = request().encoded_len();
+        assert!(encode(&request(), length).is_ok());
+        let status = encode(&request(), length - 1).unwrap_err();
+        assert_eq!(status.code(), Code::ResourceExhausted);
+        let text =
+            format!("grpc: trying to send message larger than max ({length} vs. {})", length - 1);
+        assert_eq!(status.message(), text);
+    }
+}

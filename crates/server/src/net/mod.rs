@@ -1,0 +1,12 @@
+//! Client connections: sockets, TLS, HTTP/2, gRPC framing and memory limits.
+
+pub(crate) mod budget;
+pub(crate) mod buffers;
+pub(crate) mod connections;
+pub(crate) mod grpc;
+pub(crate) mod handshakes;
+pub(crate) mod hang_up;
+pub(crate) mod http2_fields;
+pub(crate) mod sockets;
+pub(crate) mod tls;
+pub(crate) mod write_buffer;

@@ -1,0 +1,209 @@
+//! The addresses that clients are listened for at.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+
+use crate::net::connections::raise_file_limit;
+
+/// Clients that wait to be accepted: all that come back at once after a restart. The system may
+/// allow fewer (`net.core.somaxconn`).
+const BACKLOG: i32 = 4096;
+
+/// A silent connection is asked whether its host is still there, first after so long …
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+
+/// … then at this interval.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Listens at all `addresses` (`host:port`). A name stands for each of its addresses, and
+/// `0.0.0.0` for all of the machine, those of IPv6 too, as in etcd: what it covers is not bound
+/// again. Clients are many: before the first of them comes, the process gets all the file handles
+/// that it may have.
+///
+/// # Errors
+///
+/// The address that cannot be had, and why.
+pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (String, io::Error)> {
+    raise_file_limit();
+    let mut wanted = Vec::new();
+    for address in addresses {
+        let found = lookup_host(address).await.map_err(|error| (address.clone(), error))?;
+        let mut found: Vec<SocketAddr> = found.collect();
+        found.sort(); // IPv4 first
+        found.dedup();
+        wanted.push((is_everywhere(&found), address, found));
+    }
+    wanted.sort_by_key(|(is_everywhere, ..)| !is_everywhere);
+    let (mut covered, mut listeners) = (BTreeSet::new(), Vec::new());
+    for (is_everywhere, address, found) in wanted {
+        let port = found.first().map_or(0, SocketAddr::port);
+        if covered.contains(&port) {
+            continue;
+        }
+        let bound = if is_everywhere {
+            covered.insert(port);
+            bind_everywhere(port).map(|socket| vec![socket])
+        } else {
+            bind_each(&found)
+        };
+        listeners.extend(bound.map_err(|error| (address.clone(), error))?);
+    }
+    Ok(listeners)
+}
+
+/// The same for the one address that other members are listened for at.
+pub(crate) fn everywhere(address: &str) -> String {
+    match address.strip_prefix("0.0.0.0:") {
+        Some(port) if bind((Ipv6Addr::UNSPECIFIED, 0).into()).is_ok() => format!("[::]:{port}"),
+        _ => address.to_owned(),
+    }
+}
+
+fn is_everywhere(found: &[SocketAddr]) -> bool {
+    found.iter().any(|at| at.ip().is_unspecified())
+}
+
+/// One socket for all addresses of the machine; without IPv6 it is for IPv4 alone.
+fn bind_everywhere(port: u16) -> io::Result<TcpListener> {
+    match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            bind((Ipv4Addr::UNSPECIFIED, port).into())
+        }
+        bound => bound,
+    }
+}
+
+/// A socket for each address. One of IPv6 that the machine does not have is left out if there is
+/// another: many a hosts file names `::1` all the same.
+fn bind_each(found: &[SocketAddr]) -> io::Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for at in found {
+        match bind(*at) {
+            Ok(listener) => listeners.push(listener),
+            Err(error)
+                if at.is_ipv6()
+                    && !listeners.is_empty()
+                    && error.kind() != io::ErrorKind::AddrInUse =>
+            {
+                tracing::info!(address = %at, %error, "this address is left out");
+            }
+            Err(error) => return Err(error),
+        }
+        if at.port() == 0 {
+            break; // each would get a port of its own
+        }
+    }
+    Ok(listeners)
+}
+
+fn bind(at: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(at), Type::STREAM, Some(Protocol::TCP))?;
+    if at.is_ipv6() {
+        socket.set_only_v6(!at.ip().is_unspecified())?;
+    }
+    socket.set_reuse_address(true)?; // what is left of the last run's connections is in nobody's way
+    socket.set_nonblocking(true)?;
+    socket.bind(&at.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Sets up a client's connection: answers leave at once, and a host that has vanished is found
+/// out and gives its file back.
+pub(crate) fn prepare(stream: &TcpStream) {
+    let asked = TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL);
+    let prepared =
+        stream.set_nodelay(true).and_then(|()| SockRef::from(stream).set_tcp_keepalive(&asked));
+    if let Err(error) = prepared {
+        tracing::debug!(%error, "cannot set up a client's connection");
+    }
+}
+
+/// Where clients are told to go that are listened for everywhere: to `host`, which the other
+/// members use.
+pub(crate) fn reachable(at: SocketAddr, host: &str) -> String {
+    if at.ip().is_unspecified() { format!("{host}:{}", at.port()) } else { at.to_string() }
+}
+
+/// A URL for clients: nobody can go to `0.0.0.0`, which guides have operators advertise.
+pub(crate) fn reachable_url(url: &str, host: &str) -> String {
+    let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
+    match address.trim_end_matches('/').parse::<SocketAddr>() {
+        Ok(at) if at.ip().is_unspecified() => format!("{scheme}://{}", reachable(at, host)),
+        _ => url.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream as Client;
+
+    use super::*;
+
+    fn addresses(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    /// The port of a socket that is bound and let go.
+    fn free_port() -> u16 {
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    }
+
+    #[test]
+    fn nobody_is_sent_to_everywhere() {
+        for (url, sent_to) in [
+            ("http://0.0.0.0:2379", "http://10.0.0.1:2379"),
+            ("http://[::]:2379/", "http://10.0.0.1:2379"),
+            ("https://0.0.0.0:2379", "https://10.0.0.1:2379"),
+            ("http://10.0.0.9:2379", "http://10.0.0.9:2379"),
+            ("http://n1:2379", "http://n1:2379"),
+        ] {
+            assert_eq!(reachable_url(url, "10.0.0.1"), sent_to);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_name_is_all_its_addresses() {
+        let port = free_port();
+        let _listeners = listen(&addresses(&[&format!("localhost:{port}")])).await.unwrap();
+        for at in lookup_host(("localhost", port)).await.unwrap() {
+            assert!(Client::connect(at).is_ok() || at.is_ipv6(), "{at}");
+        }
+        assert!(Client::connect(("127.0.0.1", port)).is_ok());
+    }
+
+    #[tokio::test]
+    async fn everywhere_covers_what_else_is_named() {
+        let port = free_port();
+        let named =
+            [format!("127.0.0.1:{port}"), format!("0.0.0.0:{port}"), format!("[::]:{port}")];
+        let listeners = listen(&named).await.unwrap();
+        assert_eq!(listeners.len(), 1);
+        assert!(Client::connect(("127.0.0.1", port)).is_ok());
+        if std::net::TcpListener::bind("[::1]:0").is_ok() {
+            assert!(Client::connect((Ipv6Addr::LOCALHOST, port)).is_ok());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_port_that_is_taken_is_an_error() {
+        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = taken.local_addr().unwrap().to_string();
+        let (named, error) = listen(&addresses(&[&address])).await.unwrap_err();
+        assert_eq!((named, error.kind()), (address, io::ErrorKind::AddrInUse));
+    }
+
+    #[test]
+    fn nobody_is_sent_to_nowhere() {
+        assert_eq!(reachable("0.0.0.0:2379".parse().unwrap(), "host"), "host:2379");
+        assert_eq!(reachable("[::]:2379".parse().unwrap(), "[::1]"), "[::1]:2379");
+        assert_eq!(reachable("10.0.0.1:2379".parse().unwrap(), "host"), "10.0.0.1:2379");
+    }
+}

@@ -1,0 +1,217 @@
+//! What a connection sends leaves in as few system calls as possible.
+//!
+//! `h2` writes each DATA frame of some size by itself, and flushes after it: a call to the system for
+//! each answer, and for each event of each watcher. Here all that one turn of the connection's task
+//! writes is gathered, and sent at the end of the turn.
+
+use std::{
+    io::{self, IoSlice},
+    mem,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf as _, BytesMut};
+use tokio::io::AsyncWrite;
+
+use crate::net::buffers;
+
+/// So much is gathered before it is sent within a turn. Larger writes are not copied.
+const BYTES_MAX: usize = 64 << 10;
+
+/// The writing half of a socket, for a connection that is polled by its [`Turns`].
+#[derive(Debug)]
+pub(crate) struct WriteBuffer<W>(Arc<Mutex<Gathered<W>>>);
+
+#[derive(Debug)]
+struct Gathered<W> {
+    socket: W,
+    bytes: BytesMut,
+    /// How much the last turn has written. A buffer that grows is copied each time.
+    usual: usize,
+}
+
+/// Runs a connection, and sends after each turn what it has written. Ends when all is sent.
+pub(crate) struct Turns<'a, C: Future, W> {
+    connection: Pin<&'a mut C>,
+    gathered: Arc<Mutex<Gathered<W>>>,
+    ended: Option<C::Output>,
+}
+
+impl<W: AsyncWrite + Unpin> WriteBuffer<W> {
+    pub(crate) fn new(socket: W) -> Self {
+        Self(Arc::new(Mutex::new(Gathered { socket, bytes: BytesMut::new(), usual: 0 })))
+    }
+
+    /// A second hold on it, for [`Turns::new`].
+    pub(crate) fn share(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<W: AsyncWrite + Unpin> Gathered<W> {
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.bytes.is_empty() {
+            self.usual = self.bytes.len();
+        }
+        while !self.bytes.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.bytes)) {
+                Ok(count @ 1..) => self.bytes.advance(count),
+                broken => {
+                    self.bytes.clear();
+                    return Poll::Ready(broken.and(Err(io::ErrorKind::WriteZero.into())));
+                }
+            }
+        }
+        buffers::give_back(mem::take(&mut self.bytes)); // idle connections need none
+        Pin::new(&mut self.socket).poll_flush(cx) // TLS has a buffer of its own
+    }
+}
+
+fn lock<W>(gathered: &Mutex<Gathered<W>>) -> MutexGuard<'_, Gathered<W>> {
+    gathered.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut gathered = lock(&self.0);
+        let length = slices.iter().map(|slice| slice.len()).sum();
+        if BYTES_MAX < gathered.bytes.len() + length {
+            ready!(gathered.poll_send(cx))?;
+        }
+        if BYTES_MAX < length {
+            return Pin::new(&mut gathered.socket).poll_write_vectored(cx, slices);
+        }
+        if gathered.bytes.is_empty() {
+            gathered.bytes = buffers::take(gathered.usual.max(length));
+        }
+        slices.iter().for_each(|slice| gathered.bytes.extend_from_slice(slice));
+        Poll::Ready(Ok(length))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// At the end of the turn.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut gathered = lock(&self.0);
+        ready!(gathered.poll_send(cx))?;
+        Pin::new(&mut gathered.socket).poll_shutdown(cx)
+    }
+}
+
+impl<'a, C: Future, W> Turns<'a, C, W> {
+    /// `connection` writes to the other hold on `buffer`.
+    pub(crate) fn new(connection: Pin<&'a mut C>, buffer: WriteBuffer<W>) -> Self {
+        Self { connection, gathered: buffer.0, ended: None }
+    }
+
+    pub(crate) fn connection(&mut self) -> Pin<&mut C> {
+        self.connection.as_mut()
+    }
+}
+
+impl<C: Future<Output: Unpin>, W: AsyncWrite + Unpin> Future for Turns<'_, C, W> {
+    type Output = C::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
+        let Self { connection, gathered, ended } = self.get_mut();
+        if ended.is_none()
+            && let Poll::Ready(end) = connection.as_mut().poll(cx)
+        {
+            *ended = Some(end);
+        }
+        // Of a broken socket the connection hears when it next reads or writes.
+        let is_sent = lock(gathered).poll_send(cx).is_ready();
+        if !is_sent {
+            return Poll::Pending;
+        }
+        ended.take().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::poll_fn, pin::pin};
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    /// A socket that counts how often it is written to.
+    struct Counting(Vec<Vec<u8>>);
+
+    impl AsyncWrite for Counting {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.0.push(bytes.to_vec());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn what_a_turn_writes_is_sent_at_once() {
+        let mut buffer = WriteBuffer::new(Counting(Vec::new()));
+        let (held, kept) = (buffer.share(), buffer.share());
+        let connection = pin!(async move {
+            for turn in ["one ", "two "] {
+                buffer.write_all(turn.as_bytes()).await.unwrap();
+                buffer.flush().await.unwrap();
+                buffer.write_all(b"more ").await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        });
+        Turns::new(connection, held).await;
+        assert_eq!(lock(&kept.0).socket.0, [b"one more ".to_vec(), b"two more ".to_vec()]);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_takes_nothing_holds_up_what_is_written_next() {
+        let (near, mut far) = duplex(1_000);
+        let mut buffer = WriteBuffer::new(near);
+        let held = buffer.share();
+        let connection = pin!(async move {
+            for _ in 0..20 {
+                buffer.write_all(&[7; 10_000]).await.unwrap();
+            }
+            buffer.write_all(&[8; 2 * BYTES_MAX]).await.unwrap();
+        });
+        let mut turns = pin!(Turns::new(connection, held));
+        let first = poll_fn(|cx| Poll::Ready(turns.as_mut().poll(cx))).await;
+        assert!(first.is_pending());
+        assert!(lock(&turns.gathered).bytes.len() <= BYTES_MAX);
+        let mut all = vec![0; 200_000 + 2 * BYTES_MAX];
+        let (_, read) = tokio::join!(turns, far.read_exact(&mut all));
+        assert_eq!(read.unwrap(), all.len());
+        assert_eq!(all.iter().filter(|&&byte| byte == 7).count(), 200_000);
+    }
+}

@@ -1,0 +1,338 @@
+//! How a server comes to its cluster.
+//!
+//! One that has run before is who its data directory says, whatever the flags are by now. A new
+//! one that is to found a cluster asks first whether the others have one already: it may take the
+//! place of a server whose disk is lost, with the same command line. So one command line is enough
+//! for the whole life of a cluster.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kontiki::{DiscoverError, Discovered, Identity, MemberRole, with_causes};
+use kontiki_tls::Tls;
+use tokio::{net::lookup_host, time::timeout};
+
+use crate::{
+    StartError,
+    config::{Birth, Checked, ConfigError, ServerConfig, host_and_port},
+    state::members::Roster,
+    storage::data_dir::Card,
+};
+
+/// An operator tells the cluster of a new server at about the time when it is started.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Names that cannot be looked up within this time are compared as text only.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Has a server that has run before be who it was.
+pub(crate) fn return_as(
+    config: &ServerConfig,
+    found: &Identity,
+    roster: &Roster,
+) -> Result<(), StartError> {
+    let card = Card::read(&config.data_dir);
+    check_owner(config, card.as_ref(), found)?;
+    roster.recall(found.node, &found.genesis);
+    if let Some(urls) = moved_to(config, card.as_ref(), found) {
+        tracing::info!(
+            ?urls,
+            "this server has another peer URL than before, and tells the cluster"
+        );
+        roster.move_to(&urls);
+    }
+    Ok(())
+}
+
+/// Refuses the data directory of another server of the same cluster: with it this one would be
+/// that one, and take its place beside it.
+fn check_owner(
+    config: &ServerConfig,
+    card: Option<&Card>,
+    found: &Identity,
+) -> Result<(), StartError> {
+    let members = config.members().unwrap_or_default();
+    let others = || members.iter().filter(|(name, _)| *name != config.name);
+    let owner = match card {
+        Some(card) => others().find(|(name, _)| *name == card.name),
+        // A directory of version 0.1.0: only the first addresses are known.
+        None => {
+            let at = found.genesis.member(found.node).map(|member| &*member.address);
+            others().find(|(_, urls)| {
+                urls.iter().any(|url| host_and_port(url).is_ok_and(|url| Some(&*url) == at))
+            })
+        }
+    };
+    let Some((owner, _)) = owner else { return Ok(()) };
+    let (dir, owner, name) = (config.data_dir.clone(), owner.clone(), config.name.clone());
+    Err(StartError::OtherServer { dir, owner, name })
+}
+
+/// What is to be remembered once the cluster knows this server by its name and address. Flags that
+/// name no address change nothing.
+pub(crate) fn card(config: &ServerConfig, advertised: &str) -> Card {
+    let before = Card::read(&config.data_dir).map(|card| card.peer_address);
+    let is_told = !config.initial_advertise_peer_urls.is_empty() && !is_nowhere(advertised);
+    let peer_address = before.filter(|_| !is_told).unwrap_or_else(|| advertised.to_owned());
+    Card { name: config.name.clone(), peer_address }
+}
+
+/// Whether nobody can go there.
+fn is_nowhere(address: &str) -> bool {
+    ["0.0.0.0:", "[::]:"].iter().any(|any| address.starts_with(any))
+}
+
+/// Where the cluster is to be told that this server is from now on, if that has changed since it
+/// told it last. An address that an operator has given the cluster since then is not taken back.
+fn moved_to(config: &ServerConfig, card: Option<&Card>, found: &Identity) -> Option<Vec<String>> {
+    let urls = &config.initial_advertise_peer_urls;
+    let now = host_and_port(urls.first()?).ok()?;
+    let told = match card {
+        Some(card) => card.peer_address.clone(),
+        None => found.genesis.member(found.node).map(|member| member.address.to_string())?,
+    };
+    (!is_nowhere(&now) && told != now).then(|| urls.clone())
+}
+
+/// Finds out how a server without data comes to its cluster. Returns the address by which the
+/// cluster knows it, too.
+pub(crate) async fn arrive(
+    config: &ServerConfig,
+    checked: &Checked,
+    tls: Option<&Tls>,
+) -> Result<(Birth, String), StartError> {
+    let advertised = checked.advertised.clone();
+    if let Birth::Known { .. } = checked.birth {
+        return Ok((checked.birth.clone(), advertised));
+    }
+    let own = own_addresses(config, checked).await?;
+    match &checked.birth {
+        Birth::Founder { me, voters } => {
+            let others: Vec<String> =
+                voters.iter().filter(|(id, _)| id != me).map(|(_, at)| at.clone()).collect();
+            if others.is_empty() {
+                return Ok((checked.birth.clone(), advertised));
+            }
+            let found = match discover(&others, &own, Duration::ZERO, tls).await {
+                // It is the first.
+                Err(DiscoverError::Unreachable { .. }) => None,
+                Ok((found, _)) => {
+                    // One that was added is no voter yet. Whoever is to found the cluster is.
+                    let members = found.membership.members.iter();
+                    let members = members.filter(|member| member.role == MemberRole::Voter);
+                    let known: BTreeSet<(u64, &str)> =
+                        members.map(|member| (member.id.get(), &*member.address)).collect();
+                    let ours = voters.iter().map(|(id, at)| (*id, at.as_str())).collect();
+                    // Under another id it takes the place of the first server at this address, which
+                    // votes until then.
+                    (known != ours || found.id.get() != *me).then_some(None)
+                }
+                Err(error) => Some(Some(error)),
+            };
+            let Some(why) = found else { return Ok((checked.birth.clone(), advertised)) };
+            if let Some(why) = why {
+                tracing::warn!(
+                    why = with_causes(&why),
+                    "the others have a cluster already, and this server has no data of it; it waits \
+                     to be added or to replace a member. If the cluster is new, give all its servers \
+                     the same --initial-cluster",
+                );
+            }
+            join(&others, &own, ("", PATIENCE), tls).await
+        }
+        Birth::Joiner { others } => {
+            if let Err(why) = discover(others, &own, Duration::ZERO, tls).await {
+                tracing::warn!(why = with_causes(&why), "this server waits to join{NEW_WANTS_NEW}");
+            }
+            join(others, &own, (NEW_WANTS_NEW, PATIENCE), tls).await
+        }
+        Birth::Known { .. } => Ok((checked.birth.clone(), advertised)),
+    }
+}
+
+const NEW_WANTS_NEW: &str = "; a cluster that is to be made now wants \
+                             --initial-cluster-state new on all its servers";
+
+/// Asks the others who this server is.
+async fn discover(
+    others: &[String],
+    own: &[String],
+    patience: Duration,
+    tls: Option<&Tls>,
+) -> Result<(Discovered, String), DiscoverError> {
+    match tls {
+        Some(tls) => Discovered::by_any_with_tls(others, own, patience, tls).await,
+        None => Discovered::by_any(others, own, patience).await,
+    }
+}
+
+async fn join(
+    others: &[String],
+    own: &[String],
+    (advice, patience): (&'static str, Duration),
+    tls: Option<&Tls>,
+) -> Result<(Birth, String), StartError> {
+    match discover(others, own, patience, tls).await {
+        Ok((_, address)) => Ok((Birth::Joiner { others: others.to_vec() }, address)),
+        Err(source) => {
+            let advice =
+                if matches!(source, DiscoverError::Unreachable { .. }) { advice } else { "" };
+            Err(StartError::Join { source, advice })
+        }
+    }
+}
+
+/// All that the cluster may call the address of this server: as the flags do, and what the name
+/// in them means.
+async fn own_addresses(
+    config: &ServerConfig,
+    checked: &Checked,
+) -> Result<Vec<String>, StartError> {
+    let mut own = vec![checked.advertised.clone()];
+    let mut means = look_up(&checked.advertised).await;
+    if let Some(listed) = checked.listed.clone().filter(|listed| *listed != checked.advertised) {
+        let also = look_up(&listed).await;
+        if !means.is_empty() && !also.is_empty() && means.is_disjoint(&also) {
+            return Err(ConfigError::other_address(config).into());
+        }
+        own.push(listed);
+        means.extend(also);
+    }
+    own.extend(means);
+    let mut seen = BTreeSet::new();
+    own.retain(|address| seen.insert(address.clone()));
+    Ok(own)
+}
+
+async fn look_up(address: &str) -> BTreeSet<String> {
+    match timeout(LOOKUP_TIMEOUT, lookup_host(address)).await {
+        Ok(Ok(found)) => found.map(|at| at.to_string()).collect(),
+        _ => BTreeSet::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use kontiki::{Membership, NodeId, StoreId};
+
+    use super::*;
+    use crate::{Server, storage::data_dir};
+
+    /// The data directory of `n2`, one of two.
+    fn of_n2() -> Identity {
+        let voters = [(NodeId(1), "h1:2380"), (NodeId(2), "h2:2380")];
+        let genesis = Membership::of_voters(voters);
+        Identity { cluster: 1, node: NodeId(2), store: StoreId(1), genesis }
+    }
+
+    fn config(name: &str, url: &str, initial_cluster: &str) -> ServerConfig {
+        ServerConfig {
+            name: name.to_owned(),
+            initial_advertise_peer_urls: vec![url.to_owned()],
+            initial_cluster: initial_cluster.to_owned(),
+            ..ServerConfig::default()
+        }
+    }
+
+    const BOTH: &str = "n1=http://h1:2380,n2=http://h2:2380";
+
+    fn card(name: &str) -> Card {
+        Card { name: name.to_owned(), peer_address: "h2:2380".to_owned() }
+    }
+
+    #[test]
+    fn a_server_is_told_from_another_one_with_its_directory() {
+        let is_refused = |config: ServerConfig| {
+            let with = check_owner(&config, Some(&card("n2")), &of_n2()).is_err();
+            assert_eq!(check_owner(&config, None, &of_n2()).is_err(), with, "as of 0.1.0");
+            with
+        };
+        assert!(!is_refused(config("n2", "http://h2:2380", BOTH)));
+        assert!(is_refused(config("n1", "http://h1:2380", BOTH)));
+        assert!(is_refused(config("n1", "http://h9:1", BOTH)), "it has moved, too");
+        // It has another name and another address by now, and so it is called everywhere.
+        let all = "n1=http://h1:2380,b=http://h9:2380";
+        assert!(!is_refused(config("b", "http://h9:2380", all)));
+        assert!(!is_refused(config("b", "http://h9:2380", "")));
+        let error = check_owner(&config("n1", "http://h1:2380", BOTH), None, &of_n2());
+        let told = error.unwrap_err().to_string();
+        assert!(told.contains("directory of \"n2\", and --name is \"n1\""), "{told}");
+    }
+
+    #[test]
+    fn only_an_address_that_is_new_is_told() {
+        let moved = |url: &str, card: Option<&Card>| {
+            moved_to(&config("n2", url, BOTH), card, &of_n2()).is_some()
+        };
+        for card in [None, Some(&card("n2"))] {
+            assert!(!moved("http://h2:2380", card));
+            assert!(!moved("http://h2:2380/", card));
+            assert!(!moved("http://0.0.0.0:1", card), "nobody could go there");
+            assert!(moved("http://h2:1", card));
+        }
+        let told = Card { peer_address: "h2:1".to_owned(), ..card("n2") };
+        assert!(!moved("http://h2:1", Some(&told)));
+        assert!(moved("http://h2:2380", Some(&told)), "it is back where it was");
+        let unsaid =
+            ServerConfig { initial_advertise_peer_urls: vec![], ..ServerConfig::default() };
+        assert_eq!(moved_to(&unsaid, None, &of_n2()), None);
+    }
+
+    /// Loopback, with ports that nobody listens at.
+    fn fresh(dir: &std::path::Path) -> ServerConfig {
+        ServerConfig {
+            data_dir: dir.to_owned(),
+            listen_client_urls: vec!["http://127.0.0.1:0".into()],
+            listen_peer_urls: vec!["http://127.0.0.1:0".into()],
+            ..ServerConfig::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn the_data_of_an_etcd_is_left_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("member/snap")).unwrap();
+        let error = Server::start(fresh(dir.path())).await.unwrap_err().to_string();
+        assert!(error.contains("is of an etcd"), "{error}");
+        assert_eq!(fs::read_dir(dir.path().join("member")).unwrap().count(), 1, "as it was");
+    }
+
+    /// One level too deep it would start empty beside its own data.
+    #[tokio::test]
+    async fn the_inside_of_a_data_directory_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let server = Server::start(fresh(dir.path())).await.unwrap();
+        assert!(server.ready().await);
+        server.shutdown().await.unwrap();
+        assert!(data_dir::identity(dir.path()).unwrap().is_some());
+        for (inside, told) in [("member", "name the directory above"), ("member/raft", "library")] {
+            let error = Server::start(fresh(&dir.path().join(inside))).await.unwrap_err();
+            assert!(error.to_string().contains(told), "{error}");
+        }
+    }
+
+    /// Three new servers that all wait for a cluster which nobody makes.
+    #[tokio::test]
+    async fn who_joins_and_finds_nobody_is_told_of_new() {
+        let others = ["127.0.0.1:1".to_owned()];
+        let own = ["127.0.0.1:2".to_owned()];
+        let error = join(&others, &own, (NEW_WANTS_NEW, Duration::ZERO), None).await.unwrap_err();
+        assert!(
+            error.to_string().ends_with("wants --initial-cluster-state new on all its servers")
+        );
+    }
+
+    /// A name in one flag and its address in the other are the same; two hosts are not.
+    #[tokio::test]
+    async fn addresses_are_compared_and_not_texts() {
+        let own = async |url: &str, listed: &str| {
+            let config = config("n2", url, &format!("n1=http://h:1,n2={listed}"));
+            own_addresses(&config, &config.check(false).unwrap()).await
+        };
+        let own_2 = own("http://localhost:7", "http://127.0.0.1:7").await.unwrap();
+        assert!(own_2.starts_with(&["localhost:7".to_owned(), "127.0.0.1:7".to_owned()]));
+        let error = own("http://127.0.0.1:7", "http://127.0.0.2:7").await.unwrap_err();
+        assert!(error.to_string().starts_with("--initial-cluster: has http://127.0.0.2:7"));
+    }
+}

@@ -1,0 +1,287 @@
+//! Who may do what, method by method. A method without a row fails.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time,
+};
+use tonic::Code;
+
+use super::{
+    calls::{change, hash},
+    *,
+};
+use crate::{
+    RunningServer, Server, ServerConfig,
+    api::{
+        http::gateway,
+        routes::{self, API, STREAMS},
+    },
+    net::grpc::{self, Call},
+    proto::etcdserverpb as pb,
+    status::Failure,
+};
+
+/// Who is let in with an empty message.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum For {
+    Everybody,
+    /// Any user.
+    Users,
+    /// Who has the role root, or permissions that an empty message cannot be covered by.
+    Root,
+}
+
+use For::{Everybody, Root, Users};
+
+const ROWS: &[(&str, &[(&str, For)])] = &[
+    (
+        "etcdserverpb.Auth",
+        &[
+            ("AuthDisable", Root),
+            ("AuthEnable", Root),
+            ("AuthStatus", Everybody),
+            ("Authenticate", Everybody),
+            ("RoleAdd", Root),
+            ("RoleDelete", Root),
+            ("RoleGet", Root),
+            ("RoleGrantPermission", Root),
+            ("RoleList", Root),
+            ("RoleRevokePermission", Root),
+            ("UserAdd", Root),
+            ("UserChangePassword", Root),
+            ("UserDelete", Root),
+            ("UserGet", Root),
+            ("UserGrantRole", Root),
+            ("UserList", Root),
+            ("UserRevokeRole", Root),
+        ],
+    ),
+    (
+        "etcdserverpb.Cluster",
+        &[
+            ("MemberAdd", Root),
+            ("MemberList", Users),
+            ("MemberPromote", Root),
+            ("MemberRemove", Root),
+            ("MemberUpdate", Root),
+        ],
+    ),
+    (
+        "etcdserverpb.KV",
+        &[
+            ("Compact", Root),
+            ("DeleteRange", Root),
+            ("Put", Root),
+            ("Range", Root),
+            ("RangeStream", Root),
+            ("Txn", Users),
+        ],
+    ),
+    (
+        "etcdserverpb.Lease",
+        &[
+            ("LeaseGrant", Users),
+            ("LeaseKeepAlive", Users),
+            ("LeaseLeases", Users),
+            ("LeaseRevoke", Users),
+            ("LeaseTimeToLive", Users),
+        ],
+    ),
+    (
+        "etcdserverpb.Maintenance",
+        &[
+            ("Alarm", Users),
+            ("Defragment", Root),
+            ("Downgrade", Root),
+            ("Hash", Root),
+            ("HashKV", Root),
+            ("MoveLeader", Root),
+            ("Snapshot", Root),
+            ("Status", Users),
+        ],
+    ),
+    // What a watcher needs is asked for each watcher: see `watchers_end_with_the_permission`.
+    ("etcdserverpb.Watch", &[("Watch", Everybody)]),
+    (
+        "v3electionpb.Election",
+        &[
+            ("Campaign", Root),
+            ("Leader", Root),
+            ("Observe", Root),
+            ("Proclaim", Root),
+            ("Resign", Root),
+        ],
+    ),
+    ("v3lockpb.Lock", &[("Lock", Root), ("Unlock", Root)]),
+];
+
+/// What comes of a call with an empty message. `None`: nothing within a moment.
+async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Result<(), Failure>> {
+    let service = &server.service;
+    let share = Arc::new(service.budget.share());
+    let message = Call::Messages(vec![Bytes::new()]);
+    if !STREAMS.contains(&path) {
+        let answer = routes::unary((service, caller), &share, path, message);
+        // `Lock` waits for who campaigned: both are for the empty name here.
+        let patience = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
+        return time::timeout(patience, answer).await.ok().map(|answer| answer.map(drop));
+    }
+    let (answers, mut answered) = grpc::answers();
+    let (service, caller) = (Arc::clone(service), caller.clone());
+    let client = routes::Client { service, caller, share, needs_leader: false };
+    tokio::spawn(client.stream(path.to_owned(), message, answers));
+    let first = time::timeout(Duration::from_millis(100), answered.recv()).await.ok()??;
+    Some(first.map(drop).map_err(Failure))
+}
+
+async fn add_user(server: &RunningServer, name: &str, roles: &[&str]) -> Caller {
+    let service = &server.service;
+    let password = hash(service, "secret".to_owned(), "").await.unwrap();
+    let roles: Vec<String> = roles.iter().map(|&role| role.to_owned()).collect();
+    change(service, |saved| {
+        let (name, password, roles) = (name.to_owned().into(), password.clone(), roles.clone());
+        saved.users.push(User { name, password, roles, options: None });
+        Ok(())
+    })
+    .await
+    .unwrap();
+    Caller { common_name: Some(name.to_owned()), ..Caller::default() }
+}
+
+/// A server that asks for users: root, and ann, who has no role.
+async fn start(dir: &tempfile::TempDir) -> (RunningServer, Caller, Caller) {
+    let config = ServerConfig {
+        data_dir: dir.path().to_owned(),
+        listen_client_urls: vec!["http://127.0.0.1:0".into()],
+        listen_peer_urls: vec!["http://127.0.0.1:0".into()],
+        heartbeat_interval: Duration::from_millis(10),
+        election_timeout: Duration::from_millis(50),
+        ..ServerConfig::default()
+    };
+    let server = Server::start(config).await.unwrap();
+    assert!(server.ready().await);
+    let root = add_user(&server, "root", &["root"]).await;
+    let user = add_user(&server, "ann", &[]).await;
+    call(&server, &root, "/etcdserverpb.Auth/AuthEnable").await.unwrap().unwrap();
+    (server, root, user)
+}
+
+/// Whether a caller may do what is for these.
+fn may(who: For, is_for: For) -> bool {
+    match is_for {
+        Everybody => true,
+        Users => who != Everybody,
+        Root => who == Root,
+    }
+}
+
+#[tokio::test]
+async fn each_method_asks_for_what_it_needs() {
+    let names: Vec<_> =
+        ROWS.iter().map(|(it, rows)| (*it, rows.iter().map(|row| row.0).collect())).collect();
+    let all: Vec<(&str, Vec<&str>)> = API.iter().map(|(it, all)| (*it, all.to_vec())).collect();
+    assert_eq!(names, all);
+
+    let dir = tempfile::tempdir().unwrap();
+    let (server, root, user) = start(&dir).await;
+    let own = ["/kontikipb.Cluster/MemberReplace", "/kontikipb.Maintenance/Top"];
+    let mut paths = own.map(|path| (path.to_owned(), Root)).to_vec();
+    for (service, rows) in ROWS {
+        paths.extend(rows.iter().map(|(name, is_for)| (format!("/{service}/{name}"), *is_for)));
+    }
+    paths.retain(|(path, _)| !path.ends_with("/AuthDisable"));
+    paths.push(("/etcdserverpb.Auth/AuthDisable".to_owned(), Root)); // ends what is tried here
+    for (path, is_for) in paths {
+        for (caller, who) in
+            [(Caller::default(), Everybody), (user.clone(), Users), (root.clone(), Root)]
+        {
+            let code = match call(&server, &caller, &path).await {
+                Some(Err(Failure(status)))
+                    if who == Everybody && status.message().ends_with("user name is empty") =>
+                {
+                    Some(Code::Unauthenticated)
+                }
+                Some(Err(Failure(status))) => Some(status.code()),
+                _ => None,
+            };
+            let is_refused = matches!(code, Some(Code::Unauthenticated | Code::PermissionDenied));
+            assert_eq!(!is_refused, may(who, is_for), "{path} by {who:?}: {code:?}");
+        }
+    }
+    server.shutdown().await.unwrap();
+}
+
+/// What comes back over HTTP within a moment: some paths answer line by line, or wait.
+async fn post(server: &RunningServer, token: &str, path: &str) -> String {
+    let mut stream = TcpStream::connect(server.client_addresses()[0]).await.unwrap();
+    let request = format!(
+        "POST /v3{path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+         authorization: {token}\r\ncontent-length: 2\r\n\r\n{{}}"
+    );
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    let is_short =
+        ["/lock/lock", "/election/campaign", "/watch", "/lease/keepalive", "/election/observe"]
+            .contains(&path);
+    let patience = if is_short { Duration::from_millis(500) } else { Duration::from_secs(60) };
+    let read = async { while 0 < stream.read_buf(&mut answer).await.unwrap() {} };
+    assert!(time::timeout(patience, read).await.is_ok() || is_short, "{path} has not answered");
+    String::from_utf8(answer).unwrap()
+}
+
+#[tokio::test]
+async fn each_path_of_the_json_api_asks_for_the_same() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, ..) = start(&dir).await;
+    let mut tokens = Vec::new();
+    for (name, who) in [("", Everybody), ("ann", Users), ("root", Root)] {
+        let state = server.service.auth.state();
+        let token = (who != Everybody).then(|| server.service.auth.tokens.issue(&state, name));
+        tokens.push((token.transpose().unwrap().unwrap_or_default(), who));
+    }
+    for (path, method) in gateway::PATHS.iter().filter(|(path, _)| *path != "/auth/disable") {
+        let (service, name) = method.rsplit_once('.').unwrap();
+        let rows = ROWS.iter().find(|(known, _)| *known == service).unwrap().1;
+        let is_for = rows.iter().find(|(known, _)| *known == name).unwrap().1;
+        for (token, who) in &tokens {
+            let answer = post(&server, token, path).await;
+            // A user who is to be added has no name here either.
+            let is_unknown = *who == Everybody && answer.contains("user name is empty");
+            let refusals = ["permission denied", "invalid auth token"];
+            let is_refused = is_unknown || refusals.iter().any(|refusal| answer.contains(refusal));
+            assert_eq!(!is_refused, may(*who, is_for), "{path} by {who:?}: {answer}");
+        }
+    }
+    server.shutdown().await.unwrap();
+}
+
+/// Two advisories of 2026 were about what stands deeper in a request, or means more than it says.
+#[test]
+fn all_that_a_transaction_touches_is_asked_for() {
+    let put = |key: &'static str| pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
+            key: key.into(),
+            prev_kv: true,
+            lease: 7,
+            ..Default::default()
+        })),
+    };
+    let nested = pb::TxnRequest { failure: vec![put("b")], ..Default::default() };
+    let compare = pb::Compare { key: "c".into(), range_end: "d".into(), ..Default::default() };
+    let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(nested)) };
+    let txn = pb::TxnRequest { compare: vec![compare], success: vec![nested], failure: vec![] };
+    let needs = format!("{:?}", txn.needs());
+    for need in
+        [r#"Read(b"c", b"d")"#, r#"Write(b"b", b"")"#, r#"Read(b"b", b"")"#, "WriteLease(7)"]
+    {
+        assert!(needs.contains(need), "{need}: {needs}");
+    }
+    let all = pb::WatchCreateRequest { range_end: "\0".into(), ..Default::default() };
+    let mut spans = Spans::default();
+    spans.add(&"a".into(), &"z".into());
+    assert!(!spans.cover(&all.key, &all.range_end));
+}

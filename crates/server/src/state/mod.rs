@@ -1,0 +1,8 @@
+//! The replicated state of a member, and the in-memory views derived from it.
+
+pub(crate) mod alarms;
+pub(crate) mod auth;
+pub(crate) mod machine;
+pub(crate) mod members;
+pub(crate) mod service;
+pub(crate) mod wakeups;

@@ -1,0 +1,143 @@
+//! What the library reports, under etcd's names: peers have the ids that clients know, and what is of
+//! another node in this process is left out.
+
+use std::fmt;
+
+use kontiki::NodeId;
+
+use super::recorder::{Labels, Recorder};
+use crate::state::members::Roster;
+
+/// Our name, etcd's, and what etcd says of it.
+type Name = (&'static str, &'static str, &'static str);
+
+/// Without a label.
+const OWN: [Name; 2] = [
+    (
+        "kontiki_log_sync_seconds",
+        "etcd_disk_wal_fsync_duration_seconds",
+        "The latency distributions of fsync called by WAL.",
+    ),
+    (
+        "kontiki_late_heartbeats_total",
+        "etcd_server_heartbeat_send_failures_total",
+        "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
+    ),
+];
+
+/// With a label that names the peer.
+const OF_PEERS: [(Name, &str); 4] = [
+    (
+        (
+            "kontiki_peer_round_trip_seconds",
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-Trip-Time histogram between peers",
+        ),
+        "To",
+    ),
+    (
+        (
+            "kontiki_peer_sent_bytes_total",
+            "etcd_network_peer_sent_bytes_total",
+            "The total number of bytes sent to peers.",
+        ),
+        "To",
+    ),
+    (
+        (
+            "kontiki_peer_received_bytes_total",
+            "etcd_network_peer_received_bytes_total",
+            "The total number of bytes received from peers.",
+        ),
+        "From",
+    ),
+    (
+        (
+            "kontiki_peer_unsent_messages_total",
+            "etcd_network_peer_sent_failures_total",
+            "The total number of send failures from peers.",
+        ),
+        "To",
+    ),
+];
+
+/// With labels that name this server and the peer.
+const OF_PAIRS: [Name; 2] = [
+    (
+        "kontiki_peer_is_connected",
+        "etcd_network_active_peers",
+        "The current number of active peer connections.",
+    ),
+    (
+        "kontiki_peer_disconnections_total",
+        "etcd_network_disconnected_peers_total",
+        "The total number of disconnected peers.",
+    ),
+];
+
+/// Snapshots, by what has become of them.
+const SNAPSHOTS: [(&str, Name, &str); 3] = [
+    (
+        "sent",
+        (
+            "kontiki_peer_snapshots_total",
+            "etcd_network_snapshot_send_success",
+            "Total number of successful snapshot sends",
+        ),
+        "To",
+    ),
+    (
+        "failed",
+        (
+            "kontiki_peer_snapshots_total",
+            "etcd_network_snapshot_send_failures",
+            "Total number of snapshot send failures",
+        ),
+        "To",
+    ),
+    (
+        "received",
+        (
+            "kontiki_peer_snapshots_total",
+            "etcd_network_snapshot_receive_success",
+            "Total number of successful snapshot receives",
+        ),
+        "From",
+    ),
+];
+
+pub(super) fn write(recorder: &Recorder, roster: &Roster, out: &mut String) -> fmt::Result {
+    let me = roster.me();
+    let own = me.node.get().to_string();
+    let is_own = |labels: &Labels| find(labels, "node").is_none_or(|node| node == own);
+    let peer = |labels: &Labels| {
+        let node = find(labels, "peer")?.parse().ok()?;
+        let id = roster.id_of(Some(NodeId(node)));
+        (is_own(labels) && id != 0).then(|| format!("{id:x}"))
+    };
+    let named = |name: &str, id: String| vec![(name.to_owned(), id)];
+    for name in OWN {
+        recorder.write_as(out, name, |labels| is_own(labels).then(Vec::new))?;
+    }
+    for (name, label) in OF_PEERS {
+        recorder.write_as(out, name, |labels| Some(named(label, peer(labels)?)))?;
+    }
+    for name in OF_PAIRS {
+        recorder.write_as(out, name, |labels| {
+            let mut pair = named("Local", format!("{:x}", me.id));
+            pair.extend(named("Remote", peer(labels)?));
+            Some(pair)
+        })?;
+    }
+    for (what, name, label) in SNAPSHOTS {
+        recorder.write_as(out, name, |labels| {
+            let is_it = find(labels, "what") == Some(what);
+            Some(named(label, peer(labels).filter(|_| is_it)?))
+        })?;
+    }
+    Ok(())
+}
+
+fn find<'a>(labels: &'a Labels, name: &str) -> Option<&'a str> {
+    labels.iter().find(|(of, _)| of == name).map(|(_, value)| value.as_str())
+}

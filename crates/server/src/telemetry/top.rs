@@ -1,0 +1,261 @@
+//! Which keys, clients and users take the most of this server: what `kontiki top` shows.
+//!
+//! Some calls are looked at when they end, and counted for many. What is told is of the last seconds.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use crate::{
+    net::grpc::Received,
+    proto::kontikipb::{TopEntry, TopKind, TopRequest, TopResponse},
+    state::service::Service,
+    status::Failure,
+    telemetry::{
+        heavy_hitters::{HeavyHitters, Load},
+        trace::{Notes, Subject},
+    },
+};
+
+/// What is told is of the last one to two of these.
+const WINDOW: Duration = Duration::from_secs(5);
+
+/// So many calls of each window are all looked at …
+const ALL_MAX: u64 = 1_000;
+
+/// … and after them one in so many. A prime, so that clients that take turns are all met.
+const SAMPLE: u64 = 31;
+
+/// How many parts of a key are told apart: `/registry/`, `/registry/pods/`, `/registry/pods/default/`.
+const DEPTHS: usize = 3;
+
+/// The load of one server.
+#[derive(Debug)]
+pub(crate) struct Top {
+    /// Calls of the window.
+    calls: AtomicU64,
+    windows: Mutex<Windows>,
+}
+
+#[derive(Debug)]
+struct Windows {
+    began: Instant,
+    current: Window,
+    /// The one before, and how long it was.
+    last: Option<(Window, Duration)>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Window {
+    total: Load,
+    prefixes: [HeavyHitters; DEPTHS],
+    clients: HeavyHitters,
+    users: HeavyHitters,
+}
+
+impl Top {
+    pub(crate) fn new() -> Self {
+        let windows = Windows { began: Instant::now(), current: Window::default(), last: None };
+        Self { calls: AtomicU64::new(0), windows: Mutex::new(windows) }
+    }
+
+    /// Counts a call that has ended. Most often it looks no further than whether it should.
+    pub(crate) fn note(
+        &self,
+        method: &'static str,
+        notes: &Notes,
+        (began, ended): (Instant, Instant),
+    ) {
+        let number = self.calls.fetch_add(1, Ordering::Relaxed);
+        let weight = if number < ALL_MAX { 1 } else { SAMPLE };
+        if !number.is_multiple_of(weight) {
+            return;
+        }
+        let size = |bytes: usize| u64::try_from(bytes).unwrap_or(u64::MAX);
+        let took = ended.saturating_duration_since(began);
+        let load = Load {
+            requests: 1,
+            request_bytes: size(notes.request_bytes),
+            answer_bytes: size(notes.answer_bytes),
+            microseconds: took.as_micros().try_into().unwrap_or(u64::MAX),
+        };
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        if windows.turn(ended) {
+            self.calls.store(0, Ordering::Relaxed);
+        }
+        windows.current.add(method, notes, load.times(weight));
+    }
+
+    /// What has been counted, and over how much time.
+    fn read(&self, now: Instant) -> (Vec<Window>, Duration) {
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        if windows.turn(now) {
+            self.calls.store(0, Ordering::Relaxed);
+        }
+        let time = now.saturating_duration_since(windows.began);
+        let last = windows.last.clone();
+        let before = last.as_ref().map_or(Duration::ZERO, |(_, time)| *time);
+        let all = last.map(|(window, _)| window).into_iter().chain([windows.current.clone()]);
+        (all.collect(), time + before)
+    }
+}
+
+impl Windows {
+    /// Begins a new window if it is time.
+    fn turn(&mut self, now: Instant) -> bool {
+        let time = now.saturating_duration_since(self.began);
+        let is_due = WINDOW <= time;
+        if is_due {
+            let ended = mem::take(&mut self.current);
+            // What was long ago is no news.
+            self.last = (time < 2 * WINDOW).then_some((ended, time));
+            self.began = now;
+        }
+        is_due
+    }
+}
+
+impl Window {
+    fn add(&mut self, method: &'static str, notes: &Notes, load: Load) {
+        self.total.add(load);
+        if let Subject::Keys(key, _) = &notes.subject {
+            let ends = prefixes(key);
+            for (prefixes, end) in self.prefixes.iter_mut().zip(ends) {
+                prefixes.add(&key[..end], method, load);
+            }
+        }
+        if let Some(client) = notes.client {
+            self.clients.add(host(client).as_bytes(), method, load);
+        }
+        if let Some(user) = &notes.user {
+            self.users.add(user.as_bytes(), method, load);
+        }
+    }
+
+    fn sketch(&self, kind: TopKind, depth: usize) -> &HeavyHitters {
+        match kind {
+            TopKind::Prefix => &self.prefixes[depth.clamp(1, DEPTHS) - 1],
+            TopKind::Client => &self.clients,
+            TopKind::User => &self.users,
+        }
+    }
+}
+
+/// A client is a machine: each of its connections has another port.
+fn host(client: SocketAddr) -> String {
+    client.ip().to_canonical().to_string()
+}
+
+/// Where the first parts of a key end. They end with a `/`; in a key without any, with a `:` or `.`, or
+/// before its first digit, so that what is numbered is together.
+fn prefixes(key: &[u8]) -> [usize; DEPTHS] {
+    let separator =
+        [b'/', b':', b'.'].into_iter().find(|it| key.iter().skip(1).any(|byte| byte == it));
+    let Some(separator) = separator else {
+        let name = key.iter().take_while(|byte| !byte.is_ascii_digit()).count();
+        return [if name == 0 { key.len() } else { name }; DEPTHS];
+    };
+    // One at the beginning ends nothing.
+    let places = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == separator);
+    let mut ends = places.map(|(at, _)| at + 1);
+    let mut last = key.len();
+    std::array::from_fn(|_| {
+        last = ends.next().unwrap_or(last);
+        last
+    })
+}
+
+/// `Top` of our own service: the load of the last seconds.
+pub(crate) async fn top(
+    service: &Arc<Service>,
+    call: Received<TopRequest>,
+) -> Result<TopResponse, Failure> {
+    let depth = usize::try_from(call.message.depth).unwrap_or(DEPTHS);
+    let depth = if depth == 0 { 2 } else { depth };
+    let (windows, time) = service.top.read(Instant::now());
+    let mut entries = BTreeMap::<_, Load>::new();
+    let mut total = Load::default();
+    for window in &windows {
+        total.add(window.total);
+        for kind in [TopKind::Prefix, TopKind::Client, TopKind::User] {
+            for (name, hitter) in window.sketch(kind, depth).all() {
+                for (method, load) in &hitter.by_method {
+                    let name = (kind as i32, name.to_vec(), *method);
+                    entries.entry(name).or_default().add(*load);
+                }
+            }
+        }
+    }
+    let entries = entries.into_iter().map(|((kind, name, method), load)| TopEntry {
+        kind,
+        name: name.into(),
+        method: method.to_owned(),
+        ..entry(load)
+    });
+    let microseconds = time.as_micros().try_into().unwrap_or(u64::MAX);
+    let (header, total) = (Some(service.header(0)), Some(entry(total)));
+    Ok(TopResponse { header, microseconds, total, entries: entries.collect() })
+}
+
+fn entry(load: Load) -> TopEntry {
+    let Load { requests, request_bytes, answer_bytes, microseconds } = load;
+    TopEntry { requests, request_bytes, answer_bytes, microseconds, ..TopEntry::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_key_has_parts() {
+        let parts = |key: &'static str| prefixes(key.as_bytes()).map(|end| &key[..end]);
+        assert_eq!(
+            parts("/registry/pods/default/a"),
+            ["/registry/", "/registry/pods/", "/registry/pods/default/"]
+        );
+        assert_eq!(parts("/registry/pods/"), ["/registry/", "/registry/pods/", "/registry/pods/"]);
+        assert_eq!(parts("a/b"), ["a/", "a/", "a/"]);
+        assert_eq!(parts("user:7:name"), ["user:", "user:7:", "user:7:"]);
+        assert_eq!(parts("key0017"), ["key"; 3]);
+        assert_eq!(parts("0017"), ["0017"; 3]);
+        assert_eq!(parts("/"), ["/"; 3]);
+        assert_eq!(parts(""), [""; 3]);
+    }
+
+    #[test]
+    fn what_is_told_is_of_the_last_seconds() {
+        let top = Top::new();
+        let began = top.windows.lock().unwrap().began;
+        let notes = Notes {
+            subject: Subject::Keys(Bytes::from_static(b"/a/b/c"), Bytes::new()),
+            request_bytes: 10,
+            ..Notes::default()
+        };
+        let note = |seconds: u64| {
+            let ended = began + Duration::from_secs(seconds);
+            top.note("Put", &notes, (ended - Duration::from_millis(3), ended));
+        };
+        let requests = |seconds: u64| {
+            let (windows, time) = top.read(began + Duration::from_secs(seconds));
+            (windows.iter().map(|window| window.total.requests).sum::<u64>(), time.as_secs())
+        };
+        (0..50_000).for_each(|_| note(1));
+        let (count, time) = requests(2);
+        assert!((49_000..=51_000).contains(&count), "{count}");
+        assert_eq!(time, 2);
+        assert_eq!(requests(6), (count, 6), "the window that has just ended");
+        note(7);
+        assert_eq!(requests(8), (count + 1, 8));
+        assert_eq!(requests(12), (1, 6));
+        assert_eq!(requests(100).0, 0);
+    }
+}
