@@ -19,12 +19,18 @@ const FILES: [&str; 8] = [
     "election.proto",
 ];
 
+/// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
+const EXTENSIONS: [(&str, &str); 2] =
+    [("kontikipb.Cluster", "MemberReplace"), ("kontikipb.Maintenance", "Top")];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={DIR}");
     let descriptors = protox::compile(FILES, [DIR])?;
 
     let out = env::var("OUT_DIR")?;
     fs::write(Path::new(&out).join("services.rs"), services(&descriptors)?)?;
+
+    fs::write(Path::new(&out).join("rpcs.rs"), rpcs(&descriptors)?)?;
 
     // For the gateway, which translates any message by its description.
     fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
@@ -52,5 +58,38 @@ fn services(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
         writeln!(rust, "    ({service:?}, &{methods:?}),")?;
     }
     rust.push(']');
+    Ok(rust)
+}
+
+/// The enums `UnaryRpc` and `StreamingRpc`, so that routing can match methods exhaustively.
+fn rpcs(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
+    let mut unary = EXTENSIONS.map(|(service, method)| (service.to_owned(), method)).to_vec();
+    let mut streaming = Vec::new();
+    for file in &descriptors.file {
+        for service in &file.service {
+            for method in &service.method {
+                let list = if method.server_streaming() { &mut streaming } else { &mut unary };
+                list.push((format!("{}.{}", file.package(), service.name()), method.name()));
+            }
+        }
+    }
+    let mut rust = String::new();
+    for (name, methods) in [("UnaryRpc", unary), ("StreamingRpc", streaming)] {
+        let (mut variants, mut arms) = (String::new(), String::new());
+        for (service, method) in methods {
+            writeln!(variants, "{method},")?;
+            writeln!(arms, "\"/{service}/{method}\" => Some(Self::{method}),")?;
+        }
+        writeln!(
+            rust,
+            "#[derive(Clone, Copy, Debug)]
+            pub(crate) enum {name} {{ {variants} }}
+            impl {name} {{
+                pub(crate) fn from_path(path: &str) -> Option<Self> {{
+                    match path {{ {arms} _ => None }}
+                }}
+            }}"
+        )?;
+    }
     Ok(rust)
 }

@@ -38,29 +38,31 @@
 
 mod api;
 mod config;
+mod environment;
+mod error;
 mod net;
 pub mod proto;
 mod server;
+mod shutdown;
 mod state;
 pub mod status;
 mod storage;
 mod tasks;
 mod telemetry;
 
-pub use api::{
-    backup::{BackupError, BackupSummary, Restore, Restored},
-    http::page,
-    maintenance::API_VERSION,
-};
+pub use api::http::page;
 pub use config::{
-    ConfigError, ServerConfig, faults::Faults, features::Outgrown, options::ServerOptions,
+    ConfigError, ServerConfig,
+    faults::Faults,
+    features::Outgrown,
+    options::{AutoCompaction, JwtOptions, ServerOptions},
 };
+pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError};
 pub use kontiki_tls as tls;
+pub use proto::API_VERSION;
 pub use server::{
-    RecoverError, RunningServer, Server, ServerFault, ShutdownError, StartError,
+    RunningServer, Server,
     rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
+    restore::{BackupError, BackupSummary, Restore, Restored},
 };
-pub use state::auth::JwtOptions;
-pub use storage::repair::RepairError;
-pub use tasks::auto_compaction::AutoCompaction;
 pub use telemetry::metrics;

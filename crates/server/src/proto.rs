@@ -115,3 +115,12 @@ pub mod kontikipb {
         User = 2,
     }
 }
+
+/// The version of the API that is spoken. kube-apiserver wants at least 3.5.13 before it asks
+/// for the progress of watches, and 3.6 has the semantics that are implemented.
+pub const API_VERSION: &str = "3.6.0";
+
+/// All services and methods of the API, sorted: `(service, [method, …])`.
+pub(crate) const API: &[(&str, &[&str])] = include!(concat!(env!("OUT_DIR"), "/services.rs"));
+
+include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));

@@ -336,12 +336,6 @@ pub(crate) fn not_streamed(what: &str) -> Status {
     Status::unimplemented(format!("RangeStream does not support {what}"))
 }
 
-/// Says that a method is part of the API and not of this server yet.
-pub(crate) fn not_yet(service: &str, method: &str) -> Status {
-    let service = service.rsplit('.').next().unwrap_or(service);
-    Status::unimplemented(format!("etcdserver: {service}.{method} is not implemented yet"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 
 use kontiki::{Change, ChangeSet, ProposeError, Rejection};
-use tokio::time::Instant;
 
 use crate::{
     config,
@@ -34,7 +33,7 @@ pub(crate) async fn member_list(
         service.raft.read_barrier().await?;
     }
     let header = Some(service.header(0));
-    Ok(pb::MemberListResponse { header, members: service.roster.list() })
+    Ok(pb::MemberListResponse { header, members: service.registry.list() })
 }
 
 /// `Cluster.MemberAdd`.
@@ -44,7 +43,7 @@ pub(crate) async fn member_add(
 ) -> Result<pb::MemberAddResponse, Failure> {
     let pb::MemberAddRequest { peer_ur_ls, is_learner } = call.message;
     let peer_urls = checked_urls(&peer_ur_ls)?;
-    let newcomer = service.roster.newcomer(peer_urls);
+    let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, |members| {
         refuse_used(members, &newcomer.peer_urls, None)?;
         if is_learner && LEARNERS_MAX <= members.iter().filter(|member| member.waits).count() {
@@ -52,7 +51,7 @@ pub(crate) async fn member_add(
         }
         Ok(Change::AddLearner {
             address: members::address(&newcomer.peer_urls),
-            context: service.roster.record(&newcomer),
+            context: service.registry.record(&newcomer),
             auto_promote: !is_learner,
         })
     })
@@ -70,11 +69,11 @@ pub(crate) async fn member_replace(
 ) -> Result<pb::MemberAddResponse, Failure> {
     let kontikipb::MemberReplaceRequest { id, peer_urls } = call.message;
     let peer_urls = if peer_urls.is_empty() {
-        service.roster.member(id).ok_or(Refusal::MemberNotFound)?.peer_urls
+        service.registry.member(id).ok_or(Refusal::MemberNotFound)?.peer_urls
     } else {
         checked_urls(&peer_urls)?
     };
-    let newcomer = service.roster.newcomer(peer_urls);
+    let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, |members| {
         let old = found(members, id)?;
         if let Some(other) = members.iter().find(|member| member.replaces == Some(old.node)) {
@@ -84,7 +83,7 @@ pub(crate) async fn member_replace(
         Ok(Change::Replace {
             old: old.node,
             address: members::address(&newcomer.peer_urls),
-            context: service.roster.record(&newcomer),
+            context: service.registry.record(&newcomer),
         })
     })
     .await?;
@@ -94,7 +93,7 @@ pub(crate) async fn member_replace(
 }
 
 fn added(service: &Service, newcomer: &Member, members: &[Member]) -> pb::MemberAddResponse {
-    let members = service.roster.shown(members);
+    let members = service.registry.shown(members);
     pb::MemberAddResponse {
         header: Some(service.header(0)),
         member: members.iter().find(|member| member.id == newcomer.id).cloned(),
@@ -111,7 +110,7 @@ pub(crate) async fn member_remove(
     let members = change(service, |members| Ok(Change::Remove(found(members, id)?.node))).await?;
     tracing::info!(id = %format_args!("{id:x}"), "removed a member");
     let header = Some(service.header(0));
-    Ok(pb::MemberRemoveResponse { header, members: service.roster.shown(&members) })
+    Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
 }
 
 /// `Cluster.MemberUpdate`: where the others find a member.
@@ -124,11 +123,11 @@ pub(crate) async fn member_update(
     let members = change(service, |members| {
         let member = found(members, id)?;
         refuse_used(members, &peer_urls, Some(id))?;
-        Ok(service.roster.update(&Member { peer_urls: peer_urls.clone(), ..member.clone() }))
+        Ok(service.registry.update(&Member { peer_urls: peer_urls.clone(), ..member.clone() }))
     })
     .await?;
     let header = Some(service.header(0));
-    Ok(pb::MemberUpdateResponse { header, members: service.roster.shown(&members) })
+    Ok(pb::MemberUpdateResponse { header, members: service.registry.shown(&members) })
 }
 
 /// `Cluster.MemberPromote`.
@@ -146,13 +145,13 @@ pub(crate) async fn member_promote(
     })
     .await?;
     let header = Some(service.header(0));
-    Ok(pb::MemberPromoteResponse { header, members: service.roster.shown(&members) })
+    Ok(pb::MemberPromoteResponse { header, members: service.registry.shown(&members) })
 }
 
 /// Has a member write down who it is, and what the log does not say of the others: from then on
 /// the log knows everyone. Raises the feature level of the cluster if that is due.
 pub(crate) async fn publish(service: &Service) -> Result<(), Failure> {
-    let plan = |members: &[Member]| Ok(service.roster.unpublished(members));
+    let plan = |members: &[Member]| Ok(service.registry.unpublished(members));
     change_all(service, plan).await.map(drop)
 }
 
@@ -169,13 +168,13 @@ pub(crate) async fn change_all(
     service: &Service,
     plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
 ) -> Result<Vec<Member>, Failure> {
-    let began = Instant::now();
+    let began = service.env.now();
     loop {
         // Behind it this server knows every change that was decided before.
         service.raft.read_barrier().await?;
         let status = service.raft.status().await?;
-        let members = service.roster.read(&status.membership);
-        let mut changes = service.roster.unrecorded(&members);
+        let members = service.registry.read(&status.membership);
+        let mut changes = service.registry.unrecorded(&members);
         changes.extend(plan(&members)?);
         if changes.is_empty() {
             return Ok(members);
@@ -183,12 +182,12 @@ pub(crate) async fn change_all(
         let change = ChangeSet { changes, expect: Some(status.last) };
         match service.raft.change_membership(change).await {
             Ok(membership) => {
-                service.roster.follow_change(&status.membership, &membership);
-                return Ok(service.roster.read(&membership));
+                service.registry.follow_change(&status.membership, &membership);
+                return Ok(service.registry.read(&membership));
             }
             // Another change came in between: see what is left to do.
             Err(ProposeError::Rejected(Rejection::MembershipChanged { .. }))
-                if began.elapsed() < service.limits.request_timeout => {}
+                if service.env.now() - began < service.settings.timing.request_timeout => {}
             Err(error) => return Err(status::of_change(error)),
         }
     }

@@ -7,10 +7,13 @@
 use kontiki::Change;
 
 use crate::{
-    api::{cluster, maintenance::API_VERSION},
+    api::cluster,
     config::features,
     net::grpc::Received,
-    proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
+    proto::{
+        API_VERSION,
+        etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
+    },
     state::{members::Member, service::Service},
     status::{self, Failure, Refusal},
 };
@@ -36,7 +39,7 @@ pub(crate) async fn downgrade(
         if members.iter().any(|member| !member.downgrade_target.is_empty()) {
             return Err(Refusal::DowngradeInProgress.into());
         }
-        let (level, _) = service.roster.levels();
+        let (level, _) = service.registry.levels();
         if features::PREVIOUS_LEVEL < level {
             return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
         }
@@ -46,7 +49,7 @@ pub(crate) async fn downgrade(
         change(service, check).await?;
         tracing::info!(target, "a downgrade was enabled: the feature level stays as it is");
     } else {
-        check(&service.roster.members())?;
+        check(&service.registry.members())?;
     }
     Ok(answer(service))
 }
@@ -68,7 +71,7 @@ async fn change(
         let changed = members.iter().filter(|member| member.downgrade_target != downgrade_target);
         let update = |member: &Member| -> Change {
             let downgrade_target = downgrade_target.clone();
-            service.roster.update(&Member { downgrade_target, ..member.clone() })
+            service.registry.update(&Member { downgrade_target, ..member.clone() })
         };
         Ok(changed.map(update).collect())
     };

@@ -36,11 +36,6 @@ impl Health {
         Self { is_stopping }
     }
 
-    /// Whether the server is about to stop.
-    pub(crate) fn is_stopping(&self) -> watch::Receiver<bool> {
-        self.is_stopping.clone()
-    }
-
     /// Answers a call of any method of the service.
     pub(crate) async fn answer(&self, call: grpc::Request) -> grpc::Response {
         if call.uri().path().ends_with("/List") {

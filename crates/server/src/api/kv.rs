@@ -10,15 +10,13 @@ use std::{sync::Arc, time::Duration};
 use kontiki_store::{
     CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, StoreError,
 };
-use tokio::time;
 
 use crate::{
     api::{from_wire, to_wire},
     net::grpc::{self, Received},
     proto::etcdserverpb as pb,
-    state::{machine::Reply, service::Service},
+    state::service::Service,
     status::{Failure, Refusal},
-    telemetry::trace,
 };
 
 /// How often it is asked whether a compaction is done.
@@ -31,7 +29,7 @@ pub(crate) async fn range(
 ) -> Result<grpc::Response, Failure> {
     let request = from_wire::range(call.message);
     request.validate()?;
-    service.meters.ranges(1);
+    service.telemetry.meters.ranges(1);
     if !request.serializable {
         service.read_barrier().await?;
     } else {
@@ -43,7 +41,7 @@ pub(crate) async fn range(
     };
     // To take up another thread and come back costs about 50 µs, more than most reads.
     if let Some(answer) = service.store.try_get(&request) {
-        let answer = answered(service, service.noted(answer)?);
+        let answer = answered(service, service.report_corruption(answer)?);
         if let Some(response) = grpc::try_reply(&answer, &call.share) {
             return Ok(response);
         }
@@ -93,8 +91,8 @@ pub(crate) async fn txn(
 ) -> Result<grpc::Response, Failure> {
     let request = from_wire::txn(call.message);
     if request.is_read_only() {
-        request.validate(service.limits.txn_ops_max)?;
-        service.meters.ranges(request.success.len());
+        request.validate(service.settings.limits.txn_ops_max)?;
+        service.telemetry.meters.ranges(request.success.len());
         if !request.is_serializable() {
             service.read_barrier().await?;
         } else {
@@ -142,8 +140,8 @@ pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Re
         service.store.check().map_err(StoreError::from)?;
         Ok(service.store.wait_compacted(revision, Duration::ZERO))
     };
-    while !service.beside(is_done).await? {
-        time::sleep(COMPACTION_INTERVAL).await;
+    while !service.run_blocking(is_done).await? {
+        service.env.sleep(COMPACTION_INTERVAL).await;
     }
     Ok(())
 }
@@ -160,40 +158,27 @@ pub(crate) async fn write(
     request: Request,
     bytes: usize,
 ) -> Result<Response, Failure> {
-    kontiki_store::validate(&request, service.limits.txn_ops_max)?;
-    if service.limits.request_bytes_max < bytes {
+    kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
+    if service.settings.limits.request_bytes_max < bytes {
         return Err(Refusal::RequestTooLarge.into());
     }
-    let counted = service.under_way.count(bytes);
-    if let Some(quota) = service.limits.quota_bytes
+    let counted = service.in_flight.count(bytes);
+    if let Some(quota) = service.settings.limits.quota_bytes
         && request.needs_space()
         && quota <= service.store.size_in_use_bytes() + counted.before
     {
         return Err(Refusal::NoSpace.into());
     }
-    match propose(service, request.encode()).await? {
+    match service.propose(request.encode()).await? {
         Outcome::Response(response) => Ok(response),
         // Beside the thread that applies, for which others wait.
         Outcome::Unread(unread) => {
             let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
                 let bounds = ReadBounds { is_wanted, ..ReadBounds::NONE };
-                Ok(service.noted(unread.read(bounds))?)
+                Ok(service.report_corruption(unread.read(bounds))?)
             };
-            service.beside(read).await
+            service.run_blocking(read).await
         }
         other => unreachable!("a request was answered by {other:?}"),
-    }
-}
-
-/// Replicates a command, and waits until it is applied here.
-pub(crate) async fn propose(service: &Service, command: Vec<u8>) -> Result<Outcome, Failure> {
-    let pending = service.meters.proposal();
-    let (proposed, _) =
-        trace::waiting(true, service.raft.propose(command), |applied| applied.at.index).await;
-    pending.answered();
-    let applied = proposed.inspect_err(|_| service.meters.proposal_failed())?;
-    match applied.response {
-        Reply::Store(answer) => answer.map_err(Failure::from),
-        Reply::Announced => unreachable!("a command of the store is no announcement"),
     }
 }

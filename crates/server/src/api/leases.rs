@@ -5,79 +5,32 @@
 //! through any of them.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     hash::{BuildHasher, RandomState},
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    sync::Arc,
 };
 
-use kontiki::{Clock as _, MonotonicClock, Role, Timestamp};
-use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome, RENEWAL_SLACK, Store};
+use kontiki::{Clock as _, Role};
+use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 use tokio::{
-    sync::{Notify, oneshot},
-    time::{self, Instant, MissedTickBehavior},
+    sync::oneshot,
+    time::{self, MissedTickBehavior},
 };
-use tonic::Status;
 
 use crate::{
-    api::kv,
+    api::access::{self, Caller},
     config::features,
-    net::grpc::{self, Answers, Received, Requests},
+    net::grpc::{self, Received, Requests, ResponseSender},
     proto::etcdserverpb as pb,
-    state::{
-        auth::{self, Caller},
-        service::Service,
-    },
+    state::{leases::Renewed, service::Service},
     status::{Failure, Refusal},
 };
 
 /// The longest TTL, in seconds, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// How often it is asked whether all members know leases.
-const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Leases that are renewed with one command.
-const RENEWED_MAX: usize = 4_096;
-
 /// Renewals of one stream that wait for their answers.
 const WAITING_MAX: usize = 4_096;
-
-/// When leases end, by the clock of this server.
-#[derive(Debug)]
-pub(crate) struct LeaseClock {
-    clock: MonotonicClock,
-    expiry: Mutex<LeaseExpiry>,
-}
-
-impl LeaseClock {
-    pub(crate) fn new(store: &Store) -> Self {
-        let clock = Self { clock: MonotonicClock::new(), expiry: Mutex::default() };
-        clock.follow_all(store);
-        clock
-    }
-
-    /// Commands have changed these leases.
-    pub(crate) fn follow(&self, store: &Store, ids: Vec<i64>) {
-        if !ids.is_empty() {
-            self.with_expiry(|expiry, now| expiry.follow(now, store, ids));
-        }
-    }
-
-    /// The store holds another state.
-    pub(crate) fn follow_all(&self, store: &Store) {
-        self.with_expiry(|expiry, now| expiry.follow_all(now, store));
-    }
-
-    fn remaining(&self, id: i64) -> Option<Duration> {
-        self.with_expiry(|expiry, now| expiry.remaining(now, id))
-    }
-
-    fn with_expiry<T>(&self, act: impl FnOnce(&mut LeaseExpiry, Duration) -> T) -> T {
-        let now = self.clock.now() - Timestamp(0);
-        act(&mut self.expiry.lock().unwrap_or_else(PoisonError::into_inner), now)
-    }
-}
 
 /// Ends leases for as long as this server runs, whenever it leads.
 pub(crate) async fn expire(service: Arc<Service>) {
@@ -86,82 +39,18 @@ pub(crate) async fn expire(service: Arc<Service>) {
     loop {
         ticks.tick().await;
         let is_leader = service.soft_state().role == Role::Leader;
-        let election_timeout = service.limits.election_timeout;
+        let election_timeout = service.settings.timing.election_timeout;
         let look = |expiry: &mut LeaseExpiry, now| expiry.look(now, is_leader, election_timeout);
         let Some(command) = service.leases.with_expiry(look) else { continue };
         tracing::debug!(count = command.ids().count(), "leases have ended");
-        match kv::propose(&service, command.encode()).await {
-            Ok(_) => service.meters.leases_expired(command.ids().count()),
+        match service.propose(command.encode()).await {
+            Ok(_) => service.telemetry.meters.leases_expired(command.ids().count()),
             Err(Failure(status)) => {
                 let error = status.message();
                 tracing::debug!(error, "leases cannot be ended now");
             }
         }
     }
-}
-
-/// How long a lease lives on, in seconds, and the revision when that was said. 0: there is none.
-type Renewed = Result<(i64, i64), Status>;
-
-/// Renewals that wait to go into one command.
-#[derive(Debug)]
-pub(crate) struct Renewals {
-    waiting: Mutex<VecDeque<(i64, oneshot::Sender<Renewed>)>>,
-    asked: Notify,
-    /// When commands were proposed that have renewed leases, as far as it was lately.
-    proposed: Mutex<BTreeMap<i64, Timestamp>>,
-    clock: MonotonicClock,
-}
-
-impl Renewals {
-    pub(crate) fn new() -> Self {
-        Self {
-            waiting: Mutex::default(),
-            asked: Notify::new(),
-            proposed: Mutex::default(),
-            clock: MonotonicClock::new(),
-        }
-    }
-
-    fn renew(&self, service: &Arc<Service>, id: i64) -> oneshot::Receiver<Renewed> {
-        let (tell, renewed) = oneshot::channel();
-        if self.proposed().get(&id).is_some_and(|&at| self.is_recent(at)) {
-            let service = Arc::clone(service);
-            tokio::spawn(async move { drop(tell.send(confirm(&service, id).await)) });
-            return renewed;
-        }
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push_back((id, tell));
-        self.asked.notify_one();
-        renewed
-    }
-
-    fn take(&self) -> Vec<(i64, oneshot::Sender<Renewed>)> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = waiting.len().min(RENEWED_MAX);
-        waiting.drain(..count).collect()
-    }
-
-    /// Leases were renewed by a command that was proposed then.
-    fn note(&self, at: Timestamp, ids: impl Iterator<Item = i64>) {
-        let mut proposed = self.proposed();
-        proposed.retain(|_, at| self.is_recent(*at));
-        proposed.extend(ids.map(|id| (id, at)));
-    }
-
-    fn is_recent(&self, at: Timestamp) -> bool {
-        self.clock.now() - at < RENEWAL_SLACK
-    }
-
-    fn proposed(&self) -> std::sync::MutexGuard<'_, BTreeMap<i64, Timestamp>> {
-        self.proposed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Renews a lease that was renewed a moment ago: it need only be there still.
-async fn confirm(service: &Service, id: i64) -> Renewed {
-    service.read_barrier().await.map_err(|Failure(status)| status)?;
-    let ttl = service.store.lease(id).map_or(0, |lease| lease.ttl);
-    Ok((ttl, service.store.revision()))
 }
 
 /// Renews leases for as long as this server runs: while one command is under way, the next gathers.
@@ -191,31 +80,19 @@ pub(crate) async fn renew(service: Arc<Service>) {
 }
 
 async fn renew_all(service: &Service, ids: Vec<i64>) -> Result<(Vec<Option<i64>>, i64), Failure> {
-    if service.roster.require(features::LEASES).is_err() {
+    if service.registry.require(features::LEASES).is_err() {
         return Ok((Vec::new(), service.store.revision())); // there are none yet
     }
-    match kv::propose(service, LeaseCommand::Renew { ids }.encode()).await? {
+    match service.propose(LeaseCommand::Renew { ids }.encode()).await? {
         Outcome::Lease(LeaseResponse::Renewed { revision, ttls }) => Ok((ttls, revision)),
         other => unreachable!("a renewal was answered by {other:?}"),
     }
 }
 
-/// Refuses what needs a feature level while there are members that do not know it. Right after a start
-/// it takes a moment until all have said what they know.
-pub(crate) async fn until_known(service: &Service, level: u64) -> Result<(), Failure> {
-    let patience = Instant::now() + 2 * service.limits.election_timeout;
-    loop {
-        match service.roster.require(level) {
-            Err(_) if Instant::now() < patience => time::sleep(LEVEL_INTERVAL).await,
-            known => return known,
-        }
-    }
-}
-
 /// Does something to a lease. Returns the current revision.
 async fn change(service: &Service, command: LeaseCommand) -> Result<i64, Failure> {
-    until_known(service, features::LEASES).await?;
-    match kv::propose(service, command.encode()).await? {
+    service.wait_for_level(features::LEASES).await?;
+    match service.propose(command.encode()).await? {
         Outcome::Lease(LeaseResponse::Done { revision }) => Ok(revision),
         other => unreachable!("a change of a lease was answered by {other:?}"),
     }
@@ -230,7 +107,7 @@ pub(crate) async fn make(
         return Err(Refusal::LeaseTtlTooLarge.into());
     }
     // A client must be able to renew it after a change of the leader.
-    let least = (service.limits.election_timeout * 3 / 2).as_millis().div_ceil(1_000);
+    let least = (service.settings.timing.election_timeout * 3 / 2).as_millis().div_ceil(1_000);
     let ttl = ttl.max(i64::try_from(least).unwrap_or(TTL_MAX)).max(1);
     loop {
         let chosen = if id == 0 { random_id() } else { id };
@@ -309,9 +186,8 @@ pub(crate) async fn keep_alive(
     service: Arc<Service>,
     caller: Caller,
     mut requests: Requests<pb::LeaseKeepAliveRequest>,
-    answers: Answers,
+    answers: ResponseSender,
 ) {
-    let mut is_stopping = service.health.is_stopping();
     let mut waiting: VecDeque<(i64, oneshot::Receiver<Renewed>)> = VecDeque::new();
     let mut has_requests = true;
     let end = loop {
@@ -320,11 +196,11 @@ pub(crate) async fn keep_alive(
         }
         tokio::select! {
             biased;
-            () = crate::api::watch::stopped(&mut is_stopping) => break Refusal::Stopped.into(),
+            () = service.shutdown.wait() => break Refusal::Stopped.into(),
             () = answers.closed() => return,
             request = requests.next(), if has_requests && waiting.len() < WAITING_MAX => match request {
                 Ok(Some(request)) => {
-                    if let Err(failure) = auth::check(&service, &caller, &request).await {
+                    if let Err(failure) = access::check(&service, &caller, &request).await {
                         break failure;
                     }
                     waiting.push_back((request.id, service.renewals.renew(&service, request.id)));
@@ -340,7 +216,7 @@ pub(crate) async fn keep_alive(
                     Err(_) => break Refusal::Stopped.into(),
                 };
                 if 0 < ttl {
-                    service.meters.lease_renewed();
+                    service.telemetry.meters.lease_renewed();
                 }
                 let header = Some(service.header(revision));
                 let answer = pb::LeaseKeepAliveResponse { header, id, ttl };

@@ -7,14 +7,14 @@ use kontiki::Role;
 use crate::{
     api::kv,
     net::grpc::Received,
-    proto::etcdserverpb::{self as pb, alarm_request::AlarmAction},
+    proto::{
+        API_VERSION,
+        etcdserverpb::{self as pb, alarm_request::AlarmAction},
+        kontikipb::{TopRequest, TopResponse},
+    },
     state::{alarms, machine, service::Service},
     status::{self, Failure, Refusal},
 };
-
-/// The version of the API that is spoken. kube-apiserver wants at least 3.5.13 before it asks
-/// for the progress of watches, and 3.6 has the semantics that are implemented.
-pub const API_VERSION: &str = "3.6.0";
 
 /// `Maintenance.Status`.
 pub(crate) async fn status(
@@ -22,7 +22,7 @@ pub(crate) async fn status(
     _: Received<pb::StatusRequest>,
 ) -> Result<pb::StatusResponse, Failure> {
     let status = service.raft.status().await?;
-    let leader = service.roster.id_of(status.soft_state.leader);
+    let leader = service.registry.id_of(status.soft_state.leader);
     let mut errors = Vec::new();
     if leader == 0 {
         errors.push(Refusal::NoLeader.message().to_owned());
@@ -45,8 +45,8 @@ pub(crate) async fn status(
             "the disk is full, or the quota is reached; delete keys and compact, or make space";
         errors.push(format!("kontiki: {what}"));
     }
-    errors.extend(service.roster.alarms().iter().map(alarms::text));
-    let downgrade_target = service.roster.downgrade_target();
+    errors.extend(service.registry.alarms().iter().map(alarms::text));
+    let downgrade_target = service.registry.downgrade_target();
     Ok(pb::StatusResponse {
         header: Some(service.header(service.store.revision())),
         version: API_VERSION.to_owned(),
@@ -58,7 +58,7 @@ pub(crate) async fn status(
         raft_term: status.soft_state.term.get(),
         raft_applied_index: status.applied_index.get(),
         errors,
-        is_learner: service.roster.is_learner(),
+        is_learner: service.registry.is_learner(),
         storage_version: API_VERSION.to_owned(),
         db_size_quota: signed(quota_bytes(service)),
         downgrade_info: Some(pb::DowngradeInfo {
@@ -71,8 +71,8 @@ pub(crate) async fn status(
 /// How large the store can become: its quota, or what its disk has room for. Dashboards and alerts for etcd divide
 /// by it, and never see a 0 there.
 pub(crate) fn quota_bytes(service: &Service) -> u64 {
-    let room = service.store.size_bytes().saturating_add(service.meters.free_bytes());
-    room.min(service.limits.quota_bytes.unwrap_or(u64::MAX))
+    let room = service.store.size_bytes().saturating_add(service.telemetry.meters.free_bytes());
+    room.min(service.settings.limits.quota_bytes.unwrap_or(u64::MAX))
 }
 
 /// `Maintenance.HashKV`. Equal on all members with equal data, and on no server of another kind.
@@ -82,8 +82,8 @@ pub(crate) async fn hash_kv(
 ) -> Result<pb::HashKvResponse, Failure> {
     let revision = call.message.revision;
     service
-        .beside(move |service, _| {
-            let found = service.noted(service.store.hash_kv(revision))?;
+        .run_blocking(move |service, _| {
+            let found = service.report_corruption(service.store.hash_kv(revision))?;
             Ok(pb::HashKvResponse {
                 header: Some(service.header(found.revision)),
                 hash: found.hash,
@@ -125,12 +125,12 @@ pub(crate) async fn move_leader(
     if service.soft_state().role != Role::Leader {
         return Err(Refusal::NotLeader.into());
     }
-    if target != service.roster.me().id {
-        let member = service.roster.member(target).filter(|member| !member.is_learner);
+    if target != service.registry.me().id {
+        let member = service.registry.member(target).filter(|member| !member.is_learner);
         let member = member.ok_or(Refusal::BadLeaderTransferee)?;
         // Raft hands over to no full server: the call would only time out.
         let full = pb::AlarmMember { member_id: target, alarm: pb::AlarmType::Nospace.into() };
-        if service.roster.alarms().contains(&full) {
+        if service.registry.alarms().contains(&full) {
             return Err(status::transferee_is_full(target).into());
         }
         let transferred = service.raft.transfer_leadership(Some(member.node)).await;
@@ -148,10 +148,10 @@ pub(crate) async fn alarm(
     let pb::AlarmRequest { action, member_id, alarm: kind } = call.message;
     let is_of_kind = |alarm: &pb::AlarmMember| kind == 0 || alarm.alarm == kind;
     let is_meant = |alarm: &pb::AlarmMember| is_of_kind(alarm) && alarm.member_id == member_id;
-    let mut alarms = service.roster.alarms();
+    let mut alarms = service.registry.alarms();
     if action == i32::from(AlarmAction::Get) {
         service.raft.read_barrier().await?;
-        alarms = service.roster.alarms();
+        alarms = service.registry.alarms();
         alarms.retain(is_of_kind); // of whichever member, as in etcd
     } else {
         alarms.retain(is_meant);
@@ -160,7 +160,7 @@ pub(crate) async fn alarm(
         }
         if action == i32::from(AlarmAction::Deactivate) {
             for alarm in &alarms {
-                service.raft.propose(machine::disarming(alarm)).await?;
+                service.raft.propose(machine::disarming(alarm).into()).await?;
             }
         }
     }
@@ -170,4 +170,13 @@ pub(crate) async fn alarm(
 
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// `kontikipb.Maintenance.Top`: the load of the last few seconds.
+pub(crate) async fn top(
+    service: &Service,
+    call: Received<TopRequest>,
+) -> Result<TopResponse, Failure> {
+    let report = service.telemetry.top.report(call.message.depth);
+    Ok(TopResponse { header: Some(service.header(0)), ..report })
 }

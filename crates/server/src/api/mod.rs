@@ -3,6 +3,8 @@
 //! The gRPC handlers reach time, randomness, threads and Raft only through
 //! [`environment`](crate::environment), so the simulator runs them unchanged.
 
+pub(crate) mod access;
+pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod downgrade;

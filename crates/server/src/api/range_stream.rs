@@ -9,16 +9,16 @@ use bytes::Bytes;
 use kontiki_store::{RangeRequest, ReadBounds, SortOrder, SortTarget, StoreError};
 
 use crate::{
-    api::{from_wire, to_wire},
+    api::{
+        access::{self, Caller},
+        from_wire, to_wire,
+    },
     net::{
         budget::Share,
-        grpc::{self, Answers, Requests},
+        grpc::{self, Requests, ResponseSender},
     },
     proto::etcdserverpb as pb,
-    state::{
-        auth::{self, Caller},
-        service::Service,
-    },
+    state::service::Service,
     status::{self, Failure},
 };
 
@@ -31,11 +31,11 @@ pub(crate) async fn range_stream(
     caller: Caller,
     share: Arc<Share>,
     mut requests: Requests<pb::RangeRequest>,
-    answers: Answers,
+    answers: ResponseSender,
 ) {
     let served = async {
         let request = requests.next().await?.unwrap_or_default();
-        let share = match auth::check(&service, &caller, &request).await? {
+        let share = match access::check(&service, &caller, &request).await? {
             Some(memory) => share.of_user(&memory),
             None => Share::clone(&share),
         };
@@ -51,7 +51,7 @@ async fn serve(
     service: &Arc<Service>,
     share: &Share,
     mut request: RangeRequest,
-    answers: &Answers,
+    answers: &ResponseSender,
 ) -> Result<(), Failure> {
     request.validate()?;
     if !matches!(

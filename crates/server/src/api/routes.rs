@@ -8,24 +8,21 @@ use tonic::Status;
 
 use crate::{
     api::{
-        backup, cluster, downgrade,
+        access::{self, Caller, Guarded},
+        auth, backup, cluster, downgrade,
+        health::Health,
         http::{self, gateway, page},
         kv, leases, locks, maintenance, range_stream, watch,
     },
     net::{
         budget::Share,
-        grpc::{self, Answers, Body, Call, Received, Request, Requests, Response},
+        grpc::{self, Body, Call, Received, Request, Requests, Response, ResponseSender},
     },
-    state::{
-        auth::{self, Caller, Guarded},
-        service::Service,
-    },
-    status::{self, Failure, Refusal},
-    telemetry::{metrics::Method, top, trace},
+    proto::{API, StreamingRpc, UnaryRpc},
+    state::service::Service,
+    status::{Failure, Refusal},
+    telemetry::{metrics::Method, trace},
 };
-
-/// All services and methods of the API, sorted: `(service, [method, …])`.
-pub(crate) const API: &[(&str, &[&str])] = include!(concat!(env!("OUT_DIR"), "/services.rs"));
 
 /// What a message may have beside the request in it, as in etcd.
 const OVERHEAD_BYTES_MAX: usize = 512 * 1024;
@@ -33,7 +30,7 @@ const OVERHEAD_BYTES_MAX: usize = 512 * 1024;
 /// Answers one call.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     if !is_grpc(&call) {
-        if let Some(refused) = http::check_host(&service.limits.hosts, &call) {
+        if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
             return refused;
         }
         if gateway::is_for(call.uri().path()) {
@@ -46,7 +43,7 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
     }
     let path = call.uri().path_and_query().cloned();
     let path = path.as_ref().map_or("", PathAndQuery::path);
-    trace::begin(service, path, timeout(call.headers()));
+    trace::begin(&service.telemetry, path, timeout(call.headers()));
     let answer = match check_metadata(service, path, call.headers()) {
         Ok(()) => dispatch(service, share, call).await,
         Err(failure) => Err(failure),
@@ -92,7 +89,11 @@ fn check_metadata(service: &Service, path: &str, headers: &HeaderMap) -> Result<
     let version = headers.get("client-api-version");
     let version = version.map(|version| str::from_utf8(version.as_bytes())).transpose();
     let version = version.map_err(|_| Refusal::InvalidClientApiVersion)?;
-    service.meters.client_versions.count(version, STREAMS.contains(&path));
+    service
+        .telemetry
+        .meters
+        .client_versions
+        .count(version, StreamingRpc::from_path(path).is_some());
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
     if needs_leader && service.soft_state().leader.is_none() {
         return Err(Refusal::NoLeader.into());
@@ -107,28 +108,19 @@ async fn dispatch(
 ) -> Result<Response, Failure> {
     let path = call.uri().path().to_owned();
     if path.starts_with("/grpc.health.v1.Health/") {
-        return Ok(service.health.answer(call).await);
+        return Ok(Health::new(service.shutdown.subscribe()).answer(call).await);
     }
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
-    if !STREAMS.contains(&path.as_str()) {
+    let Some(rpc) = StreamingRpc::from_path(&path) else {
         return unary((service, &caller), share, &path, Call::Http(Box::new(call))).await;
-    }
+    };
     let needs_leader = call.headers().get("hasleader").is_some_and(|value| value == "true");
-    let (answers, response) = grpc::stream(service.meters.methods.get(&path));
+    let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
     let (service, share) = (Arc::clone(service), Arc::clone(share));
     let client = Client { service, caller, share, needs_leader };
-    tokio::spawn(client.stream(path, Call::Http(Box::new(call)), answers));
+    tokio::spawn(client.stream(rpc, path, Call::Http(Box::new(call)), answers));
     Ok(response)
 }
-
-/// The methods that have streams.
-pub(crate) const STREAMS: &[&str] = &[
-    "/etcdserverpb.KV/RangeStream",
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/etcdserverpb.Maintenance/Snapshot",
-    "/etcdserverpb.Watch/Watch",
-    "/v3electionpb.Election/Observe",
-];
 
 /// Whoever has opened a stream.
 pub(crate) struct Client {
@@ -139,27 +131,33 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Serves one of [`STREAMS`] to its end.
-    pub(crate) async fn stream(self, path: String, call: Call, answers: Answers) {
+    /// Serves a streaming RPC to its end.
+    pub(crate) async fn stream(
+        self,
+        rpc: StreamingRpc,
+        path: String,
+        call: Call,
+        answers: ResponseSender,
+    ) {
         let Self { service, caller, share, needs_leader } = self;
         let bytes_max = request_bytes_max(&service);
-        let method = service.meters.methods.get(&path);
-        match path.as_str() {
-            "/etcdserverpb.Watch/Watch" => {
+        let method = service.telemetry.meters.methods.get(&path);
+        match rpc {
+            StreamingRpc::Watch => {
                 let requests = requests(call, bytes_max, method);
                 watch::watch(service, caller, share, requests, answers, needs_leader).await;
             }
-            "/etcdserverpb.KV/RangeStream" => {
+            StreamingRpc::RangeStream => {
                 let requests = requests(call, bytes_max, method);
                 range_stream::range_stream(service, caller, share, requests, answers).await;
             }
-            "/etcdserverpb.Maintenance/Snapshot" => {
+            StreamingRpc::Snapshot => {
                 backup::snapshot(service, caller, requests(call, bytes_max, method), answers).await;
             }
-            "/v3electionpb.Election/Observe" => {
+            StreamingRpc::Observe => {
                 locks::observe(service, caller, requests(call, bytes_max, method), answers).await;
             }
-            _ => {
+            StreamingRpc::LeaseKeepAlive => {
                 let requests = requests(call, bytes_max, method);
                 leases::keep_alive(service, caller, requests, answers).await;
             }
@@ -193,58 +191,53 @@ pub(crate) async fn unary(
                 .map(|answer| grpc::reply_within(&answer, share))
         };
     }
-    match path {
-        "/etcdserverpb.KV/Range" => {
-            kv::range(service, receive((service, caller), share, call).await?).await
-        }
-        "/etcdserverpb.KV/Put" => unary!(kv::put),
-        "/etcdserverpb.KV/DeleteRange" => unary!(kv::delete_range),
-        "/etcdserverpb.KV/Txn" => {
-            kv::txn(service, receive((service, caller), share, call).await?).await
-        }
-        "/etcdserverpb.KV/Compact" => unary!(kv::compact),
-        "/etcdserverpb.Lease/LeaseGrant" => unary!(leases::grant),
-        "/etcdserverpb.Lease/LeaseRevoke" => unary!(leases::revoke),
-        "/etcdserverpb.Lease/LeaseTimeToLive" => unary!(leases::time_to_live),
-        "/etcdserverpb.Lease/LeaseLeases" => unary!(leases::leases),
-        "/v3lockpb.Lock/Lock" => unary!(locks::lock),
-        "/v3lockpb.Lock/Unlock" => unary!(locks::unlock),
-        "/v3electionpb.Election/Campaign" => unary!(locks::campaign),
-        "/v3electionpb.Election/Proclaim" => unary!(locks::proclaim),
-        "/v3electionpb.Election/Leader" => unary!(locks::leader),
-        "/v3electionpb.Election/Resign" => unary!(locks::resign),
-        "/etcdserverpb.Auth/AuthEnable" => unary!(auth::auth_enable),
-        "/etcdserverpb.Auth/AuthDisable" => unary!(auth::auth_disable),
-        "/etcdserverpb.Auth/AuthStatus" => unary!(auth::auth_status),
-        "/etcdserverpb.Auth/Authenticate" => unary!(auth::authenticate),
-        "/etcdserverpb.Auth/UserAdd" => unary!(auth::user_add),
-        "/etcdserverpb.Auth/UserGet" => unary!(auth::user_get),
-        "/etcdserverpb.Auth/UserList" => unary!(auth::user_list),
-        "/etcdserverpb.Auth/UserDelete" => unary!(auth::user_delete),
-        "/etcdserverpb.Auth/UserChangePassword" => unary!(auth::user_change_password),
-        "/etcdserverpb.Auth/UserGrantRole" => unary!(auth::user_grant_role),
-        "/etcdserverpb.Auth/UserRevokeRole" => unary!(auth::user_revoke_role),
-        "/etcdserverpb.Auth/RoleAdd" => unary!(auth::role_add),
-        "/etcdserverpb.Auth/RoleGet" => unary!(auth::role_get),
-        "/etcdserverpb.Auth/RoleList" => unary!(auth::role_list),
-        "/etcdserverpb.Auth/RoleDelete" => unary!(auth::role_delete),
-        "/etcdserverpb.Auth/RoleGrantPermission" => unary!(auth::role_grant_permission),
-        "/etcdserverpb.Auth/RoleRevokePermission" => unary!(auth::role_revoke_permission),
-        "/etcdserverpb.Cluster/MemberAdd" => unary!(cluster::member_add),
-        "/etcdserverpb.Cluster/MemberList" => unary!(cluster::member_list),
-        "/etcdserverpb.Cluster/MemberPromote" => unary!(cluster::member_promote),
-        "/etcdserverpb.Cluster/MemberRemove" => unary!(cluster::member_remove),
-        "/etcdserverpb.Cluster/MemberUpdate" => unary!(cluster::member_update),
-        "/kontikipb.Cluster/MemberReplace" => unary!(cluster::member_replace),
-        "/kontikipb.Maintenance/Top" => unary!(top::top),
-        "/etcdserverpb.Maintenance/Alarm" => unary!(maintenance::alarm),
-        "/etcdserverpb.Maintenance/Defragment" => unary!(maintenance::defragment),
-        "/etcdserverpb.Maintenance/Downgrade" => unary!(downgrade::downgrade),
-        "/etcdserverpb.Maintenance/Hash" => unary!(maintenance::hash),
-        "/etcdserverpb.Maintenance/HashKV" => unary!(maintenance::hash_kv),
-        "/etcdserverpb.Maintenance/MoveLeader" => unary!(maintenance::move_leader),
-        "/etcdserverpb.Maintenance/Status" => unary!(maintenance::status),
-        path => Err(not_there(path).into()),
+    match UnaryRpc::from_path(path).ok_or_else(|| not_there(path))? {
+        UnaryRpc::Range => kv::range(service, receive((service, caller), share, call).await?).await,
+        UnaryRpc::Put => unary!(kv::put),
+        UnaryRpc::DeleteRange => unary!(kv::delete_range),
+        UnaryRpc::Txn => kv::txn(service, receive((service, caller), share, call).await?).await,
+        UnaryRpc::Compact => unary!(kv::compact),
+        UnaryRpc::LeaseGrant => unary!(leases::grant),
+        UnaryRpc::LeaseRevoke => unary!(leases::revoke),
+        UnaryRpc::LeaseTimeToLive => unary!(leases::time_to_live),
+        UnaryRpc::LeaseLeases => unary!(leases::leases),
+        UnaryRpc::Lock => unary!(locks::lock),
+        UnaryRpc::Unlock => unary!(locks::unlock),
+        UnaryRpc::Campaign => unary!(locks::campaign),
+        UnaryRpc::Proclaim => unary!(locks::proclaim),
+        UnaryRpc::Leader => unary!(locks::leader),
+        UnaryRpc::Resign => unary!(locks::resign),
+        UnaryRpc::AuthEnable => unary!(auth::auth_enable),
+        UnaryRpc::AuthDisable => unary!(auth::auth_disable),
+        UnaryRpc::AuthStatus => unary!(auth::auth_status),
+        UnaryRpc::Authenticate => unary!(auth::authenticate),
+        UnaryRpc::UserAdd => unary!(auth::user_add),
+        UnaryRpc::UserGet => unary!(auth::user_get),
+        UnaryRpc::UserList => unary!(auth::user_list),
+        UnaryRpc::UserDelete => unary!(auth::user_delete),
+        UnaryRpc::UserChangePassword => unary!(auth::user_change_password),
+        UnaryRpc::UserGrantRole => unary!(auth::user_grant_role),
+        UnaryRpc::UserRevokeRole => unary!(auth::user_revoke_role),
+        UnaryRpc::RoleAdd => unary!(auth::role_add),
+        UnaryRpc::RoleGet => unary!(auth::role_get),
+        UnaryRpc::RoleList => unary!(auth::role_list),
+        UnaryRpc::RoleDelete => unary!(auth::role_delete),
+        UnaryRpc::RoleGrantPermission => unary!(auth::role_grant_permission),
+        UnaryRpc::RoleRevokePermission => unary!(auth::role_revoke_permission),
+        UnaryRpc::MemberAdd => unary!(cluster::member_add),
+        UnaryRpc::MemberList => unary!(cluster::member_list),
+        UnaryRpc::MemberPromote => unary!(cluster::member_promote),
+        UnaryRpc::MemberRemove => unary!(cluster::member_remove),
+        UnaryRpc::MemberUpdate => unary!(cluster::member_update),
+        UnaryRpc::MemberReplace => unary!(cluster::member_replace),
+        UnaryRpc::Top => unary!(maintenance::top),
+        UnaryRpc::Alarm => unary!(maintenance::alarm),
+        UnaryRpc::Defragment => unary!(maintenance::defragment),
+        UnaryRpc::Downgrade => unary!(downgrade::downgrade),
+        UnaryRpc::Hash => unary!(maintenance::hash),
+        UnaryRpc::HashKV => unary!(maintenance::hash_kv),
+        UnaryRpc::MoveLeader => unary!(maintenance::move_leader),
+        UnaryRpc::Status => unary!(maintenance::status),
     }
 }
 
@@ -259,24 +252,23 @@ async fn receive<M: Message + Default + Guarded>(
         Call::Messages(mut messages) => grpc::received(messages.pop().unwrap_or_default(), share)?,
     };
     trace::received(received.message.subject(), received.bytes);
-    if let Some(memory) = auth::check(service, caller, &received.message).await? {
+    if let Some(memory) = access::check(service, caller, &received.message).await? {
         received.share = Arc::new(share.of_user(&memory));
     }
     Ok(received)
 }
 
 pub(crate) fn request_bytes_max(service: &Service) -> usize {
-    service.limits.request_bytes_max + OVERHEAD_BYTES_MAX
+    service.settings.limits.request_bytes_max + OVERHEAD_BYTES_MAX
 }
 
-/// The answer to a method that does not exist, in grpc-go's words, or not here yet, in ours.
+/// The answer to a method that does not exist, in grpc-go's words.
 fn not_there(path: &str) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
     else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
     };
     match API.iter().find(|(name, _)| *name == service) {
-        Some((_, methods)) if methods.contains(&method) => status::not_yet(service, method),
         Some(_) => Status::unimplemented(format!("unknown method {method} for service {service}")),
         None => Status::unimplemented(format!("unknown service {service}")),
     }
@@ -291,10 +283,6 @@ mod tests {
     #[test]
     fn a_method_that_is_not_there_is_named() {
         let cases = [
-            (
-                "/etcdserverpb.Lease/LeaseGrant",
-                "etcdserver: Lease.LeaseGrant is not implemented yet",
-            ),
             ("/etcdserverpb.KV/Get", "unknown method Get for service etcdserverpb.KV"),
             ("/etcdserverpb.Kv/Put", "unknown service etcdserverpb.Kv"),
             ("/a/b/c", "unknown service a/b"),

@@ -2,7 +2,7 @@
 //!
 //! A command, a field of the log, a larger size or another rule of `apply` that the version before
 //! does not know is given the next level here, and is used when
-//! [`Roster::require`](crate::state::members::Roster::require) allows it. [`kontiki::FeatureLevels`] says
+//! [`MemberRegistry::require`](crate::state::members::MemberRegistry::require) allows it. [`kontiki::FeatureLevels`] says
 //! when that is, and the records of the members keep it.
 //!
 //! | level | what needs it |

@@ -7,10 +7,9 @@ pub(crate) mod faults;
 pub(crate) mod features;
 pub(crate) mod memory;
 pub(crate) mod options;
+pub(crate) mod settings;
 
 use std::{fmt, path::PathBuf, time::Duration};
-
-use crate::{state::members::Roster, storage::data_dir};
 
 const MIB: usize = 1 << 20;
 
@@ -138,7 +137,8 @@ impl ConfigError {
 /// What remains of the settings when they have been checked.
 #[derive(Debug)]
 pub(crate) struct Checked {
-    pub(crate) roster: Roster,
+    /// Names and peer URLs from `--initial-cluster`.
+    pub(crate) members: Vec<(String, Vec<String>)>,
     /// `host:port` each.
     pub(crate) listen_clients: Vec<String>,
     /// Those where clients speak TLS.
@@ -169,17 +169,6 @@ impl ServerConfig {
     #[must_use]
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
-    }
-
-    /// Checks that the settings can work together.
-    ///
-    /// # Errors
-    ///
-    /// The first one that is wrong.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        // What cannot be read is told of at the start.
-        let is_known = data_dir::identity(&self.data_dir).is_ok_and(|found| found.is_some());
-        self.check(is_known).map(drop)
     }
 
     /// As [`validate`](Self::validate). How the cluster was founded does not matter to a server
@@ -219,11 +208,8 @@ impl ServerConfig {
         if listed.as_ref().is_some_and(|listed| port(listed) != port(&advertised)) {
             return Err(ConfigError::other_address(self));
         }
-        let is_founder = matches!(birth, Birth::Founder { .. });
-        let roster = Roster::new(&members, &self.initial_cluster_token, &self.name, is_founder)
-            .with_peer_tls(self.listen_peer_urls.iter().any(|url| is_https(url)));
         Ok(Checked {
-            roster,
+            members,
             listen_clients,
             listen_clients_tls,
             listen_peers,
@@ -423,6 +409,7 @@ pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::members::MemberRegistry;
 
     fn three() -> ServerConfig {
         ServerConfig {
@@ -439,7 +426,10 @@ mod tests {
         let voters = vec![(1, "localhost:2380".to_owned())];
         assert_eq!(checked.birth, Birth::Founder { me: 1, voters });
         assert_eq!(checked.listen_clients, ["localhost:2379"]);
-        assert_eq!(checked.roster.me().node.get(), 1);
+        assert_eq!(
+            MemberRegistry::from_config(&ServerConfig::default(), &checked).me().node.get(),
+            1
+        );
         assert_eq!(ServerConfig::default().request_timeout(), Duration::from_secs(7));
     }
 
@@ -449,7 +439,7 @@ mod tests {
         let voters = ["h1:2380", "h2:2380", "h3:2380"].map(str::to_owned);
         let voters = (1..).zip(voters).collect();
         assert_eq!(checked.birth, Birth::Founder { me: 2, voters });
-        assert_eq!(checked.roster.me().node.get(), 2);
+        assert_eq!(MemberRegistry::from_config(&three(), &checked).me().node.get(), 2);
     }
 
     /// It is who its data directory says, and these flags are of the time when it was made.
@@ -500,8 +490,9 @@ mod tests {
         config.initial_advertise_peer_urls = vec![" http://h2:2380".into(), String::new()];
         config.listen_client_urls = vec!["http://h2:2379 ".into(), " ".into()];
         let (seen, plain) = (config.check(false).unwrap(), three().check(false).unwrap());
-        assert_eq!((seen.birth, seen.advertised), (plain.birth, plain.advertised));
-        assert_eq!(seen.roster.me(), plain.roster.me());
+        assert_eq!((&seen.birth, &seen.advertised), (&plain.birth, &plain.advertised));
+        let me = |checked| MemberRegistry::from_config(&config, checked).me();
+        assert_eq!(me(&seen), me(&plain));
         assert_eq!(seen.listen_clients, ["h2:2379"]);
     }
 

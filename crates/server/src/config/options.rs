@@ -1,10 +1,10 @@
 //! What a server can be told beside the settings that [`ServerConfig`](crate::ServerConfig) has.
 
-use std::{path::PathBuf, time::Duration};
+use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use kontiki_tls::TlsOptions;
 
-use crate::{AutoCompaction, Faults, JwtOptions, api::http::page::WebPage};
+use crate::Faults;
 
 /// More settings of a server. Start from the default and change what you must.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,4 +71,54 @@ pub struct ServerOptions {
     pub web_page: WebPage,
     /// Switches for troubles on purpose, for demonstrations and tests.
     pub faults: Option<Faults>,
+}
+
+/// How much history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "etcd's flag fixes the list")]
+pub enum AutoCompaction {
+    /// What has happened for so long. Of more than an hour it is forgotten every hour.
+    Periodic(Duration),
+    /// So many revisions. They are counted every five minutes.
+    Revision(NonZeroU64),
+}
+
+/// `--web-page`: what the live page at `/` offers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WebPage {
+    /// All of it.
+    #[default]
+    On,
+    /// No buttons that write. This takes no right from anybody: for that there are users and roles.
+    Read,
+    /// There is none.
+    Off,
+}
+
+/// `--auth-token jwt,…`: how tokens are signed and checked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JwtOptions {
+    /// `sign-method`: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384 or
+    /// HS512.
+    pub sign_method: String,
+    /// `pub-key`: the public key, a PEM file. Not for HS…, which have one shared secret.
+    pub public_key_file: Option<PathBuf>,
+    /// `priv-key`: the private key, a PEM file in PKCS#8 form, or the shared secret of HS…. Without
+    /// it this server checks tokens and issues none.
+    pub private_key_file: Option<PathBuf>,
+    /// `ttl`: how long a token is valid.
+    pub ttl: Duration,
+}
+
+impl Default for JwtOptions {
+    fn default() -> Self {
+        Self {
+            sign_method: String::new(),
+            public_key_file: None,
+            private_key_file: None,
+            ttl: Duration::from_secs(300),
+        }
+    }
 }

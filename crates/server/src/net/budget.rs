@@ -18,7 +18,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{config::memory, state::wakeups::ConnectionId, status::Refusal};
+use crate::{config::memory, status::Refusal};
 
 /// Whoever takes no more than this is small.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
@@ -40,6 +40,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A client that takes nothing of its answers for this long loses its connection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Distinguishes open connections.
+pub(crate) type ConnectionId = usize;
 
 /// The memory of a whole server, or the part of it that one user may take.
 #[derive(Debug)]
@@ -137,6 +140,10 @@ impl Share {
     ///
     /// When there is none for too long.
     pub(crate) async fn take(&self, bytes: usize) -> Result<Charge, Refusal> {
+        // The common case needs no timer. Waiters are served first, so this is fair.
+        if let Some(charge) = self.try_take(bytes) {
+            return Ok(charge);
+        }
         let is_small = bytes <= SMALL_BYTES_MAX;
         let all_max = self.budget.bytes_max / PARTS * if is_small { 1 } else { 3 };
         let (own_units, all_units) = (self.own_units(bytes), units(bytes.min(all_max)));

@@ -14,7 +14,7 @@ use tokio::{net::lookup_host, time::timeout};
 use crate::{
     StartError,
     config::{Birth, Checked, ConfigError, ServerConfig, host_and_port},
-    state::members::Roster,
+    state::members::MemberRegistry,
     storage::data_dir::Card,
 };
 
@@ -28,17 +28,17 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) fn return_as(
     config: &ServerConfig,
     found: &Identity,
-    roster: &Roster,
+    registry: &MemberRegistry,
 ) -> Result<(), StartError> {
     let card = Card::read(&config.data_dir);
     check_owner(config, card.as_ref(), found)?;
-    roster.recall(found.node, &found.genesis);
+    registry.recall(found.node, &found.genesis);
     if let Some(urls) = moved_to(config, card.as_ref(), found) {
         tracing::info!(
             ?urls,
             "this server has another peer URL than before, and tells the cluster"
         );
-        roster.move_to(&urls);
+        registry.move_to(&urls);
     }
     Ok(())
 }

@@ -35,6 +35,7 @@ use tonic::Status;
 use crate::{
     ServerOptions,
     api::{
+        access::CommonName,
         http::{self, gateway},
         routes,
     },
@@ -47,7 +48,7 @@ use crate::{
         sockets,
         write_buffer::{Turns, WriteBuffer},
     },
-    state::{auth::CommonName, service::Service},
+    state::service::Service,
     telemetry::trace::{self, Trace},
 };
 

@@ -5,163 +5,41 @@ mod http_port;
 pub(crate) mod listener;
 mod metrics_port;
 pub(crate) mod rebuild;
+pub(crate) mod restore;
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, LogOptions, Raft, ReadMode, with_causes};
+use kontiki::{Builder, LogOptions, Raft, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 
 use crate::{
     ServerOptions,
-    api::{health::Health, leases::LeaseClock},
-    config::{
-        Birth, Checked, ConfigError, ENTRY_BYTES_MAX, ServerConfig, features::Outgrown, memory,
-    },
+    config::{Birth, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings},
+    environment::System,
+    error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
     net::{sockets, tls::Protection},
     server::listener::Manner,
+    shutdown::Shutdown,
     state::{
         auth::{AuthStore, Tokens},
-        machine::{Cues, KvMachine, announcement},
-        members::Roster,
-        service::{Limits, Service},
+        leases::LeaseClock,
+        machine::{KvMachine, Signals, announcement},
+        members::MemberRegistry,
+        service::Service,
     },
     storage::{
         data_dir::{self, log_dir, store_dir},
-        repair::{self, RepairError},
+        repair,
         reserve::{self, Reserve},
     },
     tasks,
-    telemetry::slow_log::SlowLog,
+    telemetry::apply_counts::ApplyCounts,
 };
-
-/// etcd's, too.
-const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
-
-/// etcd's `--warning-unary-request-duration` and `--warning-apply-duration`.
-const WARNING_REQUEST: Duration = Duration::from_millis(300);
-const WARNING_APPLY: Duration = Duration::from_millis(100);
-
-fn warning_apply(options: &ServerOptions) -> Duration {
-    options.warning_apply_duration.unwrap_or(WARNING_APPLY)
-}
 
 /// How often the store is asked whether its own thread has failed.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Why a server did not start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StartError {
-    /// A setting is wrong.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The data directory cannot be made or used.
-    #[error("cannot use --data-dir {path}", path = path.display())]
-    DataDir {
-        /// The directory.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The address of a `--listen-client-urls` cannot be listened on.
-    #[error("--listen-client-urls: cannot listen on {address}")]
-    Listen {
-        /// The address.
-        address: String,
-        /// Why; most often it is in use.
-        source: io::Error,
-    },
-    /// The address of a `--listen-metrics-urls` cannot be listened on.
-    #[error("--listen-metrics-urls: cannot listen on {address}")]
-    ListenMetrics {
-        /// The address.
-        address: String,
-        /// Why; most often it is in use.
-        source: io::Error,
-    },
-    /// The address of a `--listen-client-http-urls` cannot be listened on.
-    #[error("--listen-client-http-urls: cannot listen on {address}")]
-    ListenHttp {
-        /// The address.
-        address: String,
-        /// Why; most often it is in use.
-        source: io::Error,
-    },
-    /// The certificates for clients cannot be used.
-    #[error("TLS for clients")]
-    ClientTls(#[source] kontiki_tls::TlsError),
-    /// The certificates for the other servers cannot be used.
-    #[error("TLS between the servers")]
-    PeerTls(#[source] kontiki_tls::TlsError),
-    /// The data directory has the files of another program.
-    #[error("--data-dir {dir} is {whose}", dir = dir.display())]
-    Foreign {
-        /// The directory.
-        dir: PathBuf,
-        /// Whose it is, and what to do.
-        whose: &'static str,
-    },
-    /// The data directory is that of another server of the cluster.
-    #[error(
-        "--data-dir {dir} is the data directory of {owner:?}, and --name is {name:?}: start each \
-         server with the directory that it had. Only if that of {name:?} is lost, replace it: \
-         kontiki members replace {name}", dir = dir.display()
-    )]
-    OtherServer {
-        /// The directory.
-        dir: PathBuf,
-        /// Whose it is.
-        owner: String,
-        /// Who was to be started with it.
-        name: String,
-    },
-    /// The file system cannot do what a server needs.
-    #[error(
-        "the file system of {path} has no {call}, without which two servers could write to one \
-         directory: use another file system for --data-dir, a local one at best",
-        path = path.display()
-    )]
-    FileSystem {
-        /// The system call.
-        call: &'static str,
-        /// The directory.
-        path: PathBuf,
-        /// What it answered.
-        source: io::Error,
-    },
-    /// The server is new, and the cluster does not take it in.
-    #[error("this server has no data, and cannot join the cluster{advice}")]
-    Join {
-        /// Why.
-        source: kontiki::DiscoverError,
-        /// What else may be the reason.
-        advice: &'static str,
-    },
-    /// The store cannot be opened.
-    #[error("cannot open the store")]
-    Store(#[source] OpenError),
-    /// The replication cannot be started.
-    #[error("{}cannot start the replication{}", crate::config::flag_at_fault(.0), advice(.0))]
-    Raft(#[source] kontiki::StartError),
-    /// The store is damaged, and cannot be fetched anew.
-    #[error("{damage}")]
-    Damaged {
-        /// What is damaged.
-        damage: String,
-        /// Why it cannot.
-        source: RepairError,
-    },
-    /// The cluster uses what this server does not know.
-    #[error(transparent)]
-    Outgrown(Outgrown),
-}
 
 /// Starts servers.
 #[derive(Debug)]
@@ -172,6 +50,7 @@ pub struct Server;
 #[derive(Debug)]
 pub struct RunningServer {
     pub(crate) service: Arc<Service>,
+    raft: Raft<KvMachine>,
     client_addresses: Vec<std::net::SocketAddr>,
     is_ready: watch::Receiver<bool>,
     stop: watch::Sender<bool>,
@@ -215,39 +94,41 @@ impl Server {
         let (data_dir, wal_dir) = (config.data_dir.clone(), options.wal_dir.clone());
         let found = data_dir::identity(&data_dir)?;
         let checked = config.check(found.is_some())?;
-        checked.roster.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
-        beside(move || data_dir::prepare(&data_dir, wal_dir.as_deref())).await?;
+        let registry = MemberRegistry::from_config(&config, &checked);
+        registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
+        run_blocking(move || data_dir::prepare(&data_dir, wal_dir.as_deref())).await?;
         let settings = (config.clone(), options.clone());
-        let (protection, tokens) = beside(move || {
+        let (protection, tokens) = run_blocking(move || {
             let protection = Protection::new(&settings.0, &settings.1)?;
             Ok::<_, StartError>((protection, Tokens::new(&settings.1)?))
         })
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
         if let Some(found) = &found {
-            bootstrap::return_as(&config, found, &checked.roster)?;
+            bootstrap::return_as(&config, found, &registry)?;
         }
         let (birth, advertised) =
             bootstrap::arrive(&config, &checked, protection.peers.as_ref()).await?;
-        let Checked { roster, listen_peers, advertised: own_address, .. } = checked;
-        let roster = Arc::new(roster);
+        let Checked { listen_peers, advertised: own_address, .. } = checked;
+        let registry = Arc::new(registry);
 
         let (store, is_empty) = open_store(&config).await?;
-        let cues = Arc::new(Cues::new(warning_apply(&options)));
+        let signals = Arc::new(Signals::default());
         let (kept_free, quota) = (options.disk_reserve_bytes, options.quota_bytes);
         let reserve = Reserve::new(store_dir(&config.data_dir), kept_free, quota);
         let reserve = Arc::new(reserve.with_faults(options.faults.clone()));
         let leases = Arc::new(LeaseClock::new(&store));
-        let auth = Arc::new(AuthStore::new(&store, &options, tokens));
+        let auth = Arc::new(AuthStore::new(&store, tokens));
         let machine = KvMachine {
             store: Arc::clone(&store),
             auth: Arc::clone(&auth),
-            roster: Arc::clone(&roster),
-            cues: Arc::clone(&cues),
+            registry: Arc::clone(&registry),
+            signals: Arc::clone(&signals),
             reserve: Arc::clone(&reserve),
             leases: Arc::clone(&leases),
+            applied: Arc::new(ApplyCounts::new(Settings::new(&config, &options).timing.slow_apply)),
         };
-        let mut node = node(&config, machine, birth)
+        let mut node = node(&config, machine.clone(), birth)
             .advertise(advertised)
             .listen(sockets::everywhere(&listen_peers));
         if let Some(tls) = protection.peers {
@@ -257,20 +138,20 @@ impl Server {
             node = node.isolation(faults.isolation());
         }
         let raft = node.start().await.map_err(StartError::Raft)?;
-        roster.set_node(raft.identity().id);
+        registry.set_node(raft.identity().id);
         if let Ok(status) = raft.status().await {
-            roster.know_rebuilt(raft.identity().cluster, &status.membership);
-            roster.expect(&status.membership);
+            registry.know_rebuilt(raft.identity().cluster, &status.membership);
+            registry.expect(&status.membership);
             let corrupt = is_repaired || is_empty || status.needs_snapshot.is_some();
-            roster.change_own_alarms(|alarms| alarms.corrupt = corrupt);
+            registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
         }
-        if let Some(outgrown) = roster.outgrown() {
+        if let Some(outgrown) = registry.outgrown() {
             drop(raft.shutdown().await); // what it has applied is whole
             return Err(StartError::Outgrown(outgrown));
         }
-        let service = Parts { raft, store, roster, cues, reserve, leases, auth };
+
         let mut server =
-            RunningServer::assemble((config, options), &own_address, service, listeners);
+            RunningServer::assemble((config, options), &own_address, raft, machine, listeners);
         let others = async {
             server.serve_http(protection.clients.clone()).await?;
             server.serve_metrics(protection.clients).await
@@ -324,30 +205,6 @@ fn node(config: &ServerConfig, machine: KvMachine, birth: Birth) -> Builder<KvMa
         })
 }
 
-/// What to do about a log that the server cannot start from.
-fn advice(error: &kontiki::StartError) -> &'static str {
-    use kontiki::RestoreError::{AppliedBeyondLog, CommitBeyondLog, DamagedAlone};
-    let why = match error {
-        kontiki::StartError::Restore(why) => why,
-        // What can be done without was set aside: this is all of the log, or whose it is.
-        kontiki::StartError::Log(why)
-            if why.downcast_ref().is_some_and(kontiki::LogError::is_damage) =>
-        {
-            return " (is the disk under it mounted? If not, mount it. If it is lost and others have its \
-                    data, replace this server; if no other has, kontiki rebuild goes on with what the \
-                    store has)";
-        }
-        _ => return "",
-    };
-    match why {
-        DamagedAlone { .. } | AppliedBeyondLog { .. } | CommitBeyondLog { .. } => {
-            " (if no other server has what is missing, kontiki rebuild goes on without it and keeps \
-             what the store has; if others do, add this server anew with an empty data directory)"
-        }
-        _ => "",
-    }
-}
-
 /// Opens the store beside the runtime: it reads all keys, and that takes as long as it takes. One
 /// that is damaged is moved aside; says whether that was so.
 async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartError> {
@@ -356,7 +213,7 @@ async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartEr
     let value_cache_bytes = config.cache_bytes.unwrap_or_else(memory::default_cache_bytes);
     tracing::info!(value_cache_bytes, "opening the store");
     let options = StoreOptions { value_cache_bytes, ..StoreOptions::default() };
-    beside(move || match Store::open(&path, options.clone()) {
+    run_blocking(move || match Store::open(&path, options.clone()) {
         Ok(store) => {
             if let Some(Torn { path, offset, bytes }) = store.torn() {
                 tracing::warn!(
@@ -394,22 +251,11 @@ fn move_aside(data_dir: &Path, damage: &str) -> Result<(), RepairError> {
 }
 
 /// Runs what may block beside the runtime.
-async fn beside<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> T {
+async fn run_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(run).await {
         Ok(done) => done,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
-}
-
-/// What a server has when its replication has started.
-struct Parts {
-    raft: Raft<KvMachine>,
-    store: Arc<Store>,
-    roster: Arc<Roster>,
-    cues: Arc<Cues>,
-    reserve: Arc<Reserve>,
-    leases: Arc<LeaseClock>,
-    auth: Arc<AuthStore>,
 }
 
 impl RunningServer {
@@ -417,11 +263,12 @@ impl RunningServer {
     fn assemble(
         (config, options): (ServerConfig, ServerOptions),
         advertised: &str,
-        Parts { raft, store, roster, cues, reserve, leases, auth }: Parts,
+        raft: Raft<KvMachine>,
+        machine: KvMachine,
         sockets: Vec<Listener>,
     ) -> Self {
         let (set_ready, is_ready) = watch::channel(false);
-        let (stop, is_stopping) = watch::channel(false);
+        let (stop, shutdown) = Shutdown::channel();
         let bound =
             sockets.iter().filter_map(|(s, tls)| Some((s.local_addr().ok()?, tls.is_some())));
         let bound: Vec<_> = bound.collect();
@@ -436,36 +283,15 @@ impl RunningServer {
             };
             client_urls = bound.iter().map(url).collect();
         }
-        roster.set_client_urls(client_urls);
-        let limits = Limits {
-            request_bytes_max: config.max_request_bytes,
-            txn_ops_max: config.max_txn_ops,
-            request_timeout: config.request_timeout(),
-            election_timeout: config.election_timeout,
-            read_mode: match config.lease_reads_drift_ppm {
-                0 => ReadMode::ReadIndex,
-                _ => ReadMode::Lease,
-            },
-            watch_progress_interval: options
-                .watch_progress_notify_interval
-                .unwrap_or(WATCH_PROGRESS_INTERVAL),
-            cors: options.cors.clone(),
-            hosts: options.host_whitelist.clone(),
-            quota_bytes: options.quota_bytes,
-            has_no_gateway: options.has_no_gateway,
-            web_page: options.web_page,
-            data_dir: config.data_dir.clone(),
-        };
-        let health = Health::new(is_stopping.clone());
-        let warning = options.warning_unary_request_duration.unwrap_or(WARNING_REQUEST);
-        let slow_log = SlowLog::new(warning, warning_apply(&options));
+        machine.registry.set_client_urls(client_urls);
+        let reserve = Arc::clone(&machine.reserve);
+        let is_stopping = shutdown.subscribe();
         let service = Arc::new(Service::new(
-            raft,
-            store,
-            roster,
-            limits,
-            (health, slow_log),
-            (cues, leases, auth),
+            machine,
+            Arc::new(raft.clone()),
+            System::current(),
+            Settings::new(&config, &options),
+            shutdown,
         ));
 
         let mut listeners = JoinSet::new();
@@ -477,7 +303,17 @@ impl RunningServer {
         let card = (config.data_dir.clone(), bootstrap::card(&config, advertised));
         let told = (&options, reserve);
         let companions = tasks::start(&service, told, card, set_ready, &is_ready);
-        Self { service, client_addresses, is_ready, stop, listeners, companions, config, options }
+        Self {
+            raft,
+            service,
+            client_addresses,
+            is_ready,
+            stop,
+            listeners,
+            companions,
+            config,
+            options,
+        }
     }
 
     /// Waits until this server can serve: it knows a leader, and has applied what was committed
@@ -491,9 +327,9 @@ impl RunningServer {
     /// answers no one any more, and only a new start finds out what is on the disk.
     pub async fn failed(&self) -> ServerFault {
         tokio::select! {
-            fault = self.service.raft.stopped() => ServerFault::Raft(fault),
+            fault = self.raft.stopped() => ServerFault::Raft(fault),
             fatal = store_failed(&self.service.store) => ServerFault::Store(fatal),
-            fatal = store_damaged(&self.service.cues) => ServerFault::Store(fatal),
+            fatal = store_damaged(&self.service.signals) => ServerFault::Store(fatal),
             () = removed(&self.service) => ServerFault::Removed,
         }
     }
@@ -522,7 +358,7 @@ impl RunningServer {
             tracing::debug!(error = with_causes(&error), "what is to be fetched anew has failed");
         }
         let data_dir = config.data_dir.clone();
-        let moved = beside(move || {
+        let moved = run_blocking(move || {
             move_aside(&data_dir, &damage).map_err(|source| StartError::Damaged {
                 damage,
                 source: source.after(&fault, &data_dir),
@@ -536,9 +372,9 @@ impl RunningServer {
     /// now, they are when it is back.
     async fn raise_corrupt(&self) {
         let service = &self.service;
-        service.roster.change_own_alarms(|alarms| alarms.corrupt = true);
-        let proposed = service.raft.propose(announcement(&service.roster, false));
-        let patience = service.limits.election_timeout;
+        service.registry.change_own_alarms(|alarms| alarms.corrupt = true);
+        let proposed = self.raft.propose(announcement(&service.registry, false));
+        let patience = service.settings.timing.election_timeout;
         if !matches!(time::timeout(patience, proposed).await, Ok(Ok(_))) {
             tracing::warn!("the others are told of the damage later");
         }
@@ -573,54 +409,12 @@ impl RunningServer {
         let store = Arc::clone(&self.service.store);
         store.wait_no_more();
         // It hands the leadership over by itself.
-        let stopped = self.service.raft.clone().shutdown().await;
+        let stopped = self.raft.clone().shutdown().await;
         // What is intact of the store is closed in any case: the next start is quicker then.
-        let closed = beside(move || store.finish()).await;
+        let closed = run_blocking(move || store.finish()).await;
         stopped.map_err(ShutdownError::Raft)?;
         closed.map_err(ShutdownError::Store)
     }
-}
-
-/// Why a server has stopped working by itself.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServerFault {
-    /// Its replication failed.
-    #[error(transparent)]
-    Raft(kontiki::Fault),
-    /// Its store failed: most often a disk that did not write out what it was given.
-    #[error("the store has failed; check the disk and start this server anew")]
-    Store(#[source] kontiki_store::Fatal),
-    /// It was removed from the cluster.
-    #[error(
-        "this server was removed from its cluster and serves no more; its data directory is of \
-         no use to any other server"
-    )]
-    Removed,
-}
-
-/// Why a server that has failed does not come up again.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RecoverError {
-    /// What it failed of cannot be helped while it runs.
-    #[error(transparent)]
-    Fault(ServerFault),
-    /// It could not be started anew.
-    #[error(transparent)]
-    Start(StartError),
-}
-
-/// What a server that is being stopped had suffered before.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ShutdownError {
-    /// Its replication had failed.
-    #[error("the replication had failed")]
-    Raft(#[source] kontiki::Fault),
-    /// Its store cannot be written out. Nothing is lost: the log has it.
-    #[error("the store cannot be written out")]
-    Store(#[source] kontiki_store::Fatal),
 }
 
 /// Waits until the store has failed. Its thread writes to the disk and compacts by itself, and
@@ -636,8 +430,8 @@ async fn store_failed(store: &Store) -> kontiki_store::Fatal {
 }
 
 /// Waits until a read has met damage.
-async fn store_damaged(cues: &Cues) -> kontiki_store::Fatal {
-    let mut faults = cues.store_fault.subscribe();
+async fn store_damaged(signals: &Signals) -> kontiki_store::Fatal {
+    let mut faults = signals.store_fault.subscribe();
     loop {
         if let Some(fatal) = faults.borrow_and_update().clone() {
             return fatal;
@@ -650,8 +444,8 @@ async fn store_damaged(cues: &Cues) -> kontiki_store::Fatal {
 
 /// Waits until this server is a member no more.
 async fn removed(service: &Service) {
-    while !service.roster.is_removed() {
-        service.cues.removed.notified().await;
+    while !service.registry.is_removed() {
+        service.signals.removed.notified().await;
     }
 }
 
@@ -687,7 +481,7 @@ mod tests {
             ..ServerConfig::default()
         };
         let server = Server::start(config).await.unwrap();
-        let read = server.service.noted::<()>(Err(corrupt().into()));
+        let read = server.service.report_corruption::<()>(Err(corrupt().into()));
         assert!(read.is_err());
         let fault = time::timeout(Duration::from_secs(30), server.failed()).await.unwrap();
         assert!(repair::damage_of(&fault).is_some(), "{fault}");
@@ -705,18 +499,26 @@ mod tests {
         let put = PutRequest { key: "k".into(), value: value.clone(), ..PutRequest::default() };
         store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
         store.flush().unwrap();
-        let roster = Arc::new(Roster::new(&[], "t", "a", false));
-        let cues = Arc::new(Cues::new(WARNING_APPLY));
+        let registry = Arc::new(MemberRegistry::new(&[], "t", "a", false));
+        let signals = Arc::new(Signals::default());
         let reserve = Arc::new(Reserve::new(dir.path().to_owned(), None, None));
         let leases = Arc::new(LeaseClock::new(&store));
         let options = ServerOptions::default();
-        let auth = Arc::new(AuthStore::new(&store, &options, Tokens::new(&options).unwrap()));
-        let cues_too = Arc::clone(&cues);
-        let mut machine = KvMachine { store, roster, cues: cues_too, reserve, leases, auth };
+        let auth = Arc::new(AuthStore::new(&store, Tokens::new(&options).unwrap()));
+        let cues_too = Arc::clone(&signals);
+        let mut machine = KvMachine {
+            store,
+            registry,
+            signals: cues_too,
+            reserve,
+            leases,
+            auth,
+            applied: Arc::new(ApplyCounts::new(Duration::MAX)),
+        };
         damage(&dir.path().join("00000001-0000000000000001-00000000.seg"), &value);
         let snapshot = machine.snapshot().unwrap();
         assert!(snapshot.write_to(&mut Vec::new()).is_err());
-        let fault = cues.store_fault.borrow().clone();
+        let fault = signals.store_fault.borrow().clone();
         assert!(matches!(fault, Some(kontiki_store::Fatal::Corrupt { .. })), "{fault:?}");
     }
 

@@ -19,7 +19,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use kontiki::{
@@ -33,12 +33,12 @@ use prost::Message;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    api::leases::LeaseClock,
     proto::etcdserverpb as pb,
     state::{
         alarms::Alarms,
         auth::AuthStore,
-        members::{Heard, Roster},
+        leases::LeaseClock,
+        members::{Heard, MemberRegistry},
     },
     storage::{repair, reserve::Reserve},
     telemetry::apply_counts::ApplyCounts,
@@ -61,20 +61,22 @@ pub(crate) enum Reply {
 }
 
 /// The state machine of a server: the store, and who the members say they are.
+#[derive(Clone)]
 pub(crate) struct KvMachine {
     pub(crate) store: Arc<Store>,
-    pub(crate) roster: Arc<Roster>,
-    pub(crate) cues: Arc<Cues>,
+    pub(crate) registry: Arc<MemberRegistry>,
+    pub(crate) signals: Arc<Signals>,
     pub(crate) reserve: Arc<Reserve>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
+    pub(crate) applied: Arc<ApplyCounts>,
 }
 
 /// What the state machine has for the rest of the server to do.
-#[derive(Debug)]
-pub(crate) struct Cues {
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
     /// Another member asks for announcements.
-    pub(crate) asked: Notify,
+    pub(crate) announce: Notify,
     /// A snapshot was taken, and what was announced before it was missed.
     pub(crate) restored: Notify,
     /// The log may not say of the members what it should.
@@ -86,23 +88,6 @@ pub(crate) struct Cues {
     /// The store has given back something that is damaged, at a place where nobody else would
     /// hear of it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
-    /// What was applied.
-    pub(crate) applied: ApplyCounts,
-}
-
-impl Cues {
-    /// `slow_apply` is how long a batch may take.
-    pub(crate) fn new(slow_apply: Duration) -> Self {
-        Self {
-            asked: Notify::new(),
-            restored: Notify::new(),
-            unpublished: Notify::new(),
-            removed: Notify::new(),
-            is_disarmed: AtomicBool::new(false),
-            store_fault: watch::Sender::new(None),
-            applied: ApplyCounts::new(slow_apply),
-        }
-    }
 }
 
 impl fmt::Debug for KvMachine {
@@ -112,12 +97,12 @@ impl fmt::Debug for KvMachine {
 }
 
 /// The command with which this server announces itself.
-pub(crate) fn announcement(roster: &Roster, is_question: bool) -> Vec<u8> {
+pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<u8> {
     let mut command = vec![if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE }];
-    let level = roster.level_statement(is_question);
-    let Heard { name, client_urls, alarms } = roster.own();
+    let level = registry.level_statement(is_question);
+    let Heard { name, client_urls, alarms } = registry.own();
     let announced = Announcement {
-        id: roster.me().id,
+        id: registry.me().id,
         name,
         client_urls,
         alarms: alarms.numbers(),
@@ -157,14 +142,14 @@ struct Announcement {
 
 /// The store at one moment. Who the members are is not in it: Raft keeps that beside.
 #[derive(Debug)]
-pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Cues>);
+pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Signals>);
 
 impl SnapshotWriter for KvSnapshot {
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        let Self(snapshot, cues) = self;
+        let Self(snapshot, signals) = self;
         snapshot.write_to(to).inspect_err(|error| {
             if let Some(fatal) = repair::damage_in(error) {
-                cues.store_fault.send_replace(Some(fatal));
+                signals.store_fault.send_replace(Some(fatal));
             }
         })
     }
@@ -180,26 +165,26 @@ impl StateMachine for KvMachine {
 
     fn snapshot(&mut self) -> io::Result<KvSnapshot> {
         let snapshot = self.store.snapshot().map_err(io::Error::other)?;
-        Ok(KvSnapshot(snapshot, Arc::clone(&self.cues)))
+        Ok(KvSnapshot(snapshot, Arc::clone(&self.signals)))
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
         let at = (at.index.get(), at.term.get());
-        let is_restoring = &self.cues.applied.is_restoring;
+        let is_restoring = &self.applied.is_restoring;
         is_restoring.store(true, Ordering::Relaxed);
         let restored = self.store.restore(at, from);
         is_restoring.store(false, Ordering::Relaxed);
         restored.map_err(restore_failed)?;
         self.leases.follow_all(&self.store);
         self.auth.follow(&self.store);
-        self.cues.restored.notify_one();
+        self.signals.restored.notify_one();
         Ok(())
     }
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
-        self.roster.follow(at, membership);
-        if self.roster.is_removed() {
-            self.cues.removed.notify_one();
+        self.registry.follow(at, membership);
+        if self.registry.is_removed() {
+            self.signals.removed.notify_one();
         }
         self.note_levels();
     }
@@ -231,7 +216,7 @@ impl StateMachine for KvMachine {
     }
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {
-        if let Some(outgrown) = self.roster.outgrown() {
+        if let Some(outgrown) = self.registry.outgrown() {
             return Err(io::Error::other(outgrown));
         }
         let mut commands = Vec::with_capacity(batch.commands.len());
@@ -266,7 +251,7 @@ impl StateMachine for KvMachine {
         let upto = (batch.upto.index.get(), batch.upto.term.get());
         let began = Instant::now();
         let answers = self.store.apply_commands(&commands, upto).map_err(io::Error::other)?;
-        self.cues.applied.note(&commands, &answers, began.elapsed());
+        self.applied.note(&commands, &answers, began.elapsed());
         self.leases.follow(&self.store, leases);
         if changes_auth {
             self.auth.follow(&self.store);
@@ -302,28 +287,28 @@ impl KvMachine {
         let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
         let Announcement { id, name, client_urls, .. } = said;
         let alarms = Alarms::from_numbers(&said.alarms);
-        self.roster.hear(at, id, Heard { name, client_urls, alarms }, level);
+        self.registry.hear(at, id, Heard { name, client_urls, alarms }, level);
         self.note_levels();
     }
 
     fn note_levels(&self) {
-        if self.roster.owes_answer() {
-            self.cues.asked.notify_one();
+        if self.registry.owes_answer() {
+            self.signals.announce.notify_one();
         }
-        self.cues.unpublished.notify_one();
+        self.signals.unpublished.notify_one();
     }
 
     fn disarm(&self, content: Bytes) {
         let Ok(pb::AlarmMember { member_id, alarm }) = pb::AlarmMember::decode(content) else {
             return;
         };
-        self.roster.disarm(member_id, alarm);
-        if member_id == self.roster.me().id {
+        self.registry.disarm(member_id, alarm);
+        if member_id == self.registry.me().id {
             if alarm == i32::from(pb::AlarmType::Corrupt) {
-                self.cues.is_disarmed.store(true, Ordering::Relaxed);
-                self.roster.change_own_alarms(|alarms| alarms.conflict = false);
+                self.signals.is_disarmed.store(true, Ordering::Relaxed);
+                self.registry.change_own_alarms(|alarms| alarms.conflict = false);
             }
-            self.cues.asked.notify_one(); // what is true is said again
+            self.signals.announce.notify_one(); // what is true is said again
         }
     }
 }

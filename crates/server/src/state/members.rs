@@ -15,7 +15,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-    time::SystemTime,
+    time::Duration,
 };
 
 use kontiki::{
@@ -27,8 +27,9 @@ use sha1::{Digest, Sha1};
 
 use crate::{
     config::{
+        Birth, Checked, ServerConfig,
         features::{self, Outgrown},
-        host_and_port,
+        host_and_port, is_https,
     },
     proto::etcdserverpb as pb,
     state::alarms::Alarms,
@@ -96,7 +97,7 @@ struct Record {
 
 /// The cluster of this server.
 #[derive(Debug)]
-pub(crate) struct Roster {
+pub(crate) struct MemberRegistry {
     token: String,
     /// Names in the flags, by `host:port`.
     names: BTreeMap<String, String>,
@@ -136,7 +137,7 @@ pub(crate) struct Heard {
     pub(crate) alarms: Alarms,
 }
 
-impl Roster {
+impl MemberRegistry {
     /// The cluster that the flags name: `members` (name, peer URLs), of whom one is `me`. To who
     /// does not found the cluster but joins it they only tell names; the rest is learned by
     /// [`set_node`](Self::set_node) and [`follow`](Self::follow).
@@ -179,6 +180,13 @@ impl Roster {
                 cluster_level: ClusterLevel::default(),
             }),
         }
+    }
+
+    /// The cluster that a validated configuration describes.
+    pub(crate) fn from_config(config: &ServerConfig, checked: &Checked) -> Self {
+        let is_founder = matches!(checked.birth, Birth::Founder { .. });
+        Self::new(&checked.members, &config.initial_cluster_token, &config.name, is_founder)
+            .with_peer_tls(config.listen_peer_urls.iter().any(|url| is_https(url)))
     }
 
     /// The servers speak TLS to each other.
@@ -423,9 +431,8 @@ impl Roster {
     }
 
     /// A new member at `peer_urls`; its number is the cluster's to give.
-    pub(crate) fn newcomer(&self, peer_urls: Vec<String>) -> Member {
+    pub(crate) fn newcomer(&self, peer_urls: Vec<String>, now: Duration) -> Member {
         // As in etcd, the time tells it from an earlier member at the same place.
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let id = (now.as_secs()..)
             .map(|seconds| member_id(&peer_urls, &seconds.to_string()))
             .find(|id| *id != 0 && self.member(*id).is_none());
@@ -690,8 +697,8 @@ mod tests {
     const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
 
     /// A member says this, and answers whatever was asked before.
-    fn say(roster: &Roster, id: u64, said: Heard, level: u64) {
-        roster.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
+    fn say(registry: &MemberRegistry, id: u64, said: Heard, level: u64) {
+        registry.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
     }
 
     fn member(name: &str) -> (String, Vec<String>) {
@@ -702,14 +709,14 @@ mod tests {
     #[test]
     fn the_default_member_has_the_ids_that_etcd_gives_it() {
         let members = [("default".to_owned(), vec!["http://localhost:2380".to_owned()])];
-        let roster = Roster::new(&members, "etcd-cluster", "default", true);
-        assert_eq!(roster.ids(), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+        let registry = MemberRegistry::new(&members, "etcd-cluster", "default", true);
+        assert_eq!(registry.ids(), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
     }
 
     #[test]
     fn nodes_are_numbered_by_name_wherever_they_stand_in_the_flag() {
-        let there = Roster::new(&[member("b"), member("c"), member("a")], "t", "b", true);
-        let here = Roster::new(&[member("a"), member("b"), member("c")], "t", "b", true);
+        let there = MemberRegistry::new(&[member("b"), member("c"), member("a")], "t", "b", true);
+        let here = MemberRegistry::new(&[member("a"), member("b"), member("c")], "t", "b", true);
         assert_eq!(there.members(), here.members());
         assert_eq!(there.cluster_id(), here.cluster_id());
         assert_eq!(there.me().node, NodeId(2));
@@ -719,73 +726,73 @@ mod tests {
 
     #[test]
     fn another_token_makes_another_cluster() {
-        let one = Roster::new(&[member("a")], "one", "a", true);
-        let two = Roster::new(&[member("a")], "two", "a", true);
+        let one = MemberRegistry::new(&[member("a")], "one", "a", true);
+        let two = MemberRegistry::new(&[member("a")], "two", "a", true);
         assert_ne!(one.cluster_id(), two.cluster_id());
     }
 
-    fn founded() -> (Roster, Membership) {
-        let roster = Roster::new(&[member("a"), member("b")], "t", "a", true);
+    fn founded() -> (MemberRegistry, Membership) {
+        let registry = MemberRegistry::new(&[member("a"), member("b")], "t", "a", true);
         let membership = Membership::of_voters([(NodeId(1), "a:2380"), (NodeId(2), "b:2380")]);
-        (roster, membership)
+        (registry, membership)
     }
 
     /// What the flags say and what is derived from the membership are the same members.
     #[test]
     fn the_first_members_keep_their_ids_when_they_are_followed() {
-        let (roster, membership) = founded();
-        let (before, ids) = (roster.members(), roster.ids());
-        roster.follow(AT, &membership);
-        assert_eq!((roster.members(), roster.ids()), (before, ids));
+        let (registry, membership) = founded();
+        let (before, ids) = (registry.members(), registry.ids());
+        registry.follow(AT, &membership);
+        assert_eq!((registry.members(), registry.ids()), (before, ids));
     }
 
     /// Whoever asks a server that has just started can go on with what it answers.
     #[test]
     fn a_server_knows_where_clients_reach_it_before_the_log_does() {
-        let (roster, _) = founded();
+        let (registry, _) = founded();
         let urls = vec!["http://a:2379".to_owned()];
-        roster.set_client_urls(urls.clone());
-        let shown: Vec<_> = roster.list().into_iter().map(|member| member.client_ur_ls).collect();
+        registry.set_client_urls(urls.clone());
+        let shown: Vec<_> = registry.list().into_iter().map(|member| member.client_ur_ls).collect();
         assert_eq!(shown, [urls, vec![]]);
     }
 
     /// Each member tells of its own alarms; this one's are what it knows itself.
     #[test]
     fn alarms_are_those_that_each_member_has_told_of() {
-        let (roster, _) = founded();
-        let (me, other) = (roster.me().id, roster.members()[1].id);
+        let (registry, _) = founded();
+        let (me, other) = (registry.me().id, registry.members()[1].id);
         let corrupt = Alarms { corrupt: true, ..Alarms::default() };
         for id in [me, other, 7] {
-            say(&roster, id, Heard { alarms: corrupt, ..Heard::default() }, 1);
+            say(&registry, id, Heard { alarms: corrupt, ..Heard::default() }, 1);
         }
         let alarm = |member_id, alarm| pb::AlarmMember { member_id, alarm };
-        assert_eq!(roster.alarms(), [alarm(other, 2)], "what this one said is over");
-        assert!(roster.change_own_alarms(|alarms| alarms.no_space = true));
-        assert!(!roster.change_own_alarms(|alarms| alarms.no_space = true));
-        assert_eq!(roster.alarms(), [alarm(me, 1), alarm(other, 2)]);
-        roster.disarm(other, 1);
-        assert_eq!(roster.alarms().len(), 2, "another one");
-        roster.disarm(other, 2);
-        roster.disarm(me, 1);
-        assert_eq!(roster.alarms(), [alarm(me, 1)], "it is still true");
+        assert_eq!(registry.alarms(), [alarm(other, 2)], "what this one said is over");
+        assert!(registry.change_own_alarms(|alarms| alarms.no_space = true));
+        assert!(!registry.change_own_alarms(|alarms| alarms.no_space = true));
+        assert_eq!(registry.alarms(), [alarm(me, 1), alarm(other, 2)]);
+        registry.disarm(other, 1);
+        assert_eq!(registry.alarms().len(), 2, "another one");
+        registry.disarm(other, 2);
+        registry.disarm(me, 1);
+        assert_eq!(registry.alarms(), [alarm(me, 1)], "it is still true");
     }
 
     /// A server that joins knows neither the token nor who the first members were.
     #[test]
     fn records_tell_a_newcomer_who_everyone_is() {
-        let (roster, mut membership) = founded();
-        for change in roster.unrecorded(&roster.members()) {
+        let (registry, mut membership) = founded();
+        for change in registry.unrecorded(&registry.members()) {
             let Change::Update { id, context, .. } = change else { panic!("{change:?}") };
             let member = membership.members.iter_mut().find(|member| member.id == id);
             member.unwrap().context = context;
         }
-        roster.follow(AT, &membership);
-        assert!(roster.unrecorded(&roster.members()).is_empty());
-        let newcomer = Roster::new(&[member("z")], "another token", "z", false);
+        registry.follow(AT, &membership);
+        assert!(registry.unrecorded(&registry.members()).is_empty());
+        let newcomer = MemberRegistry::new(&[member("z")], "another token", "z", false);
         newcomer.set_node(NodeId(3));
         newcomer.follow(AT, &membership);
-        assert_eq!(newcomer.members(), roster.members());
-        assert_eq!(newcomer.cluster_id(), roster.cluster_id());
+        assert_eq!(newcomer.members(), registry.members());
+        assert_eq!(newcomer.cluster_id(), registry.cluster_id());
         assert!(!newcomer.is_removed(), "it is not known yet");
     }
 
@@ -793,10 +800,10 @@ mod tests {
     #[test]
     fn a_cluster_that_was_rebuilt_has_its_new_id_for_ever() {
         const NEW: u64 = 77;
-        let (roster, old) = founded();
+        let (registry, old) = founded();
         let mut recorded = old.clone();
-        change(&mut recorded, roster.unrecorded(&roster.members()));
-        let old_id = roster.cluster_id();
+        change(&mut recorded, registry.unrecorded(&registry.members()));
+        let old_id = registry.cluster_id();
         for old in [old, recorded] {
             let mut rebuilt = old.clone();
             rebuilt.members.truncate(1);
@@ -814,7 +821,7 @@ mod tests {
             // Whoever joins is told by the records of the others.
             let changes = restarted.unpublished(&restarted.read(&rebuilt));
             change(&mut rebuilt, changes);
-            let newcomer = Roster::new(&[member("z")], "t", "z", false);
+            let newcomer = MemberRegistry::new(&[member("z")], "t", "z", false);
             newcomer.know_rebuilt(NEW, &rebuilt);
             newcomer.follow(AT, &old);
             assert_eq!(newcomer.cluster_id(), NEW);
@@ -823,14 +830,14 @@ mod tests {
 
     #[test]
     fn whoever_is_missing_from_a_later_membership_was_removed() {
-        let (roster, membership) = founded();
-        roster.follow(AT, &membership);
+        let (registry, membership) = founded();
+        registry.follow(AT, &membership);
         let mut later = membership;
         later.members.remove(0);
-        roster.follow(AT, &later);
-        assert!(roster.is_removed());
-        assert_eq!(roster.me().name, "a", "it still knows who it was");
-        let restarted = Roster::new(&[member("z")], "t", "z", false);
+        registry.follow(AT, &later);
+        assert!(registry.is_removed());
+        assert_eq!(registry.me().name, "a", "it still knows who it was");
+        let restarted = MemberRegistry::new(&[member("z")], "t", "z", false);
         restarted.follow(AT, &later);
         assert!(!restarted.is_removed(), "it does not know who it is");
         restarted.set_node(NodeId(1));
@@ -841,68 +848,68 @@ mod tests {
     /// when it read that it is to go could take the quorum with it.
     #[test]
     fn whoever_is_leaving_is_not_removed_yet() {
-        let (roster, membership) = founded();
-        roster.follow(AT, &membership);
+        let (registry, membership) = founded();
+        registry.follow(AT, &membership);
         let mut joint = membership;
         joint.outgoing = vec![NodeId(1), NodeId(2)];
         joint.members[0].role = MemberRole::Leaving;
-        roster.follow(AT, &joint);
-        assert!(!roster.is_removed());
-        assert_eq!(roster.members().len(), 1, "clients see where it goes");
-        roster.set_node(NodeId(1));
-        assert!(!roster.is_removed(), "nor after a restart");
+        registry.follow(AT, &joint);
+        assert!(!registry.is_removed());
+        assert_eq!(registry.members().len(), 1, "clients see where it goes");
+        registry.set_node(NodeId(1));
+        assert!(!registry.is_removed(), "nor after a restart");
         joint.outgoing.clear();
         joint.members.remove(0);
-        roster.follow(AT, &joint);
-        assert!(roster.is_removed());
+        registry.follow(AT, &joint);
+        assert!(registry.is_removed());
     }
 
     /// What is only in the log may be cut from it.
     #[test]
     fn a_removal_that_is_not_committed_removes_nobody() {
-        let (roster, membership) = founded();
+        let (registry, membership) = founded();
         let mut later = membership.clone();
         later.members.remove(0);
-        roster.expect(&later);
-        roster.set_node(NodeId(1));
-        assert!(!roster.is_removed());
-        roster.follow(AT, &membership);
-        assert_eq!(roster.members().len(), 2);
-        roster.expect(&later);
-        assert_eq!(roster.members().len(), 2, "what stands is known by now");
-        assert!(!roster.is_removed());
+        registry.expect(&later);
+        registry.set_node(NodeId(1));
+        assert!(!registry.is_removed());
+        registry.follow(AT, &membership);
+        assert_eq!(registry.members().len(), 2);
+        registry.expect(&later);
+        assert_eq!(registry.members().len(), 2, "what stands is known by now");
+        assert!(!registry.is_removed());
     }
 
     /// A damaged log may end where this server was a learner still.
     #[test]
     fn a_server_refuses_nobody_as_a_learner_before_that_is_certain() {
-        let (roster, mut membership) = founded();
+        let (registry, mut membership) = founded();
         membership.members[0].role = MemberRole::Learner { promotion: Promotion::ByHand };
-        roster.expect(&membership);
-        assert!(!roster.is_learner());
-        roster.follow(AT, &membership);
-        assert!(roster.is_learner());
+        registry.expect(&membership);
+        assert!(!registry.is_learner());
+        registry.follow(AT, &membership);
+        assert!(registry.is_learner());
     }
 
     #[test]
     fn a_member_is_called_what_it_says_until_the_log_knows() {
-        let (roster, mut membership) = founded();
-        let newcomer = roster.newcomer(vec!["http://c:2380".to_owned()]);
+        let (registry, mut membership) = founded();
+        let newcomer = registry.newcomer(vec!["http://c:2380".to_owned()], Duration::ZERO);
         let mut third = membership.members[0].clone();
         (third.id, third.address) = (NodeId(3), address(&newcomer.peer_urls));
-        third.context = roster.record(&newcomer);
+        third.context = registry.record(&newcomer);
         membership.members.push(third);
-        roster.follow(AT, &membership);
-        assert_eq!(roster.name_of(NodeId(3)), NodeId(3).to_string());
+        registry.follow(AT, &membership);
+        assert_eq!(registry.name_of(NodeId(3)), NodeId(3).to_string());
         let client_urls = vec!["http://c:2379".to_owned()];
         say(
-            &roster,
+            &registry,
             newcomer.id,
             Heard { name: "c".to_owned(), client_urls, ..Heard::default() },
             1,
         );
-        assert_eq!(roster.name_of(NodeId(3)), "c");
-        let shown = roster.shown(&roster.read(&membership)).pop().unwrap();
+        assert_eq!(registry.name_of(NodeId(3)), "c");
+        let shown = registry.shown(&registry.read(&membership)).pop().unwrap();
         assert_eq!((shown.name.as_str(), shown.client_ur_ls.len()), ("c", 1));
     }
 
@@ -918,24 +925,24 @@ mod tests {
     /// never heard it.
     #[test]
     fn the_log_has_the_client_urls_once_all_members_know_that() {
-        let (roster, mut membership) = founded();
-        roster.follow(AT, &membership);
+        let (registry, mut membership) = founded();
+        registry.follow(AT, &membership);
         let urls = |name: &str| vec![format!("http://{name}:2379")];
         let heard = |name: &str| Heard { client_urls: urls(name), ..Heard::default() };
-        roster.set_client_urls(urls("a"));
-        let [a, b] = roster.members().try_into().unwrap();
-        say(&roster, a.id, heard("a"), 2);
-        say(&roster, b.id, heard("b"), 1);
-        assert!(roster.unpublished(&roster.read(&membership)).is_empty());
-        let Failure(refused) = roster.require(features::CLIENT_URLS).unwrap_err();
+        registry.set_client_urls(urls("a"));
+        let [a, b] = registry.members().try_into().unwrap();
+        say(&registry, a.id, heard("a"), 2);
+        say(&registry, b.id, heard("b"), 1);
+        assert!(registry.unpublished(&registry.read(&membership)).is_empty());
+        let Failure(refused) = registry.require(features::CLIENT_URLS).unwrap_err();
         let text = "etcdserver: not capable: it needs feature level 2, and the cluster has 1 until \
                     all members are upgraded: b knows 1";
         assert_eq!(refused.message(), text);
 
-        say(&roster, b.id, heard("b"), 2);
-        let changes = roster.unpublished(&roster.read(&membership));
+        say(&registry, b.id, heard("b"), 2);
+        let changes = registry.unpublished(&registry.read(&membership));
         change(&mut membership, changes);
-        let other = Roster::new(&[member("a"), member("b")], "t", "b", true);
+        let other = MemberRegistry::new(&[member("a"), member("b")], "t", "b", true);
         other.set_client_urls(urls("b"));
         other.follow(AT, &membership);
         assert!(other.require(features::CLIENT_URLS).is_ok());
@@ -947,15 +954,15 @@ mod tests {
     /// An older program, or one that is told to stay at a lower level.
     #[test]
     fn a_server_that_the_cluster_has_outgrown_says_what_to_start() {
-        let (roster, mut membership) = founded();
-        roster.limit_level(1);
-        roster.follow(AT, &membership);
-        assert_eq!(roster.outgrown(), None);
+        let (registry, mut membership) = founded();
+        registry.limit_level(1);
+        registry.follow(AT, &membership);
+        assert_eq!(registry.outgrown(), None);
         let cluster_level = ClusterLevel { level: 2, version: "7.8.9".to_owned() };
-        let raised = Member { cluster_level, ..roster.members().remove(1) };
-        change(&mut membership, vec![roster.update(&raised)]);
-        roster.follow(AT, &membership);
-        let outgrown = roster.outgrown().unwrap().to_string();
+        let raised = Member { cluster_level, ..registry.members().remove(1) };
+        change(&mut membership, vec![registry.update(&raised)]);
+        registry.follow(AT, &membership);
+        let outgrown = registry.outgrown().unwrap().to_string();
         assert!(outgrown.contains("Start kontiki 7.8.9 or a newer one"), "{outgrown}");
     }
 }

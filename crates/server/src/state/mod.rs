@@ -2,6 +2,8 @@
 
 pub(crate) mod alarms;
 pub(crate) mod auth;
+pub(crate) mod backup;
+pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod service;

@@ -1,20 +1,16 @@
-//! What all services of one server share.
+//! The context that the request handlers and background tasks of one member share.
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kontiki::{Raft, ReadMode, SoftState};
-use kontiki_store::{ReadBounds, Store, StoreError};
+use kontiki::SoftState;
+use kontiki_store::{Outcome, ReadBounds, Store, StoreError};
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    api::{
-        health::Health,
-        http::page::WebPage,
-        leases::{LeaseClock, Renewals},
-        routes::API,
-    },
+    config::settings::Settings,
+    environment::{Env, Replication},
     net::{
         budget::{Budget, SMALL_BYTES_MAX, Share},
         connections::Connections,
@@ -22,16 +18,21 @@ use crate::{
         handshakes::Handshakes,
     },
     proto::etcdserverpb as pb,
+    shutdown::Shutdown,
     state::{
         auth::AuthStore,
-        machine::{Cues, KvMachine},
-        members::Roster,
-        wakeups::WakeUps,
+        leases::{LeaseClock, Renewals},
+        machine::{KvMachine, Reply, Signals},
+        members::MemberRegistry,
+        wakeups::Wakeups,
     },
     status::{self, Failure, Refusal},
-    storage::reserve::UnderWay,
-    telemetry::{metrics::Meters, slow_log::SlowLog, top::Top, trace},
+    storage::reserve::InFlightBytes,
+    telemetry::{Telemetry, trace},
 };
+
+/// How often a request that waits for a feature level checks it.
+const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Large reads that run at once, each on a thread of its own. Two cores are kept busy by as
 /// many; the rest cover reads that wait for the disk.
@@ -43,106 +44,101 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 /// An answer is in memory twice for a moment: as it was read, and as it is sent.
 const ANSWER_COPIES: usize = 2;
 
-/// The bounds of a request.
-#[derive(Clone, Debug)]
-pub(crate) struct Limits {
-    pub(crate) request_bytes_max: usize,
-    pub(crate) txn_ops_max: usize,
-    pub(crate) request_timeout: Duration,
-    pub(crate) election_timeout: Duration,
-    /// How it is shown that a read is current.
-    pub(crate) read_mode: ReadMode,
-    /// Watchers that want to are told so often that there is nothing.
-    pub(crate) watch_progress_interval: Duration,
-    /// Web pages of these origins may use the gateway.
-    pub(crate) cors: Vec<String>,
-    /// Requests that are not gRPC may ask for these hosts. Empty: for any.
-    pub(crate) hosts: Vec<String>,
-    /// The most that the store may hold.
-    pub(crate) quota_bytes: Option<u64>,
-    /// JSON is not answered.
-    pub(crate) has_no_gateway: bool,
-    /// Whether there is a live page.
-    pub(crate) web_page: WebPage,
-    /// Where there is space for what is made on the way.
-    pub(crate) data_dir: PathBuf,
-}
-
 /// One server, as its services see it.
 pub(crate) struct Service {
-    pub(crate) raft: Raft<KvMachine>,
+    pub(crate) raft: Arc<dyn Replication<Reply>>,
     soft_state: watch::Receiver<SoftState>,
     pub(crate) store: Arc<Store>,
-    pub(crate) roster: Arc<Roster>,
-    pub(crate) limits: Limits,
-    pub(crate) health: Health,
-    pub(crate) meters: Meters,
-    pub(crate) slow_log: SlowLog,
-    pub(crate) top: Top,
-    pub(crate) cues: Arc<Cues>,
+    pub(crate) registry: Arc<MemberRegistry>,
+    pub(crate) settings: Settings,
+    pub(crate) env: Env,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) signals: Arc<Signals>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) handshakes: Handshakes,
     pub(crate) budget: Arc<Budget>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
     pub(crate) renewals: Renewals,
-    pub(crate) wake_ups: Arc<WakeUps>,
-    pub(crate) under_way: UnderWay,
+    pub(crate) wakeups: Arc<Wakeups>,
+    pub(crate) in_flight: InFlightBytes,
     /// A read that waits for a place costs no more than its request.
     large_reads: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Service").field("member", &self.roster.me()).finish_non_exhaustive()
+        f.debug_struct("Service").field("member", &self.registry.me()).finish_non_exhaustive()
     }
 }
 
 impl Service {
     pub(crate) fn new(
-        raft: Raft<KvMachine>,
-        store: Arc<Store>,
-        roster: Arc<Roster>,
-        limits: Limits,
-        (health, slow_log): (Health, SlowLog),
-        (cues, leases, auth): (Arc<Cues>, Arc<LeaseClock>, Arc<AuthStore>),
+        machine: KvMachine,
+        raft: Arc<dyn Replication<Reply>>,
+        env: Env,
+        settings: Settings,
+        shutdown: Shutdown,
     ) -> Self {
-        let large_reads = Arc::new(Semaphore::new(LARGE_READS_MAX));
-        let soft_state = raft.watch();
-        let meters = Meters::new(API);
-        let connections = Arc::new(Connections::new());
+        let KvMachine { store, registry, signals, leases, auth, applied, .. } = machine;
         Self {
+            soft_state: raft.watch(),
+            telemetry: Arc::new(Telemetry::new(&settings.timing, applied, raft.clone())),
             raft,
-            soft_state,
             store,
-            roster,
-            limits,
-            health,
-            meters,
-            slow_log,
-            top: Top::new(),
-            cues,
-            connections,
+            registry,
+            settings,
+            env,
+            shutdown,
+            signals,
+            connections: Arc::new(Connections::new()),
             handshakes: Handshakes::new(),
             budget: Budget::new(),
             leases,
             auth,
             renewals: Renewals::new(),
-            wake_ups: Arc::default(),
-            under_way: UnderWay::default(),
-            large_reads,
+            wakeups: Arc::default(),
+            in_flight: InFlightBytes::default(),
+            large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+        }
+    }
+
+    /// Replicates a command and waits until this member has applied it.
+    pub(crate) async fn propose(&self, command: Vec<u8>) -> Result<Outcome, Failure> {
+        let pending = self.telemetry.meters.proposal();
+        let (proposed, _) =
+            trace::waiting(true, self.raft.propose(command.into()), |applied| applied.at.index)
+                .await;
+        pending.answered();
+        let applied = proposed.inspect_err(|_| self.telemetry.meters.proposal_failed())?;
+        match applied.response {
+            Reply::Store(response) => response.map_err(Failure::from),
+            Reply::Announced => unreachable!("a store command is not an announcement"),
+        }
+    }
+
+    /// Fails unless the cluster is at a feature level. Waits briefly, because members that have just
+    /// started need a moment to announce their levels.
+    pub(crate) async fn wait_for_level(&self, level: u64) -> Result<(), Failure> {
+        let deadline = self.env.now() + 2 * self.settings.timing.election_timeout;
+        loop {
+            match self.registry.require(level) {
+                Err(_) if self.env.now() < deadline => self.env.sleep(LEVEL_INTERVAL).await,
+                result => return result,
+            }
         }
     }
 
     /// Returns when what is read from the store is linearizable.
     pub(crate) async fn read_barrier(&self) -> Result<(), Failure> {
-        let barrier = self.raft.read_barrier_with(self.limits.read_mode);
+        let barrier = self.raft.read_barrier_with(self.settings.read_mode);
         let (barrier, took) = trace::waiting(false, barrier, |index| *index).await;
         if SLOW_READ <= took {
-            self.meters.read_slow();
+            self.telemetry.meters.read_slow();
         }
         barrier.map(drop).map_err(|error| {
-            self.meters.read_failed();
+            self.telemetry.meters.read_failed();
             error.into()
         })
     }
@@ -150,13 +146,16 @@ impl Service {
     /// Refuses a read that would be served by this server alone, if what it has is a beginning of
     /// what it had.
     pub(crate) fn check_local(&self) -> Result<(), Failure> {
-        if self.roster.own_alarms().corrupt { Err(status::refetching().into()) } else { Ok(()) }
+        if self.registry.own_alarms().corrupt { Err(status::refetching().into()) } else { Ok(()) }
     }
 
     /// Takes note of a read that met damage: nobody else hears of it.
-    pub(crate) fn noted<T>(&self, answer: Result<T, StoreError>) -> Result<T, StoreError> {
+    pub(crate) fn report_corruption<T>(
+        &self,
+        answer: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         if let Err(StoreError::Fatal(fatal)) = &answer {
-            self.cues.store_fault.send_replace(Some(fatal.clone()));
+            self.signals.store_fault.send_replace(Some(fatal.clone()));
         }
         answer
     }
@@ -173,7 +172,7 @@ impl Service {
 
     /// The header of an answer.
     pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
-        let (cluster_id, member_id) = self.roster.ids();
+        let (cluster_id, member_id) = self.registry.ids();
         let raft_term = self.soft_state().term.get();
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
     }
@@ -202,13 +201,13 @@ impl Service {
             let read = read.clone();
             let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
                 let answer = read(service, ReadBounds { bytes_max, is_wanted });
-                match service.noted(answer) {
+                match service.report_corruption(answer) {
                     Ok((answer, beside)) => Ok(Ok((grpc::encode_answer(&answer)?, beside, charge))),
                     Err(StoreError::NeedsRoom { bytes }) => Ok(Err(bytes)),
                     Err(error) => Err(error.into()),
                 }
             };
-            match self.beside(work).await? {
+            match self.run_blocking(work).await? {
                 Ok((frame, beside, charge)) => return Ok((share.hold(frame, charge), beside)),
                 Err(bytes) if share.answer_bytes_max() < bytes => {
                     return Err(StoreError::TooLarge.into());
@@ -221,7 +220,7 @@ impl Service {
 
     /// Runs what takes its time beside the network thread, which has heartbeats to send. `work` can
     /// ask whether somebody still waits for it.
-    pub(crate) async fn beside<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &dyn Fn() -> bool) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
@@ -231,12 +230,12 @@ impl Service {
             let service = Arc::clone(self);
             let waiting = Arc::new(()); // dropped with this future
             let wanted = Arc::downgrade(&waiting);
-            let answer = tokio::task::spawn_blocking(move || {
+            let answer = self.env.run_blocking(move || {
                 let answer = work(&service, &|| 0 < wanted.strong_count());
                 drop(place); // not before: a client that has gone frees no thread
                 answer
             });
-            let answer = answer.await.unwrap_or_else(|_| Err(Refusal::Stopped.into()));
+            let answer = answer.await.unwrap_or_else(|| Err(Refusal::Stopped.into()));
             drop(waiting);
             answer
         })

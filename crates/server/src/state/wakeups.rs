@@ -6,7 +6,9 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use tokio::{sync::Notify, task};
+use tokio::sync::Notify;
+
+use crate::{environment::Env, net::budget::ConnectionId};
 
 /// Connections go on in so many groups. More would make those wait that come last.
 const GROUPS: usize = 4;
@@ -18,15 +20,12 @@ const GROUPS: usize = 4;
 /// waits for its answer can do nothing until then, and neither can the leader without those of its
 /// followers. The streams of a connection go on together, and so send together.
 #[derive(Debug, Default)]
-pub(crate) struct WakeUps {
+pub(crate) struct Wakeups {
     streams: Mutex<BTreeMap<ConnectionId, Vec<Arc<Notify>>>>,
     are_there: Notify,
 }
 
-/// Tells the connections of the moment apart.
-pub(crate) type ConnectionId = usize;
-
-impl WakeUps {
+impl Wakeups {
     pub(crate) fn add(&self, connection: ConnectionId, stream: &Arc<Notify>) {
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         let is_first = streams.is_empty();
@@ -37,16 +36,16 @@ impl WakeUps {
     }
 
     /// Passes them on, for as long as the server runs.
-    pub(crate) async fn pass_on(self: Arc<Self>) {
+    pub(crate) async fn dispatch(self: Arc<Self>, env: Env) {
         loop {
             self.are_there.notified().await;
             let streams =
                 mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner));
             let streams: Vec<_> = streams.into_values().collect();
             // They are called before the node hears that it is done. What that brings about comes next.
-            task::yield_now().await;
+            env.yield_now().await;
             for group in streams.chunks(streams.len().div_ceil(GROUPS).max(1)) {
-                task::yield_now().await;
+                env.yield_now().await;
                 group.iter().flatten().for_each(|stream| stream.notify_one());
             }
         }
@@ -55,7 +54,10 @@ impl WakeUps {
 
 #[cfg(test)]
 mod tests {
+    use tokio::task;
+
     use super::*;
+    use crate::environment::System;
 
     /// A connection whose stream says when it goes on.
     fn stream(name: &'static str, said: &Arc<Mutex<Vec<&'static str>>>) -> Arc<Notify> {
@@ -72,11 +74,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_writer_is_answered_before_watchers_go_on() {
-        let (wake_ups, said) = (Arc::new(WakeUps::default()), Arc::default());
-        tokio::spawn(Arc::clone(&wake_ups).pass_on());
+        let (wakeups, said) = (Arc::new(Wakeups::default()), Arc::default());
+        tokio::spawn(Arc::clone(&wakeups).dispatch(System::current()));
         let streams = ["first", "second"].map(|name| stream(name, &said));
         task::yield_now().await;
-        streams.iter().zip(1..).for_each(|(stream, connection)| wake_ups.add(connection, stream));
+        streams.iter().zip(1..).for_each(|(stream, connection)| wakeups.add(connection, stream));
         // The answer takes some tasks on its way to the client, one after the other.
         let answers = Arc::clone(&said);
         tokio::spawn(async move {

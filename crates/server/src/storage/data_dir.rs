@@ -10,7 +10,7 @@ use std::{
 
 use kontiki::{Disk, DiskError, DiskLock, Identity, RealDisk, SmallFile};
 
-use crate::{StartError, config::ConfigError};
+use crate::{ServerConfig, StartError, config::ConfigError};
 
 /// What belongs to this member of its cluster; all else in the data directory is not looked at.
 pub(crate) fn member_dir(data_dir: &Path) -> PathBuf {
@@ -267,6 +267,19 @@ fn network_mount(mounts: &str, dir: &Path) -> Option<String> {
     let (_, kind) = mounts.max_by_key(|(depth, _)| *depth)?;
     let is_of_network = OF_NETWORKS.contains(&kind) || kind.starts_with("fuse.");
     is_of_network.then(|| kind.to_owned())
+}
+
+impl ServerConfig {
+    /// Checks that the settings can work together.
+    ///
+    /// # Errors
+    ///
+    /// The first one that is wrong.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        // What cannot be read is told of at the start.
+        let is_known = identity(&self.data_dir).is_ok_and(|found| found.is_some());
+        self.check(is_known).map(drop)
+    }
 }
 
 #[cfg(test)]

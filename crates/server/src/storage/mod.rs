@@ -1,5 +1,6 @@
 //! The data directory: layout, repair, free space and the bbolt file format.
 
+pub(crate) mod bolt;
 pub(crate) mod data_dir;
 pub(crate) mod repair;
 pub(crate) mod reserve;

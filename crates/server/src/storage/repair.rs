@@ -21,14 +21,12 @@ use kontiki_store::Fatal;
 
 use crate::{
     ServerFault,
+    error::{REPAIRS_SPAN, RepairError},
     storage::data_dir::{damaged_store_dir, damaged_within, log_dir, store_dir},
 };
 
-/// A store may be moved aside so often …
+/// The maximum number of repairs within [`REPAIRS_SPAN`].
 const REPAIRS_MAX: usize = 3;
-
-/// … within this time.
-const REPAIRS_SPAN: Duration = Duration::from_secs(600);
 
 /// Goes first, and the store without it is refused: a crash in between opens no half of one.
 const STATE_FILE: &str = "STATE";
@@ -41,62 +39,6 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(30);
 
 /// How often it is looked at.
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Why a damaged store is not fetched anew. It is where it was, if nothing else is said.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RepairError {
-    /// It was damaged again and again.
-    #[error(
-        "the store was damaged {count} times within {} minutes: the disk under {dir} is dying; copy \
-         the data directory to another disk, then replace this server", REPAIRS_SPAN.as_secs() / 60,
-        dir = dir.display()
-    )]
-    TooOften {
-        /// How often.
-        count: usize,
-        /// The store.
-        dir: PathBuf,
-    },
-    /// Its state was made anew of its log, and differed from that of the others again and again.
-    #[error(
-        "{count} times within {} minutes this server has made another state of its log than the \
-         others: its memory is bad, or they have lost writes that only this one has. Leave it stopped, \
-         and copy {dir} before anything else. Were older copies of their data put back? Then `kontiki \
-         rebuild` keeps what this server has, and gives up what the others have written since (compare \
-         raftIndex in `kontiki status -w json`); to replace this server gives up what only it has",
-        REPAIRS_SPAN.as_secs() / 60, dir = dir.display()
-    )]
-    Differs {
-        /// How often.
-        count: usize,
-        /// Its data directory.
-        dir: PathBuf,
-    },
-    /// There is no other server, and the log does not reach back to its beginning.
-    #[error(
-        "the store is damaged, and there is nobody to fetch its data from: this server is alone, \
-         and its log begins after index {log_start}; restore a backup, or look after {dir}",
-        dir = dir.display()
-    )]
-    Alone {
-        /// Where the log begins.
-        log_start: u64,
-        /// The store.
-        dir: PathBuf,
-    },
-    /// The log cannot be read, so it is not known whether there is anybody else.
-    #[error("the store is damaged, and so the log is needed, which cannot be read")]
-    Log(#[source] kontiki::LogFailure),
-    /// It cannot be moved. A part of it may have been.
-    #[error("the damaged store {dir} cannot be moved aside", dir = dir.display())]
-    Move {
-        /// The store.
-        dir: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-}
 
 impl RepairError {
     /// What it means for a server that has failed of `fault`.

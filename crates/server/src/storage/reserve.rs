@@ -93,7 +93,7 @@ fn size(found: &StatVfs) -> u64 {
 
 /// Bytes of writes that are on their way to the store, which a quota has to count.
 #[derive(Debug, Default)]
-pub(crate) struct UnderWay(AtomicU64);
+pub(crate) struct InFlightBytes(AtomicU64);
 
 /// One of them, until it is dropped.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ pub(crate) struct Counted<'a> {
     pub(crate) before: u64,
 }
 
-impl UnderWay {
+impl InFlightBytes {
     pub(crate) fn count(&self, bytes: usize) -> Counted<'_> {
         let bytes = bytes as u64;
         Counted { all: &self.0, bytes, before: self.0.fetch_add(bytes, Ordering::Relaxed) }

@@ -4,22 +4,12 @@
 //! Every server notes which revision there was when, and the one that leads compacts: so a new
 //! leader goes on where the former has left off.
 
-use std::{collections::VecDeque, num::NonZeroU64, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use kontiki::{Role, Timestamp};
 use tokio::time;
 
-use crate::{api::kv, state::service::Service};
-
-/// How much history is kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "etcd's flag fixes the list")]
-pub enum AutoCompaction {
-    /// What has happened for so long. Of more than an hour it is forgotten every hour.
-    Periodic(Duration),
-    /// So many revisions. They are counted every five minutes.
-    Revision(NonZeroU64),
-}
+use crate::{AutoCompaction, api::kv, state::service::Service};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
@@ -110,6 +100,8 @@ pub(crate) async fn run(service: Arc<Service>, policy: AutoCompaction) {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU64;
+
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Raft, with_causes};
+use kontiki::with_causes;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -22,9 +22,10 @@ use crate::{
     ServerOptions,
     api::{cluster, leases},
     config::features,
+    environment::Replication,
     state::{
-        machine::{KvMachine, announcement},
-        members::Roster,
+        machine::{Reply, announcement},
+        members::MemberRegistry,
         service::Service,
     },
     status::{Failure, Refusal},
@@ -60,7 +61,7 @@ pub(crate) fn start(
     tasks.spawn(follow_alarms(Arc::clone(service), is_ready.clone()));
     tasks.spawn(leases::renew(Arc::clone(service)));
     tasks.spawn(leases::expire(Arc::clone(service)));
-    tasks.spawn(Arc::clone(&service.wake_ups).pass_on());
+    tasks.spawn(Arc::clone(&service.wakeups).dispatch(Arc::clone(&service.env)));
     tasks.spawn(warn(Arc::clone(service)));
     tasks.spawn(scrub::run(Arc::clone(service), is_ready.clone()));
     tasks.spawn(follow_free_space(Arc::clone(service), reserve));
@@ -83,18 +84,18 @@ async fn follow_alarms(service: Arc<Service>, mut is_ready: watch::Receiver<bool
         }
         let Ok(status) = service.raft.status().await else { continue };
         let is_whole = *is_ready.borrow();
-        if service.cues.is_disarmed.swap(false, Ordering::Relaxed) {
+        if service.signals.is_disarmed.swap(false, Ordering::Relaxed) {
             disarmed = status.conflict;
         }
-        let is_news = service.roster.change_own_alarms(|alarms| {
+        let is_news = service.registry.change_own_alarms(|alarms| {
             alarms.no_space = status.is_storage_full;
             alarms.corrupt &= !is_whole;
             alarms.conflict = disarmed < status.conflict; // one that is found later comes back
         });
         if is_news {
-            let alarms = service.roster.own_alarms();
+            let alarms = service.registry.own_alarms();
             tracing::info!(?alarms, "the alarms of this server have changed");
-            service.cues.asked.notify_one();
+            service.signals.announce.notify_one();
         }
     }
 }
@@ -108,25 +109,25 @@ async fn follow_free_space(service: Arc<Service>, reserve: Arc<Reserve>) {
         let (reserve, held) = (Arc::clone(&reserve), service.store.size_in_use_bytes());
         // A file system that hangs holds no one up but this.
         if let Ok(Some(free)) = tokio::task::spawn_blocking(move || reserve.look(held)).await {
-            service.meters.set_free_bytes(free);
+            service.telemetry.meters.set_free_bytes(free);
         }
     }
 }
 
 /// Warns of what an operator has to look after, and says when it is over.
 async fn warn(service: Arc<Service>) {
-    let mut troubles = Troubles::new(service.limits.election_timeout);
+    let mut troubles = Troubles::new(service.settings.timing.election_timeout);
     let mut ticks = time::interval(TROUBLE_CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         let Ok(status) = service.raft.status().await else { continue };
-        let news = troubles.look(&Moment::from(&status), |peer| service.roster.name_of(peer));
+        let news = troubles.look(&Moment::from(&status), |peer| service.registry.name_of(peer));
         news.iter().for_each(News::tell);
     }
 }
 
 /// Waits for a first read to be possible, and says so.
-async fn become_ready(raft: Raft<KvMachine>, set_ready: watch::Sender<bool>) {
+async fn become_ready(raft: Arc<dyn Replication<Reply>>, set_ready: watch::Sender<bool>) {
     while let Err(error) = raft.read_barrier().await {
         if matches!(error, kontiki::ReadError::Stopped(_)) {
             return;
@@ -146,8 +147,8 @@ async fn count_leaders(service: Arc<Service>) {
     loop {
         let leader = soft_state.borrow_and_update().leader;
         if let Some(leader) = leader.filter(|_| leader != last) {
-            service.meters.leader_seen();
-            tracing::info!(leader = service.roster.name_of(leader), "knows a leader");
+            service.telemetry.meters.leader_seen();
+            tracing::info!(leader = service.registry.name_of(leader), "knows a leader");
         }
         last = leader;
         if soft_state.changed().await.is_err() {
@@ -159,13 +160,13 @@ async fn count_leaders(service: Arc<Service>) {
 /// Tells the others where clients reach this server: at the start and after a snapshot, when it
 /// asks the same of them, and whenever one of them asks.
 async fn announce(service: Arc<Service>) {
-    let (cues, mut is_question) = (Arc::clone(&service.cues), true);
+    let (signals, mut is_question) = (Arc::clone(&service.signals), true);
     loop {
-        match service.raft.propose(announcement(&service.roster, is_question)).await {
+        match service.raft.propose(announcement(&service.registry, is_question).into()).await {
             Ok(_) => {
                 is_question = tokio::select! {
-                    () = cues.asked.notified() => false,
-                    () = cues.restored.notified() => true,
+                    () = signals.announce.notified() => false,
+                    () = signals.restored.notified() => true,
                 };
             }
             Err(kontiki::ProposeError::Stopped(_)) => return,
@@ -189,15 +190,15 @@ async fn publish(
         match cluster::publish(&service).await {
             Ok(()) => {
                 remember_address(&service, &mut card).await;
-                let due = tell_level(&service.roster, &mut news);
+                let due = tell_level(&service.registry, &mut news);
                 tokio::select! {
-                    () = service.cues.unpublished.notified() => {}
+                    () = service.signals.unpublished.notified() => {}
                     () = time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 }
             }
             Err(Failure(status)) => {
                 let is_stopped = status.message() == Refusal::Stopped.message();
-                if service.roster.is_removed() || is_stopped {
+                if service.registry.is_removed() || is_stopped {
                     return;
                 }
                 let error = status.message();
@@ -211,7 +212,7 @@ async fn publish(
 /// Once the cluster knows the address of this server, that is written down: from then on only
 /// another one is told.
 async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>) {
-    if let Some(urls) = service.roster.settle() {
+    if let Some(urls) = service.registry.settle() {
         tracing::warn!(?urls, "another member has this peer URL, so the cluster is not told of it");
         return;
     }
@@ -225,9 +226,9 @@ async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>)
 
 /// Says which feature level the cluster has when it has changed, and who keeps it low when that lasts.
 /// Returns when to look again, if nothing else happens.
-fn tell_level(roster: &Roster, news: &mut LevelNews) -> Option<Instant> {
-    let (level, members) = roster.levels();
-    let held_back = roster.require(features::LEVEL).err();
+fn tell_level(registry: &MemberRegistry, news: &mut LevelNews) -> Option<Instant> {
+    let (level, members) = registry.levels();
+    let held_back = registry.require(features::LEVEL).err();
     let held_back = held_back.map(|Failure(status)| status.message().to_owned());
     let now = Instant::now();
     if let Some(held_back) = news.take(level, held_back, now) {
@@ -235,7 +236,7 @@ fn tell_level(roster: &Roster, news: &mut LevelNews) -> Option<Instant> {
     }
     for (member, known) in members {
         if let Some(known) = known.filter(|known| *known < level) {
-            let name = roster.name_of(member.node);
+            let name = registry.name_of(member.node);
             tracing::error!(name, known, level, "this member runs too old a version: stop it");
         }
     }

@@ -42,9 +42,9 @@ pub(crate) async fn run(service: Arc<Service>, mut is_ready: watch::Receiver<boo
         let Ok((next, read)) = piece.await else { return };
         cursor = next;
         match read {
-            Ok(bytes) => service.meters.scrubbed(bytes),
+            Ok(bytes) => service.telemetry.meters.scrubbed(bytes),
             Err(damage) => {
-                service.meters.scrub_failed();
+                service.telemetry.meters.scrub_failed();
                 report(&service, damage).await;
             }
         }
@@ -76,7 +76,7 @@ async fn report(service: &Service, damage: Fatal) {
         match source(service).await {
             Some(Source::Available) => {
                 // The server is started anew for it.
-                service.cues.store_fault.send_replace(Some(damage));
+                service.signals.store_fault.send_replace(Some(damage));
                 return;
             }
             Some(Source::Nowhere) => {
@@ -106,7 +106,7 @@ async fn report(service: &Service, damage: Fatal) {
 /// `None` if the server has stopped.
 async fn source(service: &Service) -> Option<Source> {
     let status = service.raft.status().await.ok()?;
-    let me = service.roster.me();
+    let me = service.registry.me();
     if status.log_start.index == Index::ZERO {
         return Some(Source::Available);
     }
@@ -116,7 +116,7 @@ async fn source(service: &Service) -> Option<Source> {
     // Servers of one age rot together, and not all may give up their stores at once.
     let is_corrupt =
         |alarm: &AlarmMember| alarm.member_id != me.id && alarm.alarm() == AlarmType::Corrupt;
-    let is_in_need = service.roster.alarms().iter().any(is_corrupt);
+    let is_in_need = service.registry.alarms().iter().any(is_corrupt);
     let has_leader = status.soft_state.leader.is_some();
     Some(if has_leader && !is_in_need { Source::Available } else { Source::Later })
 }

@@ -6,3 +6,34 @@ pub mod metrics;
 pub(crate) mod slow_log;
 pub(crate) mod top;
 pub(crate) mod trace;
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{config::settings::Timing, environment::NodeInfo, proto::API};
+use apply_counts::ApplyCounts;
+use metrics::Meters;
+use slow_log::SlowLog;
+use top::Top;
+
+/// Everything that one server measures about its requests.
+pub(crate) struct Telemetry {
+    pub(crate) meters: Meters,
+    pub(crate) slow_log: SlowLog,
+    pub(crate) top: Top,
+    pub(crate) applied: Arc<ApplyCounts>,
+    node: Arc<dyn NodeInfo>,
+    election_timeout: Duration,
+}
+
+impl Telemetry {
+    pub(crate) fn new(timing: &Timing, applied: Arc<ApplyCounts>, node: Arc<dyn NodeInfo>) -> Self {
+        Self {
+            meters: Meters::new(API),
+            slow_log: SlowLog::new(timing.slow_request, timing.slow_apply),
+            top: Top::new(),
+            applied,
+            node,
+            election_timeout: timing.election_timeout,
+        }
+    }
+}

@@ -16,12 +16,10 @@ use std::{
 use kontiki::EntryTimes;
 use tonic::Code;
 
-use crate::{
-    state::service::Service,
-    telemetry::{
-        metrics::Method,
-        trace::{Notes, Subject, Wait},
-    },
+use crate::telemetry::{
+    Telemetry,
+    metrics::Method,
+    trace::{Notes, Subject, Wait},
 };
 
 /// So many lines may come at once …
@@ -85,21 +83,21 @@ impl SlowLog {
 /// Looks at a call that has ended, and tells of it if it was slow. `answered` is when its answer was
 /// there.
 pub(crate) fn look(
-    service: &Arc<Service>,
+    telemetry: &Arc<Telemetry>,
     method: &Arc<Method>,
     [began, answered, ended]: [Instant; 3],
     code: Code,
     notes: Notes,
 ) {
     let took = ended - began;
-    let log = &service.slow_log;
+    let log = &telemetry.slow_log;
     if took < log.request.min(log.apply) || !method.is_unary() || PATIENT.contains(&method.name) {
         return;
     }
     let is_slow_read = log.apply <= notes.work;
     log.slow_reads.fetch_add(u64::from(is_slow_read), Ordering::Relaxed);
     let entry = notes.wait.and_then(|wait| wait.entry);
-    let is_slow_apply = entry.is_some_and(|entry| service.cues.applied.was_slow(entry));
+    let is_slow_apply = entry.is_some_and(|entry| telemetry.applied.was_slow(entry));
     if took < log.request && !is_slow_read && !is_slow_apply {
         return;
     }
@@ -107,7 +105,7 @@ pub(crate) fn look(
     let call = SlowCall { method: Arc::clone(method), began, answered, ended, code, notes };
     // Without a runtime the process is about to end.
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(call.tell(Arc::clone(service), left_out));
+        runtime.spawn(call.tell(Arc::clone(telemetry), left_out));
     }
 }
 
@@ -136,16 +134,16 @@ struct Stages {
 }
 
 impl SlowCall {
-    async fn tell(self, service: Arc<Service>, left_out: u64) {
+    async fn tell(self, telemetry: Arc<Telemetry>, left_out: u64) {
         let entry = self.notes.wait.and_then(|wait| wait.entry);
         let times = match entry {
-            Some(entry) => service.raft.entry_times(entry).await.unwrap_or_default(),
+            Some(entry) => telemetry.node.entry_times(entry).await.unwrap_or_default(),
             None => EntryTimes::default(),
         };
-        let is_disk_late = match (entry, service.raft.status().await) {
+        let is_disk_late = match (entry, telemetry.node.status().await) {
             (None, Ok(status)) => status
                 .oldest_write
-                .is_some_and(|since| service.limits.election_timeout < status.now - since),
+                .is_some_and(|since| telemetry.election_timeout < status.now - since),
             _ => false,
         };
         let stages = self.stages(&times, is_disk_late);

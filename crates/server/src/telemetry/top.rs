@@ -7,17 +7,14 @@ use std::{
     mem,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use crate::{
-    net::grpc::Received,
-    proto::kontikipb::{TopEntry, TopKind, TopRequest, TopResponse},
-    state::service::Service,
-    status::Failure,
+    proto::kontikipb::{TopEntry, TopKind, TopResponse},
     telemetry::{
         heavy_hitters::{HeavyHitters, Load},
         trace::{Notes, Subject},
@@ -172,36 +169,39 @@ fn prefixes(key: &[u8]) -> [usize; DEPTHS] {
     })
 }
 
-/// `Top` of our own service: the load of the last seconds.
-pub(crate) async fn top(
-    service: &Arc<Service>,
-    call: Received<TopRequest>,
-) -> Result<TopResponse, Failure> {
-    let depth = usize::try_from(call.message.depth).unwrap_or(DEPTHS);
-    let depth = if depth == 0 { 2 } else { depth };
-    let (windows, time) = service.top.read(Instant::now());
-    let mut entries = BTreeMap::<_, Load>::new();
-    let mut total = Load::default();
-    for window in &windows {
-        total.add(window.total);
-        for kind in [TopKind::Prefix, TopKind::Client, TopKind::User] {
-            for (name, hitter) in window.sketch(kind, depth).all() {
-                for (method, load) in &hitter.by_method {
-                    let name = (kind as i32, name.to_vec(), *method);
-                    entries.entry(name).or_default().add(*load);
+impl Top {
+    /// The load of the last few seconds, without a response header.
+    pub(crate) fn report(&self, depth: u32) -> TopResponse {
+        let depth = usize::try_from(depth).unwrap_or(DEPTHS);
+        let depth = if depth == 0 { 2 } else { depth };
+        let (windows, time) = self.read(Instant::now());
+        let mut entries = BTreeMap::<_, Load>::new();
+        let mut total = Load::default();
+        for window in &windows {
+            total.add(window.total);
+            for kind in [TopKind::Prefix, TopKind::Client, TopKind::User] {
+                for (name, hitter) in window.sketch(kind, depth).all() {
+                    for (method, load) in &hitter.by_method {
+                        let name = (kind as i32, name.to_vec(), *method);
+                        entries.entry(name).or_default().add(*load);
+                    }
                 }
             }
         }
+        let entries = entries.into_iter().map(|((kind, name, method), load)| TopEntry {
+            kind,
+            name: name.into(),
+            method: method.to_owned(),
+            ..entry(load)
+        });
+        let microseconds = time.as_micros().try_into().unwrap_or(u64::MAX);
+        TopResponse {
+            header: None,
+            microseconds,
+            total: Some(entry(total)),
+            entries: entries.collect(),
+        }
     }
-    let entries = entries.into_iter().map(|((kind, name, method), load)| TopEntry {
-        kind,
-        name: name.into(),
-        method: method.to_owned(),
-        ..entry(load)
-    });
-    let microseconds = time.as_micros().try_into().unwrap_or(u64::MAX);
-    let (header, total) = (Some(service.header(0)), Some(entry(total)));
-    Ok(TopResponse { header, microseconds, total, entries: entries.collect() })
 }
 
 fn entry(load: Load) -> TopEntry {

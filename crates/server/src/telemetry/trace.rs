@@ -18,10 +18,7 @@ use http_body::Frame;
 use kontiki::Index;
 use tonic::{Code, Status};
 
-use crate::{
-    state::service::Service,
-    telemetry::{metrics::Method, slow_log},
-};
+use crate::telemetry::{Telemetry, metrics::Method, slow_log};
 
 /// How much earlier a client may give up than its deadline is over here.
 const DEADLINE_SLACK: Duration = Duration::from_millis(50);
@@ -44,7 +41,7 @@ struct Slot {
 
 /// A call under way.
 pub(crate) struct Trace {
-    service: Arc<Service>,
+    telemetry: Arc<Telemetry>,
     method: Arc<Method>,
     began: Instant,
     deadline: Option<Instant>,
@@ -113,14 +110,14 @@ pub(crate) fn take() -> Option<Trace> {
 }
 
 /// A call of this method has come. Its client waits for so long.
-pub(crate) fn begin(service: &Arc<Service>, path: &str, timeout: Option<Duration>) {
-    let Some(method) = service.meters.methods.get(path) else { return };
+pub(crate) fn begin(telemetry: &Arc<Telemetry>, path: &str, timeout: Option<Duration>) {
+    let Some(method) = telemetry.meters.methods.get(path) else { return };
     method.started();
     let began = Instant::now();
     let begin = |slot: &RefCell<Slot>| {
         let slot = &mut *slot.borrow_mut();
         slot.trace = Some(Trace {
-            service: Arc::clone(service),
+            telemetry: Arc::clone(telemetry),
             method,
             began,
             deadline: timeout.and_then(|timeout| began.checked_add(timeout)),
@@ -270,7 +267,7 @@ impl Drop for Trace {
         let (began, ended) = (self.began, Instant::now());
         let mut notes = mem::take(&mut self.notes);
         notes.give_up(ended);
-        self.service.top.note(self.method.name, &notes, (began, ended));
-        slow_log::look(&self.service, &self.method, [began, answered, ended], code, notes);
+        self.telemetry.top.note(self.method.name, &notes, (began, ended));
+        slow_log::look(&self.telemetry, &self.method, [began, answered, ended], code, notes);
     }
 }

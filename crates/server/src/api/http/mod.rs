@@ -5,7 +5,9 @@
 //! by its content type.
 
 pub(crate) mod gateway;
+mod metrics;
 pub mod page;
+mod peer_metrics;
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,11 +20,10 @@ use kontiki_store::RangeRequest;
 use tokio::time;
 
 use crate::{
-    api::maintenance::API_VERSION,
     net::grpc::{self, Body, Response},
+    proto::API_VERSION,
     state::{alarms::Alarms, service::Service},
     status::{Failure, Refusal},
-    telemetry::metrics,
 };
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -136,7 +137,7 @@ impl Query<'_> {
 /// not, unlike in etcd, for it serves on; nor does a conflict about the state, which all have.
 async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     let is_local = query.all("serializable").any(|value| value == "true");
-    let own = Alarms { conflict: false, ..service.roster.own_alarms() };
+    let own = Alarms { conflict: false, ..service.registry.own_alarms() };
     let mut alarms = own.kinds().map(|kind| kind.as_str_name());
     let alarm = alarms.find(|name| query.all("exclude").all(|excluded| excluded != *name));
     let reason = if let Some(name) = alarm {
@@ -146,7 +147,7 @@ async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     } else {
         read(service, is_local).await.err().map(|why| format!("RANGE ERROR:{why}"))
     };
-    service.meters.health(reason.is_none());
+    service.telemetry.meters.health(reason.is_none());
     match reason {
         None => respond(StatusCode::OK, TEXT, "{\"health\":\"true\",\"reason\":\"\"}"),
         Some(reason) => {
@@ -174,12 +175,12 @@ async fn read_now(service: &Arc<Service>, is_local: bool) -> Result<(), String> 
     }
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     if let Some(answer) = service.store.try_get(&request) {
-        return service.noted(answer).map(drop).map_err(|error| told(error.into()));
+        return service.report_corruption(answer).map(drop).map_err(|error| told(error.into()));
     }
     let read = move |service: &Service, _: &dyn Fn() -> bool| {
-        service.noted(service.store.range(&request)).map(drop).map_err(Failure::from)
+        service.report_corruption(service.store.range(&request)).map(drop).map_err(Failure::from)
     };
-    service.beside(read).await.map_err(told)
+    service.run_blocking(read).await.map_err(told)
 }
 
 /// One thing that `/livez` or `/readyz` looks at, by its name.
@@ -199,8 +200,10 @@ impl Check {
         match self.0 {
             "serializable_read" => read(service, true).await,
             "linearizable_read" => read(service, false).await,
-            "non_learner" if service.roster.is_learner() => Err("this server is a learner".into()),
-            "data_corruption" if service.roster.own_alarms().corrupt => {
+            "non_learner" if service.registry.is_learner() => {
+                Err("this server is a learner".into())
+            }
+            "data_corruption" if service.registry.own_alarms().corrupt => {
                 Err("the store was damaged and is being fetched from the others".into())
             }
             "data_corruption" => service.store.check().map_err(|fatal| fatal.to_string()),

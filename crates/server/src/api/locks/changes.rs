@@ -36,15 +36,15 @@ impl Changes {
     pub(super) async fn below(service: &Arc<Service>, name: &Bytes) -> Result<Self, Failure> {
         let notify = Arc::new(Notify::new());
         let woken = Arc::clone(&notify);
-        let wake_ups = Arc::clone(&service.wake_ups);
-        let stream = service.store.open_watch_stream(Arc::new(move || wake_ups.add(0, &woken)));
+        let wakeups = Arc::clone(&service.wakeups);
+        let stream = service.store.open_watch_stream(Arc::new(move || wakeups.add(0, &woken)));
         let (key, range_end) = super::below(name);
         let request = WatchRequest { key, range_end, ..WatchRequest::default() };
         let add = move |service: &Service, _: &dyn Fn() -> bool| {
             service.store.watch(&stream, &request)?;
             Ok(stream)
         };
-        let stream = service.beside(add).await?;
+        let stream = service.run_blocking(add).await?;
         Ok(Self { service: Arc::clone(service), name: name.clone(), notify, stream })
     }
 
@@ -64,9 +64,9 @@ impl Changes {
     /// Reads on in the history: the caller was slow, or a snapshot was installed.
     async fn catch_up(&mut self, watcher: WatcherId) -> Result<Change, Failure> {
         let read = move |service: &Service, _: &dyn Fn() -> bool| {
-            Ok(service.noted(service.store.read_missed(watcher, BATCH_BYTES)))
+            Ok(service.report_corruption(service.store.read_missed(watcher, BATCH_BYTES)))
         };
-        match self.service.beside(read).await? {
+        match self.service.run_blocking(read).await? {
             Ok(missed) => {
                 self.stream.go_on(watcher, &missed);
                 Ok(Change::Events(missed.events))

@@ -21,13 +21,13 @@ use kontiki_store::{
 use tonic::Status;
 
 use crate::{
-    api::{kv, leases, to_wire},
-    net::grpc::{self, Answers, Received, Requests},
-    proto::{v3electionpb as election, v3lockpb as pb},
-    state::{
-        auth::{self, Caller},
-        service::Service,
+    api::{
+        access::{self, Caller},
+        kv, leases, to_wire,
     },
+    net::grpc::{self, Received, Requests, ResponseSender},
+    proto::{v3electionpb as election, v3lockpb as pb},
+    state::service::Service,
     status::{Failure, Refusal},
 };
 use changes::{Change, Changes};
@@ -145,9 +145,9 @@ async fn look(
         ..RangeRequest::default()
     };
     let read = move |service: &Service, _: &dyn Fn() -> bool| {
-        Ok(service.noted(service.store.range(&range))?.kvs.pop())
+        Ok(service.report_corruption(service.store.range(&range))?.kvs.pop())
     };
-    service.beside(read).await
+    service.run_blocking(read).await
 }
 
 /// Waits until nobody below `name` was there before this place.
@@ -166,7 +166,7 @@ async fn wait_for_turn(service: &Arc<Service>, name: &Bytes, place: &Place) -> R
     let own = RangeRequest { key, ..RangeRequest::default() };
     let read =
         move |service: &Service, _: &dyn Fn() -> bool| Ok(service.store.range(&own)?.kvs.pop());
-    match service.beside(read).await? {
+    match service.run_blocking(read).await? {
         Some(kv) if kv.create_revision == place.created => Ok(()),
         _ => Err(Status::unknown("mutex: session is expired").into()),
     }
@@ -279,12 +279,11 @@ pub(crate) async fn observe(
     service: Arc<Service>,
     caller: Caller,
     mut requests: Requests<election::LeaderRequest>,
-    answers: Answers,
+    answers: ResponseSender,
 ) {
-    let mut is_stopping = service.health.is_stopping();
     let end = tokio::select! {
         biased;
-        () = crate::api::watch::stopped(&mut is_stopping) => Refusal::Stopped.into(),
+        () = service.shutdown.wait() => Refusal::Stopped.into(),
         () = answers.closed() => return,
         Err(failure) = tell_leaders(&service, &caller, &mut requests, &answers) => failure,
         else => return,
@@ -296,10 +295,10 @@ async fn tell_leaders(
     service: &Arc<Service>,
     caller: &Caller,
     requests: &mut Requests<election::LeaderRequest>,
-    answers: &Answers,
+    answers: &ResponseSender,
 ) -> Result<(), Failure> {
     let Some(request) = requests.next().await? else { return Ok(()) };
-    auth::check(service, caller, &request).await?;
+    access::check(service, caller, &request).await?;
     let name = request.name;
     let mut changes = Changes::below(service, &name).await?;
     let mut observer = Observer { service, answers, told: 0 };
@@ -314,7 +313,7 @@ async fn tell_leaders(
 /// The client of `Election.Observe`.
 struct Observer<'a> {
     service: &'a Service,
-    answers: &'a Answers,
+    answers: &'a ResponseSender,
     /// The revision of the last value that it was sent.
     told: i64,
 }

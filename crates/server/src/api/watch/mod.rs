@@ -18,21 +18,19 @@ use kontiki_store::{
     MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{self, Instant},
 };
 use tonic::Code;
 
 use crate::{
+    api::access::{self, Caller},
     net::{
         budget::Share,
-        grpc::{Answers, Requests},
+        grpc::{Requests, ResponseSender},
     },
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
-    state::{
-        auth::{self, Caller},
-        service::Service,
-    },
+    state::service::Service,
     status::{Failure, Refusal},
 };
 use outbox::{Answers as EventAnswers, Outbox, Wanted};
@@ -60,13 +58,13 @@ pub(crate) async fn watch(
     caller: Caller,
     share: Arc<Share>,
     requests: Requests<pb::WatchRequest>,
-    answers: Answers,
+    answers: ResponseSender,
     needs_leader: bool,
 ) {
     let notify = Arc::new(Notify::new());
-    let (woken, wake_ups) = (Arc::clone(&notify), Arc::clone(&service.wake_ups));
+    let (woken, wakeups) = (Arc::clone(&notify), Arc::clone(&service.wakeups));
     let connection = share.connection_id();
-    let wake = move || wake_ups.add(connection, &woken);
+    let wake = move || wakeups.add(connection, &woken);
     let stream = service.store.open_watch_stream(Arc::new(wake));
     let session = Session {
         service,
@@ -140,15 +138,14 @@ impl Session {
     async fn run(
         mut self,
         mut requests: Requests<pb::WatchRequest>,
-        answers: Answers,
+        answers: ResponseSender,
         needs_leader: bool,
     ) {
         let service = Arc::clone(&self.service);
-        let mut is_stopping = service.health.is_stopping();
         let mut reading: Option<Pin<Box<dyn Future<Output = Read> + Send>>> = None;
         let mut has_requests = true;
         let mut starved_until = None;
-        let interval = service.limits.watch_progress_interval;
+        let interval = service.settings.timing.watch_progress_interval;
         let mut progress = time::interval_at(Instant::now() + interval, interval);
         let mut permissions = service.auth.changes();
         let leaderless = leaderless(&service);
@@ -172,7 +169,7 @@ impl Session {
             }
             tokio::select! {
                 biased;
-                () = stopped(&mut is_stopping) => break Refusal::Stopped.into(),
+                () = service.shutdown.wait() => break Refusal::Stopped.into(),
                 () = answers.closed() => return,
                 () = &mut leaderless, if needs_leader => break Refusal::NoLeader.into(),
                 request = requests.next(), if has_requests => match request {
@@ -263,7 +260,7 @@ impl Session {
     async fn end_denied(&mut self) {
         let asked: Vec<_> = self.watchers.values().map(|it| (it.id, it.asked.clone())).collect();
         for (id, asked) in asked {
-            if let Err(failure) = auth::check(&self.service, &self.caller, &*asked).await
+            if let Err(failure) = access::check(&self.service, &self.caller, &*asked).await
                 && let Some(cancel_reason) = denial(&failure)
                 && self.remove(id)
             {
@@ -283,7 +280,7 @@ impl Session {
             cancel_reason: reason.to_owned(),
             ..pb::WatchResponse::default()
         };
-        if let Err(failure) = auth::check(&self.service, &self.caller, &request).await {
+        if let Err(failure) = access::check(&self.service, &self.caller, &request).await {
             let Some(reason) = denial(&failure) else { return Err(failure) };
             let header = self.response(revision).header;
             self.answer(&pb::WatchResponse { header, ..refused(&reason) });
@@ -349,7 +346,7 @@ impl Session {
             return Ok(added);
         }
         let stream = Arc::clone(&self.stream);
-        self.service.beside(move |service, _| Ok(service.store.watch(&stream, &wanted))).await
+        self.service.run_blocking(move |service, _| Ok(service.store.watch(&stream, &wanted))).await
     }
 
     /// The id that the client wants, or the next one that it does not use.
@@ -401,7 +398,7 @@ impl Session {
     /// Tells watchers of events. What they want to hear is encoded once for all who want the same.
     fn tell(&mut self, watchers: &[WatcherId], events: &[Arc<WatchEvent>]) {
         let Some(revision) = events.last().map(|event| event.kv.mod_revision) else { return };
-        let bytes_max = self.service.limits.request_bytes_max;
+        let bytes_max = self.service.settings.limits.request_bytes_max;
         let header = self.service.header(revision);
         let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
         // Both are in order, and most often the next is the next: to search for each takes longer than all
@@ -424,7 +421,7 @@ impl Session {
             sent += answers.event_count;
             self.outbox.push_events(watcher.id, answers, watchers.len() - at);
         }
-        self.service.meters.events_sent(sent);
+        self.service.telemetry.meters.events_sent(sent);
     }
 
     /// Says how far it is to each watcher that wants to know and has heard nothing for a while. One that
@@ -483,14 +480,9 @@ impl Session {
 
 /// Reads what a watcher has missed, on another thread.
 async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
-    let read =
-        service.beside(move |service, _| Ok(service.store.read_missed(watcher, ANSWER_BYTES)));
+    let read = service
+        .run_blocking(move |service, _| Ok(service.store.read_missed(watcher, ANSWER_BYTES)));
     (watcher, read.await)
-}
-
-/// Waits until the server stops. A sender that is gone means the same.
-pub(crate) async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
-    drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
 }
 
 async fn until(moment: Option<Instant>) {
@@ -501,7 +493,7 @@ async fn until(moment: Option<Instant>) {
 
 /// Waits until there was no leader for too long.
 async fn leaderless(service: &Service) {
-    let patience = service.limits.election_timeout * LEADERLESS_TIMEOUTS;
+    let patience = service.settings.timing.election_timeout * LEADERLESS_TIMEOUTS;
     let mut soft_state = service.watch_soft_state();
     loop {
         let lost = soft_state.wait_for(|state| state.leader.is_none()).await.is_ok();

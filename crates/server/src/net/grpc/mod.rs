@@ -29,7 +29,7 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-pub(crate) use stream::{Answered, Answers, Requests, answers, stream};
+pub(crate) use stream::{Requests, ResponseReceiver, ResponseSender, answers, stream};
 
 /// A call as hyper hands it over.
 pub(crate) type Request = http::Request<hyper::body::Incoming>;

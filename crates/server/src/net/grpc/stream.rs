@@ -107,18 +107,18 @@ impl<M: Message + Default> Requests<M> {
 
 /// Where the frames of the answers are put, one or some at a time: they wait while the client takes
 /// those before. To drop it ends the stream well, a status ends it with that.
-pub(crate) type Answers = mpsc::Sender<Result<Bytes, Status>>;
+pub(crate) type ResponseSender = mpsc::Sender<Result<Bytes, Status>>;
 
 /// What is put in there, for whoever does not send it as gRPC.
-pub(crate) type Answered = mpsc::Receiver<Result<Bytes, Status>>;
+pub(crate) type ResponseReceiver = mpsc::Receiver<Result<Bytes, Status>>;
 
 /// A place for answers, and where they come out.
-pub(crate) fn answers() -> (Answers, Answered) {
+pub(crate) fn answers() -> (ResponseSender, ResponseReceiver) {
     mpsc::channel(1)
 }
 
 /// An answer of many messages, which count for `method`.
-pub(crate) fn stream(method: Option<Arc<Method>>) -> (Answers, Response) {
+pub(crate) fn stream(method: Option<Arc<Method>>) -> (ResponseSender, Response) {
     let (answers, frames) = answers();
     (answers, response(Body::Frames(Frames { frames, rest: Bytes::new(), method })))
 }

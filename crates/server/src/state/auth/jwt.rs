@@ -8,7 +8,7 @@
 use std::{
     collections::HashMap,
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AuthState, jwt_signatures};
 use crate::{
-    ConfigError,
+    ConfigError, JwtOptions,
     status::{self, Failure, Refusal},
 };
 
@@ -29,33 +29,6 @@ const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Above this many cached tokens, those that have expired are removed.
 const CACHED_MIN: usize = 1_000;
-
-/// `--auth-token jwt,…`: how tokens are signed and checked.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JwtOptions {
-    /// `sign-method`: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384 or
-    /// HS512.
-    pub sign_method: String,
-    /// `pub-key`: the public key, a PEM file. Not for HS…, which have one shared secret.
-    pub public_key_file: Option<PathBuf>,
-    /// `priv-key`: the private key, a PEM file in PKCS#8 form, or the shared secret of HS…. Without
-    /// it this server checks tokens and issues none.
-    pub private_key_file: Option<PathBuf>,
-    /// `ttl`: how long a token is valid.
-    pub ttl: Duration,
-}
-
-impl Default for JwtOptions {
-    fn default() -> Self {
-        Self {
-            sign_method: String::new(),
-            public_key_file: None,
-            private_key_file: None,
-            ttl: Duration::from_secs(300),
-        }
-    }
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Claims {

@@ -5,14 +5,10 @@
 //! transaction that fails if another one came first. The state machine hands every new value to
 //! [`AuthStore`], where the servers look.
 
-mod access;
-mod calls;
 mod jwt;
 mod jwt_signatures;
-mod spans;
-#[cfg(test)]
-mod tests;
-mod tokens;
+pub(crate) mod spans;
+pub(crate) mod tokens;
 
 use std::{
     collections::BTreeMap,
@@ -26,60 +22,53 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::{
-    ServerOptions,
     net::budget::UserMemory,
     proto::authpb::{Permission, Role, User, permission::Type},
 };
 use spans::Spans;
 
-pub(crate) use access::{Caller, CommonName, Guarded, check};
-pub(crate) use calls::*;
-pub use jwt::JwtOptions;
 pub(crate) use tokens::Tokens;
 
 /// Who has this role may do everything; the user of this name must have it.
 pub(crate) const ROOT: &str = "root";
 
-/// etcd's `--bcrypt-cost`.
-const BCRYPT_COST: u32 = 10;
-
 /// The key of the value. Clients are refused when they name it.
-const KEY: Bytes = Bytes::new();
+pub(crate) const KEY: Bytes = Bytes::new();
 
 /// What the value holds. Fields are only ever added.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Saved {
+pub(crate) struct AuthTable {
     #[prost(bool, tag = "1")]
-    is_enabled: bool,
+    pub(crate) is_enabled: bool,
     /// Counts the changes of users and roles.
     #[prost(uint64, tag = "2")]
-    revision: u64,
+    pub(crate) revision: u64,
     #[prost(message, repeated, tag = "3")]
-    users: Vec<User>,
+    pub(crate) users: Vec<User>,
     #[prost(message, repeated, tag = "4")]
-    roles: Vec<Role>,
+    pub(crate) roles: Vec<Role>,
     /// What tokens are signed with.
     #[prost(bytes = "bytes", tag = "5")]
-    secret: Bytes,
+    pub(crate) secret: Bytes,
     /// The revision of users and roles since which each user has his password. An older token of his
     /// is not accepted.
     #[prost(btree_map = "string, uint64", tag = "6")]
-    passwords: BTreeMap<String, u64>,
+    pub(crate) passwords: BTreeMap<String, u64>,
 }
 
-impl Saved {
+impl AuthTable {
     /// The revision of users and roles as clients are told it.
-    fn told_revision(&self) -> u64 {
+    pub(crate) fn told_revision(&self) -> u64 {
         self.revision + 1
     }
 
     /// Takes note of a new password, which the change under way gives to a user.
-    fn note_password(&mut self, name: &str) {
+    pub(crate) fn note_password(&mut self, name: &str) {
         self.passwords.insert(name.to_owned(), self.told_revision() + 1);
     }
 
     /// Since which revision a user has his password.
-    fn password_revision(&self, name: &str) -> u64 {
+    pub(crate) fn password_revision(&self, name: &str) -> u64 {
         self.passwords.get(name).copied().unwrap_or_default()
     }
 
@@ -121,41 +110,41 @@ impl Saved {
 
 /// What a user may do, over all his roles.
 #[derive(Debug, Default)]
-struct Grants {
-    is_admin: bool,
-    roles: Vec<String>,
-    reads: Spans,
-    writes: Spans,
+pub(crate) struct Grants {
+    pub(crate) is_admin: bool,
+    pub(crate) roles: Vec<String>,
+    pub(crate) reads: Spans,
+    pub(crate) writes: Spans,
     /// What his requests and answers take, over all his connections.
-    memory: UserMemory,
+    pub(crate) memory: UserMemory,
 }
 
 /// Users and roles at one moment.
 #[derive(Default)]
-struct AuthState {
-    saved: Saved,
+pub(crate) struct AuthState {
+    pub(crate) saved: AuthTable,
     /// When the value was written, as the store counts.
-    written_at: i64,
-    grants: BTreeMap<String, Grants>,
+    pub(crate) written_at: i64,
+    pub(crate) grants: BTreeMap<String, Grants>,
 }
 
 impl AuthState {
-    fn new(saved: Saved, written_at: i64) -> Self {
+    pub(crate) fn new(saved: AuthTable, written_at: i64) -> Self {
         let named = |user: &User| (text(&user.name), Grants::of(user, &saved.roles));
         let grants = saved.users.iter().map(named).collect();
         Self { saved, written_at, grants }
     }
 
-    fn user(&self, name: &str) -> Option<&User> {
+    pub(crate) fn user(&self, name: &str) -> Option<&User> {
         self.saved.users.iter().find(|user| user.name == name)
     }
 
-    fn role(&self, name: &str) -> Option<&Role> {
+    pub(crate) fn role(&self, name: &str) -> Option<&Role> {
         self.saved.roles.iter().find(|role| role.name == name)
     }
 
     /// What users have taken of their memory goes on to count after a change of users or roles.
-    fn keep_memory(&mut self, before: &Self) {
+    pub(crate) fn keep_memory(&mut self, before: &Self) {
         for (name, grants) in &mut self.grants {
             if let Some(known) = before.grants.get(name) {
                 grants.memory = known.memory.clone();
@@ -165,7 +154,7 @@ impl AuthState {
 }
 
 impl Grants {
-    fn of(user: &User, roles: &[Role]) -> Self {
+    pub(crate) fn of(user: &User, roles: &[Role]) -> Self {
         let mut grants = Self { roles: user.roles.clone(), ..Self::default() };
         grants.is_admin = user.roles.iter().any(|role| role == ROOT);
         let is_his = |role: &&Role| user.roles.iter().any(|name| role.name == *name);
@@ -183,18 +172,15 @@ impl Grants {
 }
 
 /// A name as text. Names come as text, so nothing is lost.
-fn text(name: &[u8]) -> String {
+pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
 /// Users and roles as the state machine has them now.
 pub(crate) struct AuthStore {
-    state: RwLock<Arc<AuthState>>,
-    changes: watch::Sender<()>,
-    tokens: Tokens,
-    bcrypt_cost: u32,
-    /// A certificate or a token from elsewhere can show who a user is.
-    needs_no_password: bool,
+    pub(crate) state: RwLock<Arc<AuthState>>,
+    pub(crate) changes: watch::Sender<()>,
+    pub(crate) tokens: Tokens,
 }
 
 impl fmt::Debug for AuthStore {
@@ -204,15 +190,8 @@ impl fmt::Debug for AuthStore {
 }
 
 impl AuthStore {
-    pub(crate) fn new(store: &Store, options: &ServerOptions, tokens: Tokens) -> Self {
-        let auth = Self {
-            state: RwLock::default(),
-            changes: watch::Sender::new(()),
-            tokens,
-            bcrypt_cost: options.bcrypt_cost.unwrap_or(BCRYPT_COST),
-            needs_no_password: options.client_tls.trusted_ca_file.is_some()
-                || options.jwt.is_some(),
-        };
+    pub(crate) fn new(store: &Store, tokens: Tokens) -> Self {
+        let auth = Self { state: RwLock::default(), changes: watch::Sender::new(()), tokens };
         auth.follow(store);
         auth
     }
@@ -234,7 +213,7 @@ impl AuthStore {
         let found = store.range(&range).map(|mut answer| answer.kvs.pop());
         let mut state = match found {
             Ok(None) => AuthState::default(),
-            Ok(Some(kv)) => match Saved::decode(kv.value) {
+            Ok(Some(kv)) => match AuthTable::decode(kv.value) {
                 Ok(saved) => AuthState::new(saved, kv.mod_revision),
                 Err(_) => Self::closed(),
             },
@@ -246,9 +225,9 @@ impl AuthStore {
     }
 
     /// What cannot be read lets in nobody.
-    fn closed() -> AuthState {
+    pub(crate) fn closed() -> AuthState {
         tracing::error!("users and roles cannot be read from the store: nobody is let in");
-        AuthState::new(Saved { is_enabled: true, ..Saved::default() }, 0)
+        AuthState::new(AuthTable { is_enabled: true, ..AuthTable::default() }, 0)
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -260,7 +239,7 @@ impl AuthStore {
         self.changes.subscribe()
     }
 
-    fn state(&self) -> Arc<AuthState> {
+    pub(crate) fn state(&self) -> Arc<AuthState> {
         Arc::clone(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 }

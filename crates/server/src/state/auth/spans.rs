@@ -7,10 +7,10 @@ type Span = (Bytes, Option<Bytes>);
 
 /// Sorted, and none touches the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Spans(Vec<Span>);
+pub(crate) struct Spans(Vec<Span>);
 
 /// What a key and a range end of etcd's API mean. `None` if that is no key at all.
-pub(super) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span> {
+pub(crate) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span> {
     match &range_end[..] {
         [] => Some((key.clone(), Some([&key[..], &[0]].concat().into()))),
         [0] => Some((key.clone(), None)),
@@ -27,7 +27,7 @@ fn is_before(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
 }
 
 impl Spans {
-    pub(super) fn add(&mut self, key: &Bytes, range_end: &Bytes) {
+    pub(crate) fn add(&mut self, key: &Bytes, range_end: &Bytes) {
         let Some(added) = span(key, range_end) else { return };
         self.0.push(added);
         self.0.sort();
@@ -46,7 +46,7 @@ impl Spans {
     }
 
     /// Whether all of a range is in here.
-    pub(super) fn cover(&self, key: &Bytes, range_end: &Bytes) -> bool {
+    pub(crate) fn cover(&self, key: &Bytes, range_end: &Bytes) -> bool {
         let Some((start, end)) = span(key, range_end) else { return false };
         let holds =
             |(first, last): &Span| *first <= start && !is_before(last.as_ref(), end.as_ref());

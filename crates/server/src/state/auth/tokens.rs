@@ -44,7 +44,7 @@ impl Tokens {
     }
 
     /// A token for a user who exists.
-    pub(super) fn issue(&self, state: &AuthState, user: &str) -> Result<String, Failure> {
+    pub(crate) fn issue(&self, state: &AuthState, user: &str) -> Result<String, Failure> {
         match self {
             Self::Simple(_) => Ok(SimpleTokens::issue(state, user)),
             Self::Jwt(tokens) => tokens.issue(state, user),
@@ -52,7 +52,7 @@ impl Tokens {
     }
 
     /// Whose token it is.
-    pub(super) fn verify(&self, state: &AuthState, token: &str) -> Result<String, Failure> {
+    pub(crate) fn verify(&self, state: &AuthState, token: &str) -> Result<String, Failure> {
         match self {
             Self::Simple(tokens) => {
                 tokens.read(state, token).ok_or_else(|| Refusal::InvalidAuthToken.into())
@@ -112,7 +112,7 @@ impl SimpleTokens {
 }
 
 /// A new secret.
-pub(super) fn secret() -> Result<[u8; 32], Failure> {
+pub(crate) fn secret() -> Result<[u8; 32], Failure> {
     let random = ring::rand::generate(&SystemRandom::new());
     random.map(ring::rand::Random::expose).map_err(|_| Refusal::Stopped.into())
 }
@@ -144,13 +144,13 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use bytes::Bytes;
 
-    use super::{super::Saved, *};
+    use super::{super::AuthTable, *};
     use crate::proto::authpb::User;
 
     fn state(password: &'static str) -> AuthState {
         let user = User { name: "ann".into(), password: password.into(), ..User::default() };
         let secret = Bytes::from_static(&[7; 32]);
-        AuthState::new(Saved { users: vec![user], secret, ..Saved::default() }, 1)
+        AuthState::new(AuthTable { users: vec![user], secret, ..AuthTable::default() }, 1)
     }
 
     #[tokio::test(start_paused = true)]

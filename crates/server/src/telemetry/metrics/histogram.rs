@@ -13,13 +13,13 @@ const CALL_BOUNDS_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5
 
 /// How long calls have taken.
 #[derive(Debug, Default)]
-pub(super) struct CallTimes {
+pub(crate) struct CallTimes {
     counts: [AtomicU64; CALL_BOUNDS_MS.len() + 1],
     nanoseconds: AtomicU64,
 }
 
 impl CallTimes {
-    pub(super) fn record(&self, took: Duration) {
+    pub(crate) fn record(&self, took: Duration) {
         // Most often it is the first.
         let bucket = CALL_BOUNDS_MS.iter().position(|bound| took <= Duration::from_millis(*bound));
         if let Some(count) = self.counts.get(bucket.unwrap_or(CALL_BOUNDS_MS.len())) {
@@ -30,16 +30,16 @@ impl CallTimes {
     }
 
     /// How many there were, and how long they took together.
-    pub(super) fn total(&self) -> (u64, Duration) {
+    pub(crate) fn total(&self) -> (u64, Duration) {
         let count = self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
         (count, Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed)))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.counts.iter().all(|count| count.load(Ordering::Relaxed) == 0)
     }
 
-    pub(super) fn write(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
+    pub(crate) fn write(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
         let bounds = CALL_BOUNDS_MS.map(|bound| Duration::from_millis(bound).as_secs_f64());
         let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let total = Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed));
@@ -48,7 +48,7 @@ impl CallTimes {
 }
 
 /// One series: upper bounds in seconds, how many were in each bucket and beyond the last, and the sum.
-pub(super) fn write_histogram(
+pub(crate) fn write_histogram(
     out: &mut String,
     name: &str,
     labels: &str,

@@ -132,7 +132,7 @@ impl Meters {
     }
 
     /// Ranges that clients have asked for beside transactions that write.
-    pub(super) fn range_count(&self) -> u64 {
+    pub(crate) fn range_count(&self) -> u64 {
         self.ranges.load(Ordering::Relaxed)
     }
 

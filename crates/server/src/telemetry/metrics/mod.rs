@@ -8,184 +8,29 @@
 
 mod calls;
 mod client_versions;
-mod histogram;
+pub(crate) mod histogram;
 mod meters;
-mod of_peers;
 pub(crate) mod process;
-mod recorder;
+pub(crate) mod recorder;
 
-use std::{
-    fmt::{self, Write},
-    sync::atomic::{AtomicU64, Ordering},
-};
-
-use kontiki::Role;
+use std::fmt::{self, Write};
 
 pub(crate) use calls::Method;
 pub(crate) use meters::Meters;
 pub use recorder::{Recorder, install};
 
-use histogram::write_histogram;
-
-use crate::{
-    api::maintenance::{API_VERSION, quota_bytes},
-    proto::etcdserverpb::AlarmType,
-    state::service::Service,
-};
-
-/// Writes all metrics of a server.
-pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
-    write_server(service, out)?;
-    write_raft(service, out).await?;
-    write_store(service, out)?;
-    write_watchers(service, out)?;
-    write_applied(service, out)?;
-    service.meters.write(out)?;
-    process::write(out)?;
-    if let Some(recorder) = recorder::installed() {
-        recorder.write(out)?;
-        of_peers::write(recorder, &service.roster, out)?;
-    }
-    Ok(())
-}
-
-fn write_server(service: &Service, out: &mut String) -> fmt::Result {
-    let (soft_state, me) = (service.soft_state(), service.roster.me());
-    let flag = |is_so: bool| u64::from(is_so);
-    let has_leader = flag(soft_state.leader.is_some());
-    gauge(out, "etcd_server_has_leader", "Whether or not a leader exists.", has_leader)?;
-    let is_leader = flag(soft_state.role == Role::Leader);
-    gauge(out, "etcd_server_is_leader", "Whether or not this member is a leader.", is_leader)?;
-    let is_learner = flag(me.is_learner);
-    gauge(out, "etcd_server_is_learner", "Whether or not this member is a learner.", is_learner)?;
-    let what = "Members with this alarm, as far as this one knows.";
-    head(out, "kontiki_alarms", "gauge", what)?;
-    let alarms = service.roster.alarms();
-    for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
-        let count = alarms.iter().filter(|alarm| alarm.alarm() == kind).count();
-        sample(out, "kontiki_alarms", &format!("alarm=\"{}\"", kind.as_str_name()), count)?;
-    }
-    let (bytes_max, bytes) = service.budget.usage();
-    let what = "Memory that requests and answers of clients take at the moment, about.";
-    gauge(out, "kontiki_client_memory_bytes", what, bytes)?;
-    let what = "What they may take together.";
-    gauge(out, "kontiki_client_memory_max_bytes", what, bytes_max)?;
-    write_levels(service, out)?;
-    let name = "etcd_network_known_peers";
-    head(out, name, "gauge", "The current number of known peers.")?;
-    for member in service.roster.members().iter().filter(|member| member.id != me.id) {
-        sample(out, name, &format!("Local=\"{:x}\",Remote=\"{:x}\"", me.id, member.id), 1)?;
-    }
-    let id = format!("server_id=\"{:x}\"", me.id);
-    head(out, "etcd_server_id", "gauge", "Server or member ID in hexadecimal format.")?;
-    sample(out, "etcd_server_id", &id, 1)?;
-    let version = format!("server_version=\"{API_VERSION}\"");
-    head(out, "etcd_server_version", "gauge", "Which version of the API is running.")?;
-    sample(out, "etcd_server_version", &version, 1)?;
-    let version = format!("cluster_version=\"{API_VERSION}\"");
-    head(out, "etcd_cluster_version", "gauge", "Which version of the API the cluster speaks.")?;
-    sample(out, "etcd_cluster_version", &version, 1)?;
-    head(out, "kontiki_build_info", "gauge", "Which version of this program is running.")?;
-    sample(out, "kontiki_build_info", concat!("version=\"", env!("CARGO_PKG_VERSION"), "\""), 1)
-}
-
-/// Who keeps the level low is a member whose own is as low, or that has none here.
-fn write_levels(service: &Service, out: &mut String) -> fmt::Result {
-    let (level, members) = service.roster.levels();
-    gauge(out, "kontiki_feature_level", "What all members of the cluster know.", level)?;
-    let name = "kontiki_member_feature_level";
-    head(out, name, "gauge", "What each member has said that it knows.")?;
-    for (member, known) in members {
-        if let Some(known) = known {
-            sample(out, name, &format!("server_id=\"{:x}\"", member.id), known)?;
-        }
-    }
-    Ok(())
-}
-
-async fn write_raft(service: &Service, out: &mut String) -> fmt::Result {
-    let Ok(status) = service.raft.status().await else { return Ok(()) };
-    let committed = status.commit_index.get();
-    let what = "The total number of consensus proposals committed.";
-    gauge(out, "etcd_server_proposals_committed_total", what, committed)?;
-    let applied = status.applied_index.get();
-    let what = "The total number of consensus proposals applied.";
-    gauge(out, "etcd_server_proposals_applied_total", what, applied)?;
-    let first = status.log_start.index.get() + 1;
-    gauge(out, "kontiki_log_first_index", "First index that the log holds.", first)?;
-    gauge(out, "kontiki_log_last_index", "Last index of the log.", status.last.index.get())?;
-    gauge(out, "kontiki_log_last_term", "Term of the last entry.", status.last.term.get())?;
-    let durable = status.durable_index.get();
-    gauge(out, "kontiki_log_durable_index", "Last index that is on this disk.", durable)
-}
-
-fn write_store(service: &Service, out: &mut String) -> fmt::Result {
-    let store = &service.store;
-    let what = "Total size of the underlying database physically allocated in bytes.";
-    gauge(out, "etcd_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    // As it was called until etcd 3.4, and is in many a dashboard.
-    gauge(out, "etcd_debugging_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    let what = "What the database can grow to: its size and the free space of its disk.";
-    gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;
-    let what = "Total size of the underlying database logically in use in bytes.";
-    gauge(out, "etcd_mvcc_db_total_size_in_use_in_bytes", what, store.size_in_use_bytes())?;
-    let revision = store.revision();
-    let what = "The current revision of store.";
-    gauge(out, "etcd_debugging_mvcc_current_revision", what, revision)?;
-    let what = "The revision of the last compaction in store.";
-    gauge(out, "etcd_debugging_mvcc_compact_revision", what, store.compact_revision())?;
-    let keys = store.key_count().saturating_sub(usize::from(service.auth.is_stored()));
-    gauge(out, "etcd_debugging_mvcc_keys_total", "Total number of keys.", keys)?;
-    let times = store.write_times();
-    let name = "etcd_disk_backend_commit_duration_seconds";
-    head(out, name, "histogram", "The latency distributions of commit called by backend.")?;
-    let bounds: Vec<f64> = times.buckets.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
-    let counts = times.buckets.iter().map(|(_, count)| *count).chain([times.longer]);
-    write_histogram(out, name, "", (&bounds, counts), times.total)
-}
-
-fn write_watchers(service: &Service, out: &mut String) -> fmt::Result {
-    let counts = service.store.watch_counts();
-    let what = "Total number of watch streams.";
-    gauge(out, "etcd_debugging_mvcc_watch_stream_total", what, counts.streams)?;
-    gauge(out, "etcd_debugging_mvcc_watcher_total", "Total number of watchers.", counts.watchers)?;
-    let what = "Total number of unsynced slow watchers.";
-    gauge(out, "etcd_debugging_mvcc_slow_watcher_total", what, counts.behind)?;
-    let what = "Total number of pending events to be sent.";
-    gauge(out, "etcd_debugging_mvcc_pending_events_total", what, counts.pending_events)
-}
-
-fn write_applied(service: &Service, out: &mut String) -> fmt::Result {
-    let applied = &service.cues.applied;
-    let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-    let what = "Total number of puts seen by this member.";
-    counter(out, "etcd_mvcc_put_total", what, read(&applied.puts))?;
-    let what = "Total number of deletes seen by this member.";
-    counter(out, "etcd_mvcc_delete_total", what, read(&applied.deletions))?;
-    let what = "Total number of ranges seen by this member.";
-    let ranges = read(&applied.ranges) + service.meters.range_count();
-    counter(out, "etcd_mvcc_range_total", what, ranges)?;
-    let what = "Total number of txns seen by this member.";
-    counter(out, "etcd_mvcc_txn_total", what, read(&applied.transactions))?;
-    let what = "The total number of granted leases.";
-    counter(out, "etcd_debugging_lease_granted_total", what, read(&applied.leases_granted))?;
-    let what = "The total number of revoked leases.";
-    counter(out, "etcd_debugging_lease_revoked_total", what, read(&applied.leases_revoked))?;
-    let what = "The total number of slow apply requests (likely overloaded from slow disk).";
-    let slow = read(&applied.slow) + service.slow_log.slow_reads();
-    counter(out, "etcd_server_slow_apply_total", what, slow)?;
-    let what = "1 if the server is applying the incoming snapshot. 0 if none.";
-    let is_restoring = u64::from(applied.is_restoring.load(Ordering::Relaxed));
-    gauge(out, "etcd_server_snapshot_apply_in_progress_total", what, is_restoring)
-}
-
 /// The two lines before the samples of a metric.
-fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
+pub(crate) fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
     writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")
 }
 
 /// One sample. `labels` is empty or `name="value",…`, with nothing in it to be escaped.
-fn sample(out: &mut String, name: &str, labels: &str, value: impl fmt::Display) -> fmt::Result {
+pub(crate) fn sample(
+    out: &mut String,
+    name: &str,
+    labels: &str,
+    value: impl fmt::Display,
+) -> fmt::Result {
     if labels.is_empty() {
         writeln!(out, "{name} {value}")
     } else {
@@ -193,12 +38,22 @@ fn sample(out: &mut String, name: &str, labels: &str, value: impl fmt::Display) 
     }
 }
 
-fn gauge(out: &mut String, name: &str, help: &str, value: impl fmt::Display) -> fmt::Result {
+pub(crate) fn gauge(
+    out: &mut String,
+    name: &str,
+    help: &str,
+    value: impl fmt::Display,
+) -> fmt::Result {
     head(out, name, "gauge", help)?;
     sample(out, name, "", value)
 }
 
-fn counter(out: &mut String, name: &str, help: &str, value: impl fmt::Display) -> fmt::Result {
+pub(crate) fn counter(
+    out: &mut String,
+    name: &str,
+    help: &str,
+    value: impl fmt::Display,
+) -> fmt::Result {
     head(out, name, "counter", help)?;
     sample(out, name, "", value)
 }
@@ -210,10 +65,10 @@ mod tests {
     fn every_metric_is_documented() {
         let page = include_str!("../../../../../docs/metrics.md");
         let sources = [
-            include_str!("mod.rs"),
+            include_str!("../../api/http/metrics.rs"),
             include_str!("calls.rs"),
             include_str!("meters.rs"),
-            include_str!("of_peers.rs"),
+            include_str!("../../api/http/peer_metrics.rs"),
             include_str!("process.rs"),
         ];
         let prefixes = ["etcd_", "kontiki_", "grpc_server_", "process_", "os_fd_"];

@@ -7,7 +7,7 @@ use super::{counter, gauge};
 /// Ticks of `/proc/self/stat` in a second: Linux shows 100 whatever it counts in.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(super) fn write(out: &mut String) -> fmt::Result {
+pub(crate) fn write(out: &mut String) -> fmt::Result {
     if let Some(seconds) = read("/proc/self/stat").as_deref().and_then(cpu_seconds) {
         let what = "Total user and system CPU time spent in seconds.";
         counter(out, "process_cpu_seconds_total", what, seconds)?;

@@ -36,7 +36,7 @@ pub fn install() {
     }
 }
 
-pub(super) fn installed() -> Option<&'static Recorder> {
+pub(crate) fn installed() -> Option<&'static Recorder> {
     INSTALLED.get()
 }
 
@@ -52,7 +52,7 @@ struct Kept {
 }
 
 /// Names and values.
-pub(super) type Labels = Vec<(String, String)>;
+pub(crate) type Labels = Vec<(String, String)>;
 
 #[derive(Clone, Debug)]
 enum Series {
@@ -94,7 +94,7 @@ impl Recorder {
         kept.help.insert(name.as_str().to_owned(), help.to_string());
     }
 
-    pub(super) fn write(&self, out: &mut String) -> fmt::Result {
+    pub(crate) fn write(&self, out: &mut String) -> fmt::Result {
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, series) in &kept.series {
             let help = kept.help.get(name).map_or("", String::as_str);
@@ -105,7 +105,7 @@ impl Recorder {
 
     /// Shows what is reported as `ours` under the name `theirs` as well, with the labels that `relabel`
     /// makes of its own. Those of which it makes none are left out.
-    pub(super) fn write_as(
+    pub(crate) fn write_as(
         &self,
         out: &mut String,
         (ours, theirs, help): (&str, &str, &str),

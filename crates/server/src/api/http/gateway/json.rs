@@ -176,7 +176,7 @@ pub(super) fn body(service: &Arc<Service>, mut json: Json) -> Result<Body, Failu
 
 async fn send(service: Arc<Service>, mut json: Json, pieces: mpsc::Sender<Result<Bytes, Status>>) {
     while let Ok(place) = pieces.reserve().await {
-        let made = service.beside(move |_, _| {
+        let made = service.run_blocking(move |_, _| {
             let mut text = String::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
             let has_more = json.add_piece(&mut text)?;
             Ok((text, has_more.then_some(json)))

@@ -29,12 +29,13 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use crate::{
-    api::routes::{self, STREAMS},
+    api::{access::Caller, routes},
     net::{
         budget::Share,
-        grpc::{self, Answered, Body, Call, Request, Response},
+        grpc::{self, Body, Call, Request, Response, ResponseReceiver},
     },
-    state::{auth::Caller, service::Service},
+    proto::StreamingRpc,
+    state::service::Service,
     status::Failure,
     telemetry::trace,
 };
@@ -145,7 +146,7 @@ async fn serve(
         return Ok(respond(StatusCode::OK, Body::Done)); // a browser asks whether it may ask
     }
     check_origin(service, &call)?;
-    if service.limits.has_no_gateway {
+    if service.settings.http.has_no_gateway {
         return Err(Status::not_found("--enable-grpc-gateway is off at this server").into());
     }
     let path = call.uri().path().strip_prefix("/v3").unwrap_or_default();
@@ -159,18 +160,18 @@ async fn serve(
     let is_one = messages.len() == 1;
     let message = Call::Messages(messages);
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    if STREAMS.contains(&path.as_str()) {
+    if let Some(rpc) = StreamingRpc::from_path(&path) {
         let (answers, answered) = grpc::answers();
         let (service, share) = (Arc::clone(service), Arc::clone(share));
         let client = routes::Client { service, caller, share, needs_leader: false };
-        tokio::spawn(client.stream(path, message, answers));
+        tokio::spawn(client.stream(rpc, path, message, answers));
         let lines = Lines { answered: Some(answered), kind: method.output() };
         return Ok(respond(StatusCode::OK, Body::Stream(tonic::body::Body::new(lines))));
     }
     if !is_one {
         return Err(Status::invalid_argument("there is more than one request in the body").into());
     }
-    trace::begin(service, &path, None);
+    trace::begin(&service.telemetry, &path, None);
     let answer = routes::unary((service, &caller), share, &path, message).await?;
     let Body::Message(frame) = answer.into_body() else {
         return Err(Status::internal("an answer without a message").into());
@@ -188,7 +189,7 @@ fn method_at(path: &str) -> Option<MethodDescriptor> {
 
 /// Whether `--cors` names the origin of a web page.
 pub(crate) fn is_allowed(service: &Service, origin: &HeaderValue) -> bool {
-    let mut allowed = service.limits.cors.iter();
+    let mut allowed = service.settings.http.cors.iter();
     allowed.any(|allowed| allowed == "*" || allowed.as_bytes() == origin.as_bytes())
 }
 
@@ -262,7 +263,7 @@ pub(crate) fn http_status(code: Code) -> StatusCode {
 /// The answers of a stream, a line each.
 struct Lines {
     /// None after the last one.
-    answered: Option<Answered>,
+    answered: Option<ResponseReceiver>,
     kind: MessageDescriptor,
 }
 
@@ -318,7 +319,7 @@ mod tests {
         for (path, name) in PATHS {
             assert!(method_at(path).is_some_and(|method| method.full_name() == *name), "{path}");
         }
-        let without: Vec<String> = routes::API
+        let without: Vec<String> = crate::proto::API
             .iter()
             .flat_map(|(service, methods)| methods.iter().map(move |it| format!("{service}.{it}")))
             .filter(|name| PATHS.iter().all(|(_, known)| known != name))

@@ -20,25 +20,13 @@ use crate::{
     state::service::Service,
 };
 
+pub use crate::config::options::WebPage;
 pub use files::{PageFile, page_file};
-
-/// `--web-page`: what the live page at `/` offers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum WebPage {
-    /// All of it.
-    #[default]
-    On,
-    /// No buttons that write. This takes no right from anybody: for that there are users and roles.
-    Read,
-    /// There is none.
-    Off,
-}
 
 /// Answers a request for the page. `None` if it is for something else, or if there is no page.
 pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<Response> {
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
-    if service.limits.web_page == WebPage::Off || !is_read {
+    if service.settings.http.web_page == WebPage::Off || !is_read {
         return None;
     }
     let path = request.uri().path().strip_prefix('/')?;
@@ -52,7 +40,7 @@ pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<
 
 /// Where the page may connect to, beside its own server: the members, as they are advertised.
 fn connect_sources(service: &Service) -> Vec<String> {
-    let members = service.roster.list();
+    let members = service.registry.list();
     let mut origins: Vec<String> = members
         .iter()
         .flat_map(|member| &member.client_ur_ls)

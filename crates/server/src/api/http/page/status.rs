@@ -23,13 +23,13 @@ use tokio::{
 
 use super::{WebPage, connect_sources};
 use crate::{
-    api::{http::gateway, watch::stopped},
+    api::{
+        access::{self, Caller},
+        http::gateway,
+    },
     net::grpc::{Body, Request, Response},
     proto::etcdserverpb::StatusRequest,
-    state::{
-        auth::{self, Caller},
-        service::Service,
-    },
+    state::service::Service,
     status::Failure,
     telemetry::metrics::process,
 };
@@ -49,7 +49,7 @@ pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Respons
         return refuse(StatusCode::FORBIDDEN, text);
     }
     let caller = Caller::of(request.headers(), None, false);
-    let mut response = match auth::check(service, &caller, &StatusRequest {}).await {
+    let mut response = match access::check(service, &caller, &StatusRequest {}).await {
         Ok(_) => {
             let (lines, taken) = mpsc::channel(1);
             tokio::spawn(tell(Arc::clone(service), caller, lines));
@@ -85,7 +85,6 @@ fn refuse(status: StatusCode, why: &str) -> Response {
 
 /// Sends lines until the listener goes, loses his right to them, or the server stops.
 async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>) {
-    let mut is_stopping = service.health.is_stopping();
     let mut soft_state = service.watch_soft_state();
     let mut looks = time::interval(LOOK_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -93,7 +92,7 @@ async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>
     loop {
         let is_news = tokio::select! {
             biased;
-            () = stopped(&mut is_stopping) => return,
+            () = service.shutdown.wait() => return,
             () = lines.closed() => return,
             Ok(()) = soft_state.changed() => true,
             _ = looks.tick() => false,
@@ -110,7 +109,7 @@ async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>
         if !is_news && !is_due {
             continue;
         }
-        if let Err(Failure(status)) = auth::check(&service, &caller, &StatusRequest {}).await {
+        if let Err(Failure(status)) = access::check(&service, &caller, &StatusRequest {}).await {
             drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
             return;
         }
@@ -134,24 +133,24 @@ fn log_places(status: &Status) -> [u64; 5] {
 /// All that the page shows of this server. Fields are only ever added: the page may be that of a
 /// member of another version.
 fn line(service: &Service, status: &Status) -> Value {
-    let roster = &service.roster;
-    let me = roster.me();
+    let registry = &service.registry;
+    let me = registry.me();
     let [start, applied, committed, durable, end] = log_places(status);
-    let (requests, answered, latency) = service.meters.methods.answered();
+    let (requests, answered, latency) = service.telemetry.meters.methods.answered();
     let leader = status.soft_state.leader;
     json!({
         "member": format!("{:x}", me.id),
-        "name": roster.name_of(me.node),
+        "name": registry.name_of(me.node),
         "node": me.node.0,
-        "cluster": format!("{:x}", roster.cluster_id()),
+        "cluster": format!("{:x}", registry.cluster_id()),
         "version": env!("CARGO_PKG_VERSION"),
-        "can_write": service.limits.web_page != WebPage::Read,
+        "can_write": service.settings.http.web_page != WebPage::Read,
         "has_users": service.auth.is_enabled(),
         "role": role(status.soft_state.role),
         "term": status.soft_state.term.get(),
         "vote": status.voted_for.map(|node| node.0),
         "leader": leader.map(|leader| leader.0),
-        "leader_for_ms": leader.and(service.meters.leader_for()).map(millis),
+        "leader_for_ms": leader.and(service.telemetry.meters.leader_for()).map(millis),
         "log": {
             "start": start + 1,
             "applied": applied,
@@ -166,13 +165,13 @@ fn line(service: &Service, status: &Status) -> Value {
             "revision": service.store.revision(),
             "compacted": service.store.compact_revision(),
             "bytes": service.store.size_bytes(),
-            "free_bytes": Some(service.meters.free_bytes()).filter(|bytes| *bytes != u64::MAX),
+            "free_bytes": Some(service.telemetry.meters.free_bytes()).filter(|bytes| *bytes != u64::MAX),
         },
         "memory_bytes": process::memory_bytes(),
         "requests": requests,
         "answered": answered,
         "latency_us": micros(latency),
-        "election_timeout_ms": millis(service.limits.election_timeout),
+        "election_timeout_ms": millis(service.settings.timing.election_timeout),
         "faults": faults(service, status),
         "members": members(service, status),
         "peers": peers(status),
@@ -220,7 +219,7 @@ fn micros(time: Duration) -> u64 {
 
 /// What is wrong with this server: a word for each section of the runbook.
 fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
-    let alarms = service.roster.own_alarms();
+    let alarms = service.registry.own_alarms();
     let is_stalled = status.oldest_write.is_some_and(|at| Duration::from_secs(1) < status.now - at);
     let all = [
         ("full", status.is_storage_full),
@@ -234,9 +233,9 @@ fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
 
 /// All members, those that are on their way out, too.
 fn members(service: &Service, status: &Status) -> Vec<Value> {
-    let known = service.roster.list();
+    let known = service.registry.list();
     let of = |node| {
-        let id = service.roster.id_of(Some(node));
+        let id = service.registry.id_of(Some(node));
         known.iter().find(|member| member.id == id)
     };
     let members = status.membership.members.iter().map(|member| {
@@ -251,7 +250,7 @@ fn members(service: &Service, status: &Status) -> Vec<Value> {
         json!({
             "node": member.id.0,
             "id": of(member.id).map(|member| format!("{:x}", member.id)),
-            "name": service.roster.name_of(member.id),
+            "name": service.registry.name_of(member.id),
             "role": role,
             "replaces": replaces,
             "urls": of(member.id).map(|member| &member.client_ur_ls),

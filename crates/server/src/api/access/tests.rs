@@ -10,18 +10,17 @@ use tokio::{
 };
 use tonic::Code;
 
-use super::{
-    calls::{change, hash},
-    *,
-};
+use super::*;
 use crate::{
     RunningServer, Server, ServerConfig,
     api::{
+        auth::{change, hash},
         http::gateway,
-        routes::{self, API, STREAMS},
+        routes,
     },
     net::grpc::{self, Call},
-    proto::etcdserverpb as pb,
+    proto::{API, StreamingRpc, authpb::User, etcdserverpb as pb},
+    state::auth::spans::Spans,
     status::Failure,
 };
 
@@ -124,16 +123,16 @@ async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Res
     let service = &server.service;
     let share = Arc::new(service.budget.share());
     let message = Call::Messages(vec![Bytes::new()]);
-    if !STREAMS.contains(&path) {
+    let Some(rpc) = StreamingRpc::from_path(path) else {
         let answer = routes::unary((service, caller), &share, path, message);
         // `Lock` waits for who campaigned: both are for the empty name here.
         let patience = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
         return time::timeout(patience, answer).await.ok().map(|answer| answer.map(drop));
-    }
+    };
     let (answers, mut answered) = grpc::answers();
     let (service, caller) = (Arc::clone(service), caller.clone());
     let client = routes::Client { service, caller, share, needs_leader: false };
-    tokio::spawn(client.stream(path.to_owned(), message, answers));
+    tokio::spawn(client.stream(rpc, path.to_owned(), message, answers));
     let first = time::timeout(Duration::from_millis(100), answered.recv()).await.ok()??;
     Some(first.map(drop).map_err(Failure))
 }

@@ -37,7 +37,7 @@ const DEPTH_MAX: usize = 40;
 
 /// Writes a file.
 #[derive(Debug)]
-pub(super) struct BoltWriter {
+pub(crate) struct BoltWriter {
     out: BufWriter<File>,
     next_page: u64,
     /// Finished buckets, and the page where each begins.
@@ -49,7 +49,7 @@ pub(super) struct BoltWriter {
 }
 
 impl BoltWriter {
-    pub(super) fn new(mut file: File) -> io::Result<Self> {
+    pub(crate) fn new(mut file: File) -> io::Result<Self> {
         file.seek(SeekFrom::Start(FIRST_PAGE * PAGE_BYTES as u64))?;
         Ok(Self {
             out: BufWriter::with_capacity(1 << 20, file),
@@ -62,7 +62,7 @@ impl BoltWriter {
     }
 
     /// Adds a pair to the bucket that is being written. Keys ascend.
-    pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
+    pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
         let bytes = ELEMENT_BYTES + key.len() + value.len();
         if PAGE_BYTES < self.pairs_bytes + bytes && !self.pairs.is_empty() {
             self.end_leaf(0)?;
@@ -73,14 +73,14 @@ impl BoltWriter {
     }
 
     /// Ends a bucket.
-    pub(super) fn end_bucket(&mut self, name: &str) -> io::Result<()> {
+    pub(crate) fn end_bucket(&mut self, name: &str) -> io::Result<()> {
         let root = self.end_tree(0)?;
         self.buckets.push((name.as_bytes().to_vec(), root));
         Ok(())
     }
 
     /// Ends the file, and returns it with its length.
-    pub(super) fn finish(mut self) -> io::Result<(File, u64)> {
+    pub(crate) fn finish(mut self) -> io::Result<(File, u64)> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
         for (name, root) in buckets {
@@ -211,7 +211,7 @@ fn fnv(bytes: &[u8]) -> u64 {
 
 /// Reads a file.
 #[derive(Debug)]
-pub(super) struct BoltReader {
+pub(crate) struct BoltReader {
     file: File,
     page_bytes: usize,
     pages: u64,
@@ -236,7 +236,7 @@ fn size(bytes: &[u8], at: usize) -> io::Result<usize> {
 
 impl BoltReader {
     /// `length`: of the pages, for a checksum may follow them.
-    pub(super) fn new(file: File, length: u64) -> io::Result<Self> {
+    pub(crate) fn new(file: File, length: u64) -> io::Result<Self> {
         let mut newest: Option<(u64, usize, u64)> = None;
         // The second stands one page on, and pages are as large as they are on the machine that wrote.
         for at in [0, 4096, 8192, 16_384, 65_536] {
@@ -261,7 +261,7 @@ impl BoltReader {
     }
 
     /// Hands over all pairs of a bucket, in order. There are none if there is no such bucket.
-    pub(super) fn bucket(&self, name: &str, each: &mut Each<'_>) -> io::Result<()> {
+    pub(crate) fn bucket(&self, name: &str, each: &mut Each<'_>) -> io::Result<()> {
         let mut found = None;
         self.buckets(&mut |bucket, value| {
             if bucket == name.as_bytes() {
@@ -273,12 +273,12 @@ impl BoltReader {
     }
 
     /// Names and places of all buckets.
-    pub(super) fn buckets(&self, each: &mut Each<'_>) -> io::Result<()> {
+    pub(crate) fn buckets(&self, each: &mut Each<'_>) -> io::Result<()> {
         self.walk(self.root, 0, each)
     }
 
     /// All pairs of the bucket at a place.
-    pub(super) fn pairs(&self, place: &[u8], each: &mut Each<'_>) -> io::Result<()> {
+    pub(crate) fn pairs(&self, place: &[u8], each: &mut Each<'_>) -> io::Result<()> {
         match u64::from_le_bytes(number(place, 0)?) {
             0 => self.elements(place.get(16..).unwrap_or_default(), 0, each), // it stands right there
             root => self.walk(root, 0, each),

@@ -5,8 +5,10 @@ use std::fmt;
 
 use kontiki::NodeId;
 
-use super::recorder::{Labels, Recorder};
-use crate::state::members::Roster;
+use crate::{
+    state::members::MemberRegistry,
+    telemetry::metrics::recorder::{Labels, Recorder},
+};
 
 /// Our name, etcd's, and what etcd says of it.
 type Name = (&'static str, &'static str, &'static str);
@@ -106,13 +108,17 @@ const SNAPSHOTS: [(&str, Name, &str); 3] = [
     ),
 ];
 
-pub(super) fn write(recorder: &Recorder, roster: &Roster, out: &mut String) -> fmt::Result {
-    let me = roster.me();
+pub(super) fn write(
+    recorder: &Recorder,
+    registry: &MemberRegistry,
+    out: &mut String,
+) -> fmt::Result {
+    let me = registry.me();
     let own = me.node.get().to_string();
     let is_own = |labels: &Labels| find(labels, "node").is_none_or(|node| node == own);
     let peer = |labels: &Labels| {
         let node = find(labels, "peer")?.parse().ok()?;
-        let id = roster.id_of(Some(NodeId(node)));
+        let id = registry.id_of(Some(NodeId(node)));
         (is_own(labels) && id != 0).then(|| format!("{id:x}"))
     };
     let named = |name: &str, id: String| vec![(name.to_owned(), id)];

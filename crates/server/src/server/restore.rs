@@ -17,13 +17,18 @@ use kontiki::{
 use kontiki_store::{OpenError, RestoreError, SnapshotBuilder, Store, StoreOptions, StoredEvent};
 use prost::Message as _;
 
-use super::{BoltReader, KeptLease, SUM_BYTES, sum_of};
 use crate::{
     ConfigError, ServerConfig, StartError,
     config::Birth,
     proto::mvccpb,
-    state::auth::Saved,
-    storage::data_dir::{self, Restoring, log_dir, store_dir},
+    state::{
+        auth::AuthTable,
+        backup::{KeptLease, SUM_BYTES, sum_of},
+    },
+    storage::{
+        bolt::BoltReader,
+        data_dir::{self, Restoring, log_dir, store_dir},
+    },
 };
 
 /// Why a backup cannot be read or restored. No server starts in a directory that is half filled; the
@@ -213,7 +218,7 @@ struct Found {
     newest: BTreeMap<Vec<u8>, (i64, u32)>,
     revision: i64,
     leases: Vec<(i64, i64)>,
-    saved: Saved,
+    saved: AuthTable,
 }
 
 impl Restore {
@@ -375,8 +380,12 @@ impl io::Read for Metered<'_, '_> {
 
 /// Looks through a backup, and remembers which events are of keys that are there.
 fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
-    let mut found =
-        Found { newest: BTreeMap::new(), revision: 1, leases: Vec::new(), saved: Saved::default() };
+    let mut found = Found {
+        newest: BTreeMap::new(),
+        revision: 1,
+        leases: Vec::new(),
+        saved: AuthTable::default(),
+    };
     reader.bucket("key", &mut |key, value| {
         meter.add(key.len() + value.len());
         let (main, place, is_deletion) = revision(key)?;
@@ -433,7 +442,7 @@ fn write_snapshot(
             .with_lease(if is_there(kv.lease) { kv.lease } else { 0 });
         snapshot.put(event, place)
     })?;
-    if found.saved != Saved::default() {
+    if found.saved != AuthTable::default() {
         let value = found.saved.encode_to_vec();
         let (main, place) = if last.0 == revision { (last.0, last.1 + 1) } else { (revision, 0) };
         snapshot.put(StoredEvent::new(&[], &value, main).with_history(main, 1), place)?;

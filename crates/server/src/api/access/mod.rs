@@ -3,17 +3,19 @@
 //! A message that a server takes has to say what it needs: one that is added without that does not
 //! compile. What a call touches is checked as it was sent, nested transactions included.
 
+#[cfg(test)]
+mod tests;
+
 use bytes::Bytes;
 use http::HeaderMap;
 
-use super::Grants;
 use crate::{
     net::budget::UserMemory,
     proto::{
         etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op::Request as Op},
         kontikipb, v3electionpb as election, v3lockpb as lock,
     },
-    state::service::Service,
+    state::{auth::Grants, service::Service},
     status::{Failure, Refusal},
     telemetry::trace::{self, Subject},
 };

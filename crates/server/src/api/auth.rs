@@ -10,20 +10,21 @@ use kontiki_store::{
 };
 use prost::Message as _;
 
-use super::{KEY, ROOT, Saved, Tokens, spans::span, text, tokens};
 use crate::{
-    api::{kv, leases},
     config::features,
     net::grpc::Received,
     proto::{
         authpb::{Permission, Role, User},
         etcdserverpb as pb,
     },
-    state::service::Service,
+    state::{
+        auth::{AuthTable, KEY, ROOT, Tokens, spans::span, text, tokens},
+        service::Service,
+    },
     status::{self, Failure, Refusal},
 };
 
-impl Saved {
+impl AuthTable {
     fn user(&mut self, name: &str) -> Result<&mut User, Refusal> {
         self.users.iter_mut().find(|user| user.name == name).ok_or(Refusal::UserNotFound)
     }
@@ -42,9 +43,9 @@ impl Saved {
 /// Changes users and roles, in one step and after all changes before. Returns the header of the answer.
 pub(super) async fn change(
     service: &Service,
-    edit: impl Fn(&mut Saved) -> Result<(), Refusal>,
+    edit: impl Fn(&mut AuthTable) -> Result<(), Refusal>,
 ) -> Result<Option<pb::ResponseHeader>, Failure> {
-    leases::until_known(service, features::AUTH).await?;
+    service.wait_for_level(features::AUTH).await?;
     loop {
         service.read_barrier().await?;
         let state = service.auth.state();
@@ -65,7 +66,7 @@ pub(super) async fn change(
         let value = saved.encode_to_vec().into();
         let put = RequestOp::Put(PutRequest { key: KEY, value, ..PutRequest::default() });
         let txn = TxnRequest { compare: vec![unchanged], success: vec![put], failure: Vec::new() };
-        let answer = kv::propose(service, Request::Txn(txn).encode()).await?;
+        let answer = service.propose(Request::Txn(txn).encode()).await?;
         let Outcome::Response(Response::Txn(answer)) = answer else {
             unreachable!("a transaction was answered by {answer:?}")
         };
@@ -86,10 +87,10 @@ pub(super) async fn hash(
         return hash.map(Into::into).ok_or_else(|| Refusal::InvalidAuthManagement.into());
     }
     let hash = move |service: &Service, _: &dyn Fn() -> bool| {
-        let hash = bcrypt::non_truncating_hash(password, service.auth.bcrypt_cost);
+        let hash = bcrypt::non_truncating_hash(password, service.settings.auth.bcrypt_cost);
         hash.map(Into::into).map_err(|_| status::password_too_long().into())
     };
-    service.beside(hash).await
+    service.run_blocking(hash).await
 }
 
 pub(crate) async fn auth_status(
@@ -117,12 +118,12 @@ pub(crate) async fn authenticate(
     let is_right = move |_: &Service, _: &dyn Fn() -> bool| {
         Ok(bcrypt::verify(password, &stored).unwrap_or(false))
     };
-    if !service.beside(is_right).await? {
+    if !service.run_blocking(is_right).await? {
         return Err(Refusal::AuthFailed.into());
     }
     if state.saved.secret.is_empty() && matches!(service.auth.tokens, Tokens::Simple(_)) {
         let secret = tokens::secret()?;
-        let make = |saved: &mut Saved| {
+        let make = |saved: &mut AuthTable| {
             if saved.secret.is_empty() {
                 saved.secret = Bytes::copy_from_slice(&secret);
             }
@@ -141,7 +142,8 @@ pub(crate) async fn auth_enable(
 ) -> Result<pb::AuthEnableResponse, Failure> {
     let secret = tokens::secret()?;
     let root = service.auth.state().user(ROOT).cloned();
-    if root.is_some_and(|root| root.password.is_empty()) && !service.auth.needs_no_password {
+    if root.is_some_and(|root| root.password.is_empty()) && !service.settings.auth.needs_no_password
+    {
         return Err(status::root_cannot_log_in().into());
     }
     let header = change(service, |saved| {

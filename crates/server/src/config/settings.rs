@@ -1,0 +1,101 @@
+//! The settings of a running server, resolved once from both public configuration types.
+
+use std::{path::PathBuf, time::Duration};
+
+use kontiki::ReadMode;
+
+use super::{
+    ServerConfig,
+    options::{ServerOptions, WebPage},
+};
+
+// These defaults match etcd's.
+const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const SLOW_REQUEST: Duration = Duration::from_millis(300);
+const SLOW_APPLY: Duration = Duration::from_millis(100);
+const BCRYPT_COST: u32 = 10;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) limits: Limits,
+    pub(crate) timing: Timing,
+    pub(crate) http: Http,
+    pub(crate) auth: Auth,
+    /// How linearizable reads confirm leadership.
+    pub(crate) read_mode: ReadMode,
+    pub(crate) data_dir: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) request_bytes_max: usize,
+    pub(crate) txn_ops_max: usize,
+    pub(crate) quota_bytes: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    pub(crate) request_timeout: Duration,
+    pub(crate) election_timeout: Duration,
+    /// The interval between progress notifications for idle watchers.
+    pub(crate) watch_progress_interval: Duration,
+    /// Requests that take longer are logged.
+    pub(crate) slow_request: Duration,
+    /// Requests that spend longer in the state machine are logged.
+    pub(crate) slow_apply: Duration,
+}
+
+/// Settings for requests other than gRPC.
+#[derive(Clone, Debug)]
+pub(crate) struct Http {
+    /// Origins that may use the JSON gateway.
+    pub(crate) cors: Vec<String>,
+    /// Accepted `Host` headers. Empty accepts all.
+    pub(crate) hosts: Vec<String>,
+    pub(crate) has_no_gateway: bool,
+    pub(crate) web_page: WebPage,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Auth {
+    pub(crate) bcrypt_cost: u32,
+    /// Users can authenticate with a certificate or an externally issued token.
+    pub(crate) needs_no_password: bool,
+}
+
+impl Settings {
+    pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
+        Self {
+            limits: Limits {
+                request_bytes_max: config.max_request_bytes,
+                txn_ops_max: config.max_txn_ops,
+                quota_bytes: options.quota_bytes,
+            },
+            timing: Timing {
+                request_timeout: config.request_timeout(),
+                election_timeout: config.election_timeout,
+                watch_progress_interval: options
+                    .watch_progress_notify_interval
+                    .unwrap_or(WATCH_PROGRESS_INTERVAL),
+                slow_request: options.warning_unary_request_duration.unwrap_or(SLOW_REQUEST),
+                slow_apply: options.warning_apply_duration.unwrap_or(SLOW_APPLY),
+            },
+            http: Http {
+                cors: options.cors.clone(),
+                hosts: options.host_whitelist.clone(),
+                has_no_gateway: options.has_no_gateway,
+                web_page: options.web_page,
+            },
+            auth: Auth {
+                bcrypt_cost: options.bcrypt_cost.unwrap_or(BCRYPT_COST),
+                needs_no_password: options.client_tls.trusted_ca_file.is_some()
+                    || options.jwt.is_some(),
+            },
+            read_mode: match config.lease_reads_drift_ppm {
+                0 => ReadMode::ReadIndex,
+                _ => ReadMode::Lease,
+            },
+            data_dir: config.data_dir.clone(),
+        }
+    }
+}

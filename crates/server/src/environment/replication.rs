@@ -1,0 +1,87 @@
+//! The part of the Raft handle that the service logic uses.
+
+use std::sync::Arc;
+
+use kontiki::{
+    Applied, Bytes, ChangeSet, EntryTimes, Index, Membership, NodeId, ProposeError, Raft,
+    ReadError, ReadMode, SoftState, StateMachine, Status, TransferError,
+};
+use tokio::sync::watch;
+
+use super::BoxFuture;
+
+/// Read-only information about a Raft node.
+pub(crate) trait NodeInfo: Send + Sync {
+    /// See [`Raft::status`].
+    fn status(&self) -> BoxFuture<'_, Result<Status, ReadError>>;
+
+    /// See [`Raft::entry_times`].
+    fn entry_times(&self, index: Index) -> BoxFuture<'_, Result<EntryTimes, ReadError>>;
+
+    /// See [`Raft::watch`].
+    fn watch(&self) -> watch::Receiver<SoftState>;
+}
+
+/// A Raft node whose state machine responds with `R`.
+pub(crate) trait Replication<R>: NodeInfo {
+    /// See [`Raft::propose`].
+    fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Applied<R>, ProposeError>>;
+
+    /// See [`Raft::read_barrier_with`].
+    fn read_barrier_with(&self, mode: ReadMode) -> BoxFuture<'_, Result<Index, ReadError>>;
+
+    /// See [`Raft::change_membership`].
+    fn change_membership(
+        &self,
+        change: ChangeSet,
+    ) -> BoxFuture<'_, Result<Arc<Membership>, ProposeError>>;
+
+    /// See [`Raft::transfer_leadership`].
+    fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<NodeId, TransferError>>;
+
+    /// See [`Raft::read_barrier`].
+    fn read_barrier(&self) -> BoxFuture<'_, Result<Index, ReadError>> {
+        self.read_barrier_with(ReadMode::ReadIndex)
+    }
+}
+
+impl<S: StateMachine> NodeInfo for Raft<S> {
+    fn status(&self) -> BoxFuture<'_, Result<Status, ReadError>> {
+        Box::pin(Self::status(self))
+    }
+
+    fn entry_times(&self, index: Index) -> BoxFuture<'_, Result<EntryTimes, ReadError>> {
+        Box::pin(Self::entry_times(self, index))
+    }
+
+    fn watch(&self) -> watch::Receiver<SoftState> {
+        Self::watch(self)
+    }
+}
+
+impl<S: StateMachine> Replication<S::Response> for Raft<S> {
+    fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Applied<S::Response>, ProposeError>> {
+        Box::pin(Self::propose(self, command))
+    }
+
+    fn read_barrier_with(&self, mode: ReadMode) -> BoxFuture<'_, Result<Index, ReadError>> {
+        Box::pin(Self::read_barrier_with(self, mode))
+    }
+
+    fn change_membership(
+        &self,
+        change: ChangeSet,
+    ) -> BoxFuture<'_, Result<Arc<Membership>, ProposeError>> {
+        Box::pin(Self::change_membership(self, change))
+    }
+
+    fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<NodeId, TransferError>> {
+        Box::pin(Self::transfer_leadership(self, to))
+    }
+}
