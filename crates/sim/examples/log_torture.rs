@@ -7,9 +7,9 @@
 //! It prints what it saw. A panic names the seed and the step at which the log and its model
 //! part; the same command with that seed gets there again.
 
-#[path = "../tests/log_disk/model.rs"]
+#[path = "../tests/it/log_disk/model.rs"]
 mod model;
-#[path = "../tests/log_disk/torture.rs"]
+#[path = "../tests/it/log_disk/torture.rs"]
 mod torture;
 
 use std::{env, process::ExitCode};

@@ -6,45 +6,27 @@
 //! After every event the invariants of the protocol are checked, from the state of the nodes
 //! and from what their disks have acknowledged.
 
-pub mod book;
-mod caller;
-mod command;
-mod dice;
-pub mod disk;
-mod host;
-mod kv;
+mod check;
 pub mod labs;
-mod leases;
-mod ledger;
-pub mod linear;
-mod locks;
-mod machine;
-mod network;
-mod node;
-mod picture;
-mod requests;
+mod report;
 pub mod scenario;
-mod stopwatch;
 pub mod swarm;
-mod trace;
-mod truth;
-mod versions;
-mod view;
-mod watched_log;
-mod watchers;
-mod witness;
+mod workload;
 mod world;
 
-pub use command::{Action, Stamp, number};
-pub use dice::{Dice, Draws, Stream};
-pub use disk::SimDisk;
-pub use machine::MachineKind;
-pub use network::NetworkSettings;
-pub use node::{Counts, NodeStatus};
-pub use picture::Picture;
-pub use requests::{Ask, Outcome, Request};
-pub use trace::{
+pub use check::linear;
+pub use check::requests::{Ask, Outcome, Request};
+pub use report::book;
+pub use report::picture::Picture;
+pub use report::trace::{
     Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,
     ShivizLog, TextTrace, fail_on_panic,
 };
+pub use workload::command::{Action, Stamp, number};
+pub use world::disk;
+pub use world::disk::SimDisk;
+pub use world::machine::MachineKind;
+pub use world::network::NetworkSettings;
+pub use world::node::{Counts, NodeStatus};
+pub use world::rng::{Dice, Draws, Stream};
 pub use world::{Setup, World};

@@ -15,7 +15,10 @@
 
 use std::{fmt, time::Duration};
 
-use crate::{machine::MachineKind, swarm::Trial, world::Setup};
+use crate::{
+    swarm::Trial,
+    world::{Setup, machine::MachineKind},
+};
 
 /// What is done to a world.
 #[derive(Clone, Debug)]

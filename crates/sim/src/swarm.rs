@@ -27,8 +27,8 @@ pub use shrink::{Shrunk, fails_here, kind_of, shrink};
 use std::{cell::RefCell, rc::Rc};
 
 use crate::{
+    report::trace::{Failure, Listeners, Recorder, RunName, tell_run},
     scenario::Scenario,
-    trace::{Failure, Listeners, Recorder, RunName, tell_run},
 };
 use play::Play;
 

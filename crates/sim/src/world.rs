@@ -8,9 +8,16 @@
 //! After every event the [`Ledger`] checks the invariants. The first that breaks ends the run.
 
 mod clients;
+mod congestion;
+pub mod disk;
 mod faults;
+pub(crate) mod host;
+pub(crate) mod kv;
+pub(crate) mod machine;
 mod members;
-mod weather;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod rng;
 
 use std::{
     cell::RefCell,
@@ -27,20 +34,21 @@ use kontiki_raft::{Bytes, Config, Index, Membership, NodeId};
 use kontiki_store::StoreOptions;
 
 use crate::{
-    dice::{Dice, Stream},
-    disk::{Habits, SimDisk},
-    leases::Holder,
-    ledger::{Broken, Ledger},
-    linear::{self, NotLinearizable},
-    locks::Locker,
-    machine::MachineKind,
-    network::{Network, NetworkSettings, nanos},
-    node::{Counts, Happening, Node, NodeStatus, Saved},
-    requests::{Request, Requests},
-    trace::{Failure, Note, Recorder},
-    truth::Truth,
-    versions::Versions,
-    watchers::Watchers,
+    check::{
+        invariants::{Broken, Ledger},
+        linear::{self, NotLinearizable},
+        model::Truth,
+        requests::{Request, Requests},
+    },
+    report::trace::{Failure, Note, Recorder},
+    workload::{leases::Holder, locks::Locker, versions::Versions, watchers::Watchers},
+    world::{
+        disk::{Habits, SimDisk},
+        machine::MachineKind,
+        network::{Network, NetworkSettings, nanos},
+        node::{Counts, Happening, Node, NodeStatus, Saved},
+        rng::{Dice, Stream},
+    },
 };
 
 /// What a world is made of.
@@ -420,7 +428,7 @@ impl World {
     ///
     /// The first register of which it is not.
     pub fn check_linearizable(&self) -> Result<(), Box<NotLinearizable<u64, Bytes>>> {
-        // What is appended to is no register: `truth.rs` judges it, as it does these once more.
+        // What is appended to is no register: `model.rs` judges it, as it does these once more.
         let appended: BTreeSet<u64> =
             self.requests.all().iter().filter_map(Request::appends_to).collect();
         let operations = self.requests.all().iter().filter_map(Request::operation);

@@ -12,9 +12,9 @@ use kontiki_raft::{Bytes, NodeId};
 
 use super::lab::{Done, Lab};
 use crate::{
-    command::{Action, Stamp},
-    dice::{Dice, Draws, Stream},
-    requests::Outcome,
+    check::requests::Outcome,
+    workload::command::{Action, Stamp},
+    world::rng::{Dice, Draws, Stream},
 };
 
 /// A clerk asks elsewhere when it has heard nothing for so long.
@@ -331,7 +331,7 @@ pub(crate) fn token(client: u64, number: u64) -> String {
 /// it. One whose value nobody has seen cannot be judged from outside; the world has judged it
 /// from inside, as all others.
 pub(crate) fn check_linearizable(lab: &Lab, clerks: &[Clerk]) -> Done {
-    use crate::linear::{self, Action as Step, Operation};
+    use crate::check::linear::{self, Action as Step, Operation};
     let all = || clerks.iter().flat_map(|clerk| &clerk.history);
     let mut seen: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
     for finished in all() {

@@ -11,13 +11,15 @@ use kontiki_raft::{NodeId, Role, Term};
 
 use super::Keeps;
 use crate::{
-    command::Action,
-    dice::{Dice, Draws, Stream},
-    machine::MachineKind,
-    network::NetworkSettings,
-    requests::Ask,
-    trace::Failure,
-    world::{Setup, World},
+    check::requests::Ask,
+    report::trace::Failure,
+    workload::command::Action,
+    world::{
+        Setup, World,
+        machine::MachineKind,
+        network::NetworkSettings,
+        rng::{Dice, Draws, Stream},
+    },
 };
 
 /// The election timeout of the course's tests, and of ours.

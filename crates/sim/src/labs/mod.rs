@@ -21,7 +21,7 @@ pub use lab::Lab;
 pub use report::{FailedRun, Report, Row};
 pub use runner::{Options, Progress, Run, UnknownScenario, current, run, run_one, run_told};
 
-use crate::trace::Failure;
+use crate::report::trace::Failure;
 
 /// A scenario of the labs.
 #[derive(Clone, Copy, Debug)]

@@ -164,8 +164,8 @@ mod tests {
     use super::*;
     use crate::{
         labs::scenario_named,
-        node::Counts,
-        trace::{Failure, Fault, Note, Recorder},
+        report::trace::{Failure, Fault, Note, Recorder},
+        world::node::Counts,
     };
 
     #[test]

@@ -15,9 +15,11 @@ use std::{
 
 use super::{Lab, Report, SCENARIOS, Scenario};
 use crate::{
-    node::Counts,
-    stopwatch::Stopwatch,
-    trace::{Failure, Listeners, Recorder, RunName, tell_run},
+    report::{
+        stopwatch::Stopwatch,
+        trace::{Failure, Listeners, Recorder, RunName, tell_run},
+    },
+    world::node::Counts,
 };
 
 /// What is to be run.

@@ -13,11 +13,14 @@ use kontiki_raft::{Change, ChangeSet, Config, NodeId};
 
 use super::{clients::leader, play::Play};
 use crate::{
-    dice::{Dice, Draws, Stream},
-    network::NetworkSettings,
-    requests::{Outcome, Request},
-    trace::Failure,
-    world::{World, queue_bytes_max},
+    check::requests::{Outcome, Request},
+    report::trace::Failure,
+    world::{
+        World,
+        network::NetworkSettings,
+        queue_bytes_max,
+        rng::{Dice, Draws, Stream},
+    },
 };
 
 /// What a cluster is tried with.

@@ -5,12 +5,14 @@ use std::time::Duration;
 use kontiki_raft::{NodeId, ReadMode, Role};
 
 use crate::{
-    command::{Action, Stamp, number},
-    dice::{Dice, Draws, Stream},
-    machine::MachineKind,
-    requests::Outcome,
-    trace::Failure,
-    world::World,
+    check::requests::Outcome,
+    report::trace::Failure,
+    workload::command::{Action, Stamp, number},
+    world::{
+        World,
+        machine::MachineKind,
+        rng::{Dice, Draws, Stream},
+    },
 };
 
 /// A client. Every other one has a session, and tries an operation again until it is done.

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use super::{Kind, Trial};
 use crate::{
-    dice::{Dice, Draws, Stream},
-    machine::MachineKind,
-    network::NetworkSettings,
     scenario::{LEADER, Scenario, Step, What},
-    world::Setup,
+    world::{
+        Setup,
+        machine::MachineKind,
+        network::NetworkSettings,
+        rng::{Dice, Draws, Stream},
+    },
 };
 
 /// Faults that come and go together, and how often one of them is drawn.

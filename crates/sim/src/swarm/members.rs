@@ -6,8 +6,8 @@ use kontiki_raft::{Change, ChangeSet, EntryId, MemberRole, NodeId};
 
 use super::{clients::leader, play::Play};
 use crate::{
+    report::trace::Failure,
     scenario::{LEADER, What},
-    trace::Failure,
 };
 
 /// More servers than this are not set up in one world.

@@ -10,12 +10,10 @@ use super::{
     members::NO_MEMBERSHIP,
 };
 use crate::{
-    disk,
-    network::NetworkSettings,
-    requests::Outcome,
+    check::requests::Outcome,
+    report::trace::Failure,
     scenario::{LEADER, Scenario, Step, What},
-    trace::Failure,
-    world::World,
+    world::{World, disk, network::NetworkSettings},
 };
 
 /// A scenario that is being played.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{Kind, Scenario, Seen, draw_with, play::Play, shrink::fails_here};
-use crate::stopwatch::Stopwatch;
+use crate::report::stopwatch::Stopwatch;
 
 /// What is to be run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

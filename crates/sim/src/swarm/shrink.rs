@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::{Scenario, play};
-use crate::{network::NetworkSettings, trace::Failure};
+use crate::{report::trace::Failure, world::network::NetworkSettings};
 
 /// A scenario that was made smaller.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_raft::NodeId;
 
 use super::{Trial, play::Play};
-use crate::trace::Failure;
+use crate::report::trace::Failure;
 
 /// What a change of one member counts for among the requests that wait.
 const CHANGE_BYTES: usize = 1024;

@@ -5,11 +5,13 @@ use kontiki_raft::{Bytes, NodeId, ReadMode};
 
 use super::{World, place};
 use crate::{
-    command::{Action, Command, Stamp, number},
-    machine::MachineKind,
-    node::{Asked, Happening},
-    requests::Ask,
-    trace::{Failure, Note},
+    check::requests::Ask,
+    report::trace::{Failure, Note},
+    workload::command::{Action, Command, Stamp, number},
+    world::{
+        machine::MachineKind,
+        node::{Asked, Happening},
+    },
 };
 
 impl World {
@@ -39,7 +41,7 @@ impl World {
     /// A client asks a node for an operation, once more perhaps. Returns the number of the request.
     ///
     /// A client that tries again needs a session. If it has none yet it is that which it asks for:
-    /// the outcome is [`Opened`](crate::requests::Outcome::Opened) then, and it has to call once
+    /// the outcome is [`Opened`](crate::check::requests::Outcome::Opened) then, and it has to call once
     /// more. The store of the server has no sessions: there a transaction guards the operation.
     ///
     /// # Errors

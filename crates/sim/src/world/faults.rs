@@ -10,10 +10,8 @@ use kontiki_raft::NodeId;
 
 use super::{World, nanos, place};
 use crate::{
-    dice::Stream,
-    network::NetworkSettings,
-    node::Happening,
-    trace::{Failure, Fault, Note},
+    report::trace::{Failure, Fault, Note},
+    world::{network::NetworkSettings, node::Happening, rng::Stream},
 };
 
 /// A peer that notices that a process has ended notices within this time.

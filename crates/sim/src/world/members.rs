@@ -8,10 +8,12 @@ use kontiki_raft::{
 
 use super::{World, place};
 use crate::{
-    dice::Stream,
-    node::{Asked, Backup, Node},
-    requests::Ask,
-    trace::{Failure, Fault, Note},
+    check::requests::Ask,
+    report::trace::{Failure, Fault, Note},
+    world::{
+        node::{Asked, Backup, Node},
+        rng::Stream,
+    },
 };
 
 impl World {

@@ -1,0 +1,148 @@
+//! What a script can do: connect servers, wait for something, write, and explain what is seen.
+
+use std::{cell::RefCell, rc::Rc, time::Duration};
+
+use kontiki_raft::{NodeId, Role};
+
+use crate::{
+    report::trace::{Failure, Note, Recorder},
+    workload::command::Action,
+    world::{Setup, World},
+};
+
+/// What is waited for comes within this time, or never.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A script that was played to its end, or not.
+pub(super) type Told = Result<(), Stop>;
+
+/// Why a script was not played to its end.
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// Under this seed something else happens.
+    OtherStory(String),
+    /// An invariant is broken.
+    Broken(Box<Failure>),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Broken(Box::new(failure))
+    }
+}
+
+/// A cluster on which a chapter is played.
+#[derive(Debug)]
+pub(super) struct Stage {
+    pub(super) world: World,
+}
+
+impl Stage {
+    pub(super) fn new(setup: Setup, recorder: Recorder) -> Self {
+        let mut world = World::new(setup);
+        world.set_recorder(Rc::new(RefCell::new(recorder)));
+        Self { world }
+    }
+
+    /// Explains what has just happened, or what comes.
+    pub(super) fn say(&self, text: &'static str) {
+        self.world.note(Note::Remark(text));
+    }
+
+    /// Goes on until this holds. That it never does is another story.
+    pub(super) fn until(&mut self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
+        if self.world.run_until(PATIENCE, condition)? {
+            return Ok(());
+        }
+        Err(Stop::OtherStory(format!("never: {what}")))
+    }
+
+    /// The story needs this to be so now.
+    pub(super) fn expect(&self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
+        if condition(&self.world) { Ok(()) } else { Err(Stop::OtherStory(format!("not: {what}"))) }
+    }
+
+    pub(super) fn wait(&mut self, millis: u64) -> Told {
+        Ok(self.world.run_for(Duration::from_millis(millis))?)
+    }
+
+    /// Nobody hears anybody until nobody leads any more.
+    pub(super) fn silence(&mut self) -> Told {
+        self.part(&[]);
+        self.until("the last leader gives up", |world| leader(world).is_none())
+    }
+
+    /// From now on these pairs of servers hear each other, and no others.
+    pub(super) fn connect(&mut self, talk: impl Fn(u64, u64) -> bool) {
+        for from in self.world.node_ids() {
+            for to in self.world.node_ids() {
+                if talk(from.get(), to.get()) || talk(to.get(), from.get()) {
+                    self.world.heal(from, to);
+                } else {
+                    self.world.cut(from, to);
+                }
+            }
+        }
+    }
+
+    /// These hear only `hub`, and it hears them: nobody else of them can win an election.
+    pub(super) fn gather(&mut self, hub: u64, others: &[u64]) {
+        self.connect(|one, other| one == hub && others.contains(&other));
+    }
+
+    /// Servers hear each other if they are in the same group.
+    pub(super) fn part(&mut self, groups: &[&[u64]]) {
+        self.connect(|one, other| {
+            groups.iter().any(|group| group.contains(&one) && group.contains(&other))
+        });
+    }
+
+    /// Lets a server win the next election with votes of these, in this term.
+    pub(super) fn elect(&mut self, id: u64, term: u64, voters: &[u64]) -> Told {
+        self.gather(id, voters);
+        self.until("the leader that is wanted", |world| leads(world, id, term))
+    }
+
+    /// A client writes a value at a server.
+    pub(super) fn write(&mut self, id: u64, value: &'static str) -> Told {
+        let action = Action::Put { key: 1, value: value.into() };
+        self.world.call(NodeId(id), action, None)?;
+        Ok(())
+    }
+
+    /// Until these servers have the log durable up to this index.
+    pub(super) fn until_held(&mut self, ids: &[u64], index: u64) -> Told {
+        self.until("an entry is replicated", |world| {
+            ids.iter().all(|&id| index <= world.durable_last(NodeId(id)).index.get())
+        })
+    }
+
+    /// Until these servers know that all up to this index is committed.
+    pub(super) fn until_committed(&mut self, ids: &[u64], index: u64) -> Told {
+        self.until("an entry is committed", |world| {
+            ids.iter().all(|&id| {
+                world.status(NodeId(id)).is_some_and(|status| index <= status.commit.get())
+            })
+        })
+    }
+}
+
+/// Whether a server leads this term.
+pub(super) fn leads(world: &World, id: u64, term: u64) -> bool {
+    is(world, id, Role::Leader)
+        && world.status(NodeId(id)).is_some_and(|status| status.term.get() == term)
+}
+
+/// Whether a server takes itself for this.
+pub(super) fn is(world: &World, id: u64, role: Role) -> bool {
+    world.status(NodeId(id)).is_some_and(|status| status.role == role)
+}
+
+/// Who leads, in the newest term.
+pub(super) fn leader(world: &World) -> Option<(u64, u64)> {
+    let leading = world.node_ids().filter_map(|id| {
+        let status = world.status(id).filter(|status| status.role == Role::Leader)?;
+        Some((status.term.get(), id.get()))
+    });
+    leading.max().map(|(term, id)| (id, term))
+}

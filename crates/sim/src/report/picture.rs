@@ -1,0 +1,139 @@
+//! A run as one page that needs nothing else: the trace of it (`docs/trace-format.md`), behind the
+//! program that draws it.
+//!
+//! The lines are written when things happen, and the program stands before them. So the picture of
+//! a run that has ended its process is whole, too: a page may end anywhere.
+
+use std::{io, time::Duration};
+
+use crate::report::trace::{Event, JsonLines, Listener, RunName};
+
+/// What is drawn with, in the order in which one uses the other.
+const MODULES: [(&str, &str); 6] = [
+    ("words.js", include_str!("picture/words.js")),
+    ("model.js", include_str!("picture/model.js")),
+    ("layout.js", include_str!("picture/layout.js")),
+    ("draw.js", include_str!("picture/draw.js")),
+    ("panel.js", include_str!("picture/panel.js")),
+    ("page.js", include_str!("picture/page.js")),
+];
+
+const PAGE: &str = include_str!("picture/page.html");
+const STYLE: &str = include_str!("picture/page.css");
+
+/// Draws runs into a page.
+#[derive(Debug)]
+pub struct Picture<W> {
+    out: W,
+    lines: JsonLines,
+    result: io::Result<()>,
+}
+
+impl<W: io::Write> Picture<W> {
+    /// Writes the page to `out`, a little at a time.
+    pub fn new(out: W) -> Self {
+        let mut picture = Self { out, lines: JsonLines::default(), result: Ok(()) };
+        picture.write(&program());
+        picture
+    }
+
+    /// Whether all was written.
+    ///
+    /// # Errors
+    ///
+    /// The first error there was.
+    pub fn finish(&mut self) -> io::Result<()> {
+        std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
+    }
+
+    fn write(&mut self, text: &str) {
+        if self.result.is_ok() {
+            self.result = self.out.write_all(text.as_bytes());
+        }
+    }
+
+    fn write_lines(&mut self) {
+        let text = std::mem::take(&mut self.lines.text);
+        self.write(&text);
+        self.lines.text = text; // its room is used again
+        self.lines.text.clear();
+    }
+}
+
+impl<W: io::Write> Listener for Picture<W> {
+    fn begin(&mut self, run: &RunName) {
+        self.write("<script type=\"application/x-ndjson\">\n");
+        self.lines.begin(run);
+        self.write_lines();
+    }
+
+    fn event(&mut self, event: &Event<'_>) {
+        self.lines.event(event);
+        self.write_lines();
+    }
+
+    fn end(&mut self, at: Duration, failure: Option<&str>) {
+        self.lines.end(at, failure);
+        self.write_lines();
+        self.write("</script>\n");
+        // Nothing may come after this: a panic ends the process.
+        if self.result.is_ok() {
+            self.result = self.out.flush();
+        }
+    }
+}
+
+/// The page without a run.
+fn program() -> String {
+    let modules: String = MODULES.iter().map(|(_, source)| joined(source)).collect();
+    PAGE.replace("/* STYLE */", STYLE).replace("/* PROGRAM */", &modules)
+}
+
+/// A module as a part of one: they see each other's names without imports.
+fn joined(source: &str) -> String {
+    let mut is_import = false;
+    let mut text = String::with_capacity(source.len());
+    for line in source.lines() {
+        is_import |= line.starts_with("import ");
+        if !is_import {
+            text.push_str(line.strip_prefix("export ").unwrap_or(line));
+            text.push('\n');
+        }
+        is_import &= !line.ends_with(';');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modules_become_one() {
+        let source = "import {\n  a,\n} from \"./a.js\";\nimport { b } from \"./b.js\";\n\
+                      export function c() {}\nconst d = \"import x\";\n";
+        assert_eq!(joined(source), "function c() {}\nconst d = \"import x\";\n");
+        let all = program();
+        assert!(!all.contains("\nimport ") && !all.contains("\nexport "));
+        // An element ends at the first of these, also inside of a string or a comment.
+        assert_eq!(all.matches("</script").count(), 1);
+        assert!(!all.contains("/* STYLE */") && !all.contains("/* PROGRAM */"));
+    }
+
+    /// They are one module in the page, so no two may have a name of their own alike.
+    #[test]
+    fn names_of_modules_differ() {
+        let mut names = std::collections::BTreeSet::new();
+        for (module, source) in MODULES {
+            for line in source.lines() {
+                let line = line.strip_prefix("export ").unwrap_or(line);
+                let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$');
+                if matches!(words.next(), Some("const" | "let" | "function" | "class")) {
+                    let name = words.next().unwrap_or_default();
+                    assert!(name.is_empty() || names.insert(name), "{module} has another {name}");
+                }
+            }
+        }
+        assert!(50 < names.len(), "{names:?}");
+    }
+}

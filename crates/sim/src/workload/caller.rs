@@ -1,0 +1,94 @@
+//! Clients that ask for one thing after the other.
+
+use std::time::Duration;
+
+use kontiki_raft::{Index, NodeId};
+
+use crate::{
+    check::requests::{Ask, Outcome},
+    report::trace::Failure,
+    workload::command::Action,
+    world::{World, rng::Draws},
+};
+
+/// Asks a server of its choice, waits for what becomes of it, and gives up after a while.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) draws: Draws,
+    waits_for: Option<u64>,
+    asked_at: Duration,
+    patience: Duration,
+    wake: Duration,
+}
+
+/// What has become of a request.
+#[derive(Debug)]
+pub(crate) struct Heard {
+    /// What was asked for.
+    pub(crate) action: Option<Action>,
+    /// Where it was applied, if that is known.
+    pub(crate) applied: Option<Index>,
+}
+
+impl Caller {
+    pub(crate) const fn new(draws: Draws) -> Self {
+        let never = Duration::ZERO;
+        Self { draws, waits_for: None, asked_at: never, patience: never, wake: never }
+    }
+
+    /// When it asked last.
+    pub(crate) const fn asked_at(&self) -> Duration {
+        self.asked_at
+    }
+
+    /// What has become of its request, once that is known or not waited for any longer.
+    pub(crate) fn hear(&mut self, world: &World) -> Option<Heard> {
+        let request = world.request(self.waits_for?);
+        let outcome = request.and_then(|request| request.outcome.as_ref());
+        if outcome.is_none() && world.now() < self.patience {
+            return None;
+        }
+        self.waits_for = None;
+        let applied = match outcome {
+            Some((_, Outcome::Applied(at))) => Some(at.index),
+            _ => None,
+        };
+        let action = request.and_then(|request| match &request.ask {
+            Ask::Write { action, .. } => Some(action.clone()),
+            _ => None,
+        });
+        Some(Heard { action, applied })
+    }
+
+    /// Asks for nothing for a while, at most so long.
+    pub(crate) fn rest(&mut self, now: Duration, micros_max: u64) {
+        self.wake = now + Duration::from_micros(self.draws.log_uniform(1_000..=micros_max));
+    }
+
+    /// The server to be asked, if it is time to ask one.
+    pub(crate) fn choose(&mut self, world: &World) -> Option<NodeId> {
+        let now = world.now();
+        if self.waits_for.is_some() || now < self.wake {
+            return None;
+        }
+        let nodes = u64::try_from(world.node_ids().count()).unwrap_or(1);
+        let id = NodeId(self.draws.within(1..=nodes));
+        if !world.is_up(id) {
+            self.wake = now + Duration::from_millis(20);
+            return None;
+        }
+        self.patience = now + self.draws.millis(50..=2_000);
+        self.asked_at = now;
+        Some(id)
+    }
+
+    pub(crate) fn ask(
+        &mut self,
+        world: &mut World,
+        id: NodeId,
+        action: Action,
+    ) -> Result<(), Failure> {
+        self.waits_for = Some(world.call(id, action, None)?);
+        Ok(())
+    }
+}

@@ -1,0 +1,199 @@
+//! Clients with leases: they have them granted, put keys with them, renew and revoke them, or go away.
+//!
+//! Each server ends leases as the real one does, with [`LeaseExpiry`](kontiki_store::LeaseExpiry). By
+//! its own clock the whole time of a lease must have passed since its last renewal was committed, and
+//! leases that nobody renews must be gone soon after all faults have ended.
+
+use std::time::Duration;
+
+use kontiki_raft::{NodeId, Role};
+use kontiki_store::{LeaseCommand, LeaseExpiry, RENEWAL_SLACK};
+
+use crate::{
+    check::requests::Ask,
+    report::trace::{Failure, Note},
+    workload::{
+        caller::{Caller, Heard},
+        command::{Action, Command, number},
+    },
+    world::{
+        Checked, World,
+        network::nanos,
+        node::{Asked, Happening},
+        place,
+        rng::{Dice, Draws, Stream},
+    },
+};
+
+/// Keys from here on are put with leases. No client reads them.
+pub(crate) const LEASED: u64 = 200;
+
+/// How many those are.
+pub(crate) const LEASED_KEYS: u64 = 12;
+
+/// A client that has a lease from time to time.
+#[derive(Debug)]
+pub(crate) struct Holder {
+    caller: Caller,
+    /// The lease that it has, or asks for.
+    id: i64,
+    ttl: i64,
+    has_lease: bool,
+}
+
+impl Holder {
+    pub(crate) fn new(dice: Dice, number: u64) -> Self {
+        Self {
+            caller: Caller::new(Draws::new(dice, Stream::Lease, number)),
+            id: i64::try_from(number << 32).unwrap_or(1),
+            ttl: 1,
+            has_lease: false,
+        }
+    }
+
+    fn act(&mut self, world: &mut World) -> Result<(), Failure> {
+        if let Some(heard) = self.caller.hear(world) {
+            if let Heard { action: Some(Action::Lease(command)), applied: Some(at) } = heard {
+                self.hear(&command, world.truth.is_refused(at));
+            }
+            self.caller.rest(world.now(), u64::try_from(self.ttl).unwrap_or(1) * 500_000);
+        }
+        let Some(id) = self.caller.choose(world) else { return Ok(()) };
+        let action = self.next_action(world);
+        self.caller.ask(world, id, action)
+    }
+
+    /// What came of a request that was applied.
+    fn hear(&mut self, command: &LeaseCommand, is_refused: bool) {
+        match command {
+            // One that is there was granted by an earlier try.
+            LeaseCommand::Grant { .. } => self.has_lease = true,
+            LeaseCommand::Renew { .. } => self.has_lease = !is_refused,
+            _ => self.has_lease = false,
+        }
+        if !self.has_lease {
+            self.id += 1;
+        }
+    }
+
+    fn next_action(&mut self, world: &World) -> Action {
+        let (id, luck) = (self.id, self.caller.draws.below(100));
+        if !self.has_lease {
+            self.ttl = i64::try_from(self.caller.draws.within(1..=6)).unwrap_or(1);
+            return Action::Lease(LeaseCommand::Grant { id, ttl: self.ttl });
+        }
+        let key = LEASED + self.caller.draws.below(LEASED_KEYS);
+        match luck {
+            0..40 => {
+                // Renewals that wait go into one command.
+                let other = (self.caller.draws.within(1..=3) << 32) + self.caller.draws.below(4);
+                let ids = [Some(id), i64::try_from(other).ok().filter(|_| luck < 10)];
+                Action::Lease(LeaseCommand::Renew { ids: ids.into_iter().flatten().collect() })
+            }
+            40..45 => Action::Lease(LeaseCommand::Revoke { id }),
+            45..50 => {
+                // It is forgotten, and nobody renews it any more.
+                (self.id, self.has_lease) = (id + 1, false);
+                Action::Lease(LeaseCommand::Grant { id: id + 1, ttl: self.ttl })
+            }
+            50..55 => Action::Delete { key },
+            _ => {
+                let lease = if luck < 60 { 0 } else { id };
+                let value = number(world.requests.next_number());
+                Action::PutWithLease { key, value, lease }
+            }
+        }
+    }
+}
+
+impl World {
+    /// Lets the clients do something that have leases.
+    pub(crate) fn tend_leases(&mut self) -> Result<(), Failure> {
+        let mut holders = std::mem::take(&mut self.holders);
+        let acted = holders.iter_mut().try_for_each(|holder| holder.act(self));
+        self.holders = holders;
+        acted
+    }
+
+    /// All faults have ended, and nobody renews a lease.
+    pub(crate) fn finish_leases(&mut self) -> Result<(), Failure> {
+        const LIMIT: Duration = Duration::from_secs(20);
+        self.holders.clear();
+        self.lockers.clear();
+        if self.run_until(LIMIT, |world| !world.truth.has_leases())? {
+            return Ok(());
+        }
+        Err(self.failure(format!("there are leases that nobody has renewed for {LIMIT:?}")))
+    }
+
+    /// The server hears of the leases that have changed.
+    pub(crate) fn follow_leases(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        let clock = process.clock;
+        if let Some(kv) = process.kv() {
+            kv.follow_leases(clock.time(now));
+        }
+        Ok(())
+    }
+
+    /// The server looks for leases that have ended, from now on again and again.
+    pub(crate) fn schedule_lease_look(&mut self, id: NodeId) -> Checked {
+        if self.setup.lease_holders != 0 {
+            let life = self.process(id)?.life;
+            let at = self.now + nanos(LeaseExpiry::INTERVAL);
+            self.schedule(at, id, Happening::LeaseLook { life });
+        }
+        Ok(())
+    }
+
+    /// Ends leases as the server does: the next command waits for the one before.
+    pub(crate) fn on_lease_look(&mut self, id: NodeId) -> Checked {
+        self.schedule_lease_look(id)?;
+        let (now, election_timeout) = (self.now, self.setup.config.election_timeout);
+        let requests = &self.requests;
+        let is_open = |number| requests.get(number).is_some_and(|it| it.outcome.is_none());
+        let Some(process) = &mut self.nodes[place(id)].process else { return Ok(()) };
+        if process.expiring.is_some_and(is_open) {
+            return Ok(());
+        }
+        let is_leader = process.node.status().soft_state.role == Role::Leader;
+        let clock = process.clock;
+        let Some(kv) = process.kv().filter(|kv| !kv.has_failed) else { return Ok(()) };
+        let Some(command) = kv.expiry.look(clock.time(now), is_leader, election_timeout) else {
+            return Ok(());
+        };
+        let mut ended = Vec::new();
+        if let LeaseCommand::Expire { leases } = &command {
+            let named = leases.iter().filter_map(|&(lease, renewed_at)| {
+                kv.store().lease(lease).filter(|lease| lease.renewed_at == renewed_at)
+            });
+            ended.extend(named);
+        }
+        for lease in ended {
+            let ttl = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or_default());
+            let since = self.commit_times.get(index_place(lease.renewed_at)).copied();
+            let passed = clock.time(now).saturating_sub(clock.time(since.unwrap_or(now)));
+            // A renewal that came a moment later needed no command of its own.
+            if passed + Duration::from_nanos(clock.jumped) < ttl + RENEWAL_SLACK {
+                return Err(format!(
+                    "{id} ends {lease:?} {passed:?} after its last renewal was committed"
+                ));
+            }
+            self.expired_leases += 1;
+        }
+        let action = Action::Lease(command);
+        let (request, stamp) = (self.requests.next_number(), None);
+        let command = Command { request, stamp, is_guarded: false, action: action.clone() };
+        let deadline = self.now() + self.setup.request_timeout;
+        let number = self.requests.ask(id, self.now(), deadline, Ask::Write { action, stamp });
+        self.note(Note::Asked { node: id, request: number, is_read: false });
+        self.process(id)?.expiring = Some(number);
+        self.on_asked(id, number, Asked::Propose { command: command.encode(), is_session: false })
+    }
+}
+
+/// Where `commit_times` has an entry.
+pub(crate) fn index_place(index: u64) -> usize {
+    index.checked_sub(1).and_then(|at| usize::try_from(at).ok()).unwrap_or(usize::MAX)
+}

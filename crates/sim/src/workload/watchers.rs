@@ -1,0 +1,384 @@
+//! Clients that watch keys, now at this server and now at that: each write is told once, in order.
+//!
+//! A client looks at random times, so a slow one finds its place in memory gone and reads on from the
+//! disk. When its server dies, stands still or installs a snapshot it goes on at another one, from the
+//! revision after the last that it has seen. What it is told is compared with the true history, and
+//! when all faults have ended it must have all of it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use kontiki_raft::NodeId;
+use kontiki_store::{
+    Bytes, MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
+};
+
+use crate::{
+    report::trace::{Failure, Note},
+    workload::leases::{LEASED, LEASED_KEYS},
+    world::{
+        Checked, World,
+        kv::{Kv, guard_key, value_key},
+        place,
+        rng::{Dice, Draws, Stream},
+    },
+};
+
+/// All clients that watch.
+#[derive(Debug)]
+pub(crate) struct Watchers {
+    clients: Vec<Client>,
+    pub(crate) counts: Counts,
+}
+
+/// What became of them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) events: u64,
+    pub(crate) read_on: u64,
+    pub(crate) moved: u64,
+    pub(crate) refused: u64,
+}
+
+/// What a watcher wants to be told of.
+#[derive(Clone, Debug)]
+pub(crate) struct WatchedKeys {
+    first: Bytes,
+    /// As in a range of etcd.
+    end: Bytes,
+    pub(crate) wants_prev: bool,
+}
+
+impl WatchedKeys {
+    fn draw(draws: &mut Draws) -> Self {
+        let all = Bytes::from_static(b"\0");
+        let (first, end) = match draws.below(6) {
+            0 => (all.clone(), all),
+            1 => (value_key(draws.below(3)), Bytes::new()),
+            2 => (value_key(100 + draws.below(3)), Bytes::new()),
+            3 => (value_key(draws.below(3)), value_key(101)),
+            4 => (value_key(LEASED), value_key(LEASED + LEASED_KEYS / 2)),
+            _ => (guard_key(0), value_key(2)),
+        };
+        Self { first, end, wants_prev: draws.percent(50) }
+    }
+
+    pub(crate) fn contain(&self, key: &Bytes) -> bool {
+        if self.end.is_empty() {
+            return *key == self.first;
+        }
+        self.first <= *key && (*key < self.end || self.end == b"\0"[..])
+    }
+}
+
+/// One of the watchers of a client.
+#[derive(Debug)]
+struct Watcher {
+    keys: WatchedKeys,
+    /// It has seen all before this revision. Zero: it has not begun.
+    next: i64,
+}
+
+#[derive(Debug)]
+struct Client {
+    number: u64,
+    draws: Draws,
+    /// At most so many microseconds pass between two looks.
+    pause: u64,
+    wake: Duration,
+    watchers: Vec<Watcher>,
+    session: Option<Session>,
+}
+
+/// A client at a server.
+#[derive(Debug)]
+struct Session {
+    node: NodeId,
+    life: u64,
+    /// How many snapshots the server had installed when that was looked at last.
+    restores: u64,
+    stream: WatchStream,
+    woken: Arc<AtomicBool>,
+    /// There was nothing more: the server says when there is.
+    is_idle: bool,
+    ids: BTreeMap<WatcherId, usize>,
+    /// Watchers that wait for their history to be read.
+    behind: VecDeque<WatcherId>,
+    /// What was read, and not told yet.
+    missed: Option<(WatcherId, MissedEvents)>,
+}
+
+impl Watchers {
+    pub(crate) fn new(dice: Dice, count: u64) -> Self {
+        let clients = (1..=count).map(|number| Client::new(dice, number)).collect();
+        Self { clients, counts: Counts::default() }
+    }
+}
+
+impl World {
+    /// Lets the clients look that have not for long enough.
+    pub(crate) fn tend_watchers(&mut self) -> Result<(), Failure> {
+        self.with_watchers(|client, world| client.act(world))
+    }
+
+    /// All faults have ended: whoever watches has all of the history, and goes.
+    pub(crate) fn finish_watchers(&mut self) -> Result<(), Failure> {
+        self.with_watchers(|client, world| client.finish(world))?;
+        self.watchers.clients.clear();
+        Ok(())
+    }
+
+    fn with_watchers(
+        &mut self,
+        mut act: impl FnMut(&mut Client, &mut Self) -> Checked,
+    ) -> Result<(), Failure> {
+        let mut clients = std::mem::take(&mut self.watchers.clients);
+        let acted = clients.iter_mut().try_for_each(|client| act(client, self));
+        self.watchers.clients = clients;
+        acted.map_err(|broken| self.failure(broken))
+    }
+
+    /// The store of a server that answers at this moment, and the life of its process.
+    fn serving(&self, id: NodeId) -> Option<(&Kv, u64)> {
+        let node = self.nodes.get(place(id)).filter(|node| node.held.is_none())?;
+        let process = node.process.as_ref()?;
+        let kv = process.applier.machine().kv.as_ref().filter(|kv| !kv.has_failed)?;
+        Some((kv, process.life))
+    }
+}
+
+impl Client {
+    fn new(dice: Dice, number: u64) -> Self {
+        let mut draws = Draws::new(dice, Stream::Watcher, number);
+        let pause = draws.log_uniform(5_000..=5_000_000);
+        let count = draws.within(1..=3);
+        let watchers =
+            (0..count).map(|_| Watcher { keys: WatchedKeys::draw(&mut draws), next: 0 }).collect();
+        Self { number, draws, pause, wake: Duration::ZERO, watchers, session: None }
+    }
+
+    fn act(&mut self, world: &mut World) -> Checked {
+        if world.now() < self.wake {
+            return Ok(());
+        }
+        self.wake = world.now() + Duration::from_micros(self.draws.log_uniform(1..=self.pause));
+        self.maybe_leave(world);
+        if self.session.is_none() {
+            let count = u64::try_from(world.node_ids().count()).unwrap_or(1);
+            let id = NodeId(self.draws.within(1..=count));
+            self.connect(world, id)?;
+        }
+        for _ in 0..self.draws.within(1..=6) {
+            if !self.read(world)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves a server that is gone for certain, and others by chance.
+    fn maybe_leave(&mut self, world: &mut World) {
+        let Some(session) = &mut self.session else { return };
+        let leaves = match world.serving(session.node) {
+            Some((_, life)) if life != session.life => true,
+            Some((kv, _)) => {
+                let is_restored = session.restores != kv.restores;
+                session.restores = kv.restores;
+                self.draws.percent(if is_restored { 50 } else { 3 })
+            }
+            None => !world.is_paused(session.node) || self.draws.percent(30),
+        };
+        if leaves {
+            self.session = None;
+        }
+    }
+
+    /// Goes on at this server, if it answers.
+    fn connect(&mut self, world: &mut World, id: NodeId) -> Checked {
+        let Some((kv, life)) = world.serving(id) else { return Ok(()) };
+        let woken = Arc::new(AtomicBool::new(false));
+        let wake = Arc::clone(&woken);
+        let stream =
+            kv.store().open_watch_stream(Arc::new(move || wake.store(true, Ordering::Relaxed)));
+        self.session = Some(Session {
+            node: id,
+            life,
+            restores: kv.restores,
+            stream,
+            woken,
+            is_idle: true,
+            ids: BTreeMap::new(),
+            behind: VecDeque::new(),
+            missed: None,
+        });
+        world.watchers.counts.moved += u64::from(self.watchers.iter().any(|w| 0 < w.next));
+        (0..self.watchers.len()).try_for_each(|at| self.watch(world, at))
+    }
+
+    /// Adds a watcher, from the first revision on that it has not seen.
+    fn watch(&mut self, world: &mut World, at: usize) -> Checked {
+        let Some(session) = &mut self.session else { return Ok(()) };
+        let Some((kv, _)) = world.serving(session.node) else { return Ok(()) };
+        let Watcher { keys, next } = &mut self.watchers[at];
+        let (id, compact) = (session.node, kv.compact_revision());
+        for _ in 0..2 {
+            let request = WatchRequest {
+                key: keys.first.clone(),
+                range_end: keys.end.clone(),
+                start_revision: *next,
+                prev_kv: keys.wants_prev,
+            };
+            let is_compacted = 0 < *next && *next < compact;
+            match kv.store().watch(&session.stream, &request) {
+                Ok((watcher, revision)) if !is_compacted => {
+                    if *next == 0 {
+                        *next = revision + 1;
+                    }
+                    session.ids.insert(watcher, at);
+                    let note = Note::Watches { node: id, client: self.number, from: *next };
+                    world.note(note);
+                    return Ok(());
+                }
+                // The client lists the keys, and goes on from there.
+                Err(StoreError::Compacted) if is_compacted => {
+                    let now = kv.revision() + 1;
+                    *next = if self.draws.percent(50) { compact } else { now };
+                }
+                Err(StoreError::Fatal(fatal)) => return world.fail_kv(id, &fatal),
+                other => {
+                    return Err(format!(
+                        "{id}, compacted to {compact}, answers a watcher from {next} on: {other:?}"
+                    ));
+                }
+            }
+        }
+        Err(format!("{id} refuses a watcher from {next} on, and is compacted to {compact}"))
+    }
+
+    /// Takes one thing that the server has for this client. False if there is nothing.
+    fn read(&mut self, world: &mut World) -> Checked<bool> {
+        let Some(session) = &self.session else { return Ok(false) };
+        if world.serving(session.node).is_none_or(|(_, life)| life != session.life) {
+            return Ok(false);
+        }
+        let is_history_first = self.draws.percent(50);
+        Ok((is_history_first && self.read_history(world)?)
+            || self.take(world)?
+            || (!is_history_first && self.read_history(world)?))
+    }
+
+    fn take(&mut self, world: &mut World) -> Checked<bool> {
+        let bytes_max = self.draws.log_uniform(1..=20_000);
+        let Some(session) = &mut self.session else { return Ok(false) };
+        if session.is_idle && !session.woken.swap(false, Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let told = session.stream.take(usize::try_from(bytes_max).unwrap_or_default());
+        session.is_idle = told.is_none();
+        match told {
+            Some(Told::Events(watchers, events)) => {
+                for watcher in watchers {
+                    self.hear(world, watcher, &events)?;
+                }
+            }
+            Some(Told::Behind(watcher)) => session.behind.push_back(watcher),
+            None => {
+                self.hear_progress(world)?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads what a watcher has missed, or tells it what was read.
+    fn read_history(&mut self, world: &mut World) -> Checked<bool> {
+        let bytes_max = self.draws.log_uniform(1..=20_000);
+        let Some(session) = &mut self.session else { return Ok(false) };
+        if let Some((watcher, missed)) = session.missed.take() {
+            session.stream.go_on(watcher, &missed);
+            self.hear(world, watcher, &missed.events)?;
+            return Ok(true);
+        }
+        let Some(watcher) = session.behind.pop_front() else { return Ok(false) };
+        let Some((kv, _)) = world.serving(session.node) else { return Ok(false) };
+        match kv.store().read_missed(watcher, usize::try_from(bytes_max).unwrap_or_default()) {
+            Ok(missed) => {
+                session.missed = Some((watcher, missed));
+                world.watchers.counts.read_on += 1;
+            }
+            Err(StoreError::Compacted) => {
+                let (id, compact) = (session.node, kv.compact_revision());
+                let Some(at) = session.ids.remove(&watcher) else { return Ok(true) };
+                let next = self.watchers[at].next;
+                if compact <= next {
+                    return Err(format!(
+                        "{id}, compacted to {compact}, does not say what was after {next}"
+                    ));
+                }
+                session.stream.unwatch(watcher);
+                world.watchers.counts.refused += 1;
+                self.watch(world, at)?;
+            }
+            Err(StoreError::Fatal(fatal)) => world.fail_kv(session.node, &fatal)?,
+            Err(other) => return Err(format!("history is refused to a watcher: {other}")),
+        }
+        Ok(true)
+    }
+
+    /// A watcher is told of events.
+    fn hear(
+        &mut self,
+        world: &mut World,
+        watcher: WatcherId,
+        events: &[Arc<WatchEvent>],
+    ) -> Checked {
+        let Some(session) = &self.session else { return Ok(()) };
+        let Some((kv, _)) = world.serving(session.node) else { return Ok(()) };
+        let Some(&at) = session.ids.get(&watcher) else { return Ok(()) };
+        let Watcher { keys, next } = &mut self.watchers[at];
+        let upto = world.truth.assert_told(keys, (*next, kv.compact_revision()), events)?;
+        *next = upto + 1;
+        world.watchers.counts.events += u64::try_from(events.len()).unwrap_or_default();
+        world.note(Note::Told { node: session.node, client: self.number, upto });
+        Ok(())
+    }
+
+    /// The server may say up to where this client has everything.
+    fn hear_progress(&mut self, world: &World) -> Checked {
+        let takes_note = self.draws.percent(50);
+        let Some(session) = &self.session else { return Ok(()) };
+        let Some(upto) = session.stream.synced() else { return Ok(()) };
+        for &at in session.ids.values() {
+            let Watcher { keys, next } = &mut self.watchers[at];
+            world.truth.assert_nothing_between(keys, (*next, upto))?;
+            if takes_note {
+                *next = (upto + 1).max(*next);
+            }
+        }
+        Ok(())
+    }
+
+    /// Hears all that there is, where it is or at another server.
+    fn finish(&mut self, world: &mut World) -> Checked {
+        let has_all = |world: &World, id: NodeId| {
+            world.serving(id).is_some()
+                && world.status(id).is_some_and(|status| status.applied == world.committed_index())
+        };
+        self.maybe_leave(world);
+        if self.session.as_ref().is_none_or(|session| !has_all(world, session.node)) {
+            let Some(id) = world.node_ids().find(|&id| has_all(world, id)) else { return Ok(()) };
+            self.connect(world, id)?;
+        }
+        while self.read(world)? {}
+        let all = |watcher: &Watcher| {
+            world.truth.assert_nothing_between(&watcher.keys, (watcher.next, i64::MAX))
+        };
+        self.watchers.iter().try_for_each(all)
+    }
+}

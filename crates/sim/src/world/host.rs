@@ -1,0 +1,429 @@
+//! What carries out the actions of a node: the counterpart of production's threads and sockets.
+//!
+//! What is to be done the [`kontiki::host::Node`] decides, as in production; here it takes the
+//! time that the seed says, and is judged.
+
+pub(crate) mod apply;
+mod compare;
+mod kv;
+mod log_writer;
+mod members;
+pub(crate) mod snapshots;
+mod start;
+
+use std::time::Duration;
+
+use kontiki::{
+    Answer, Event, Fault,
+    host::{ApplyJob, LogJob, NodeAction},
+};
+use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
+
+use crate::{
+    check::{
+        model::command_of,
+        requests::{Ask, Outcome},
+    },
+    report::trace::{Detail, Fate, How, Note, Summary, Undelivered},
+    world::{
+        Checked, World, encode,
+        machine::SimMachine,
+        network::{Arrivals, nanos},
+        node::{Asked, Happening, NO_MESSAGE, Node, Process},
+        place,
+        rng::Stream,
+    },
+};
+
+impl World {
+    pub(crate) fn node(&self, id: NodeId) -> &Node {
+        &self.nodes[place(id)]
+    }
+
+    pub(crate) fn node_mut(&mut self, id: NodeId) -> &mut Node {
+        &mut self.nodes[place(id)]
+    }
+
+    pub(crate) fn process(&mut self, id: NodeId) -> Checked<&mut Process> {
+        self.nodes[place(id)].process.as_mut().ok_or_else(|| format!("{id} is down"))
+    }
+
+    pub(crate) fn life(&self, id: NodeId) -> u64 {
+        self.node(id).process.as_ref().map_or(0, |process| process.life)
+    }
+
+    /// A count that is never used twice for this node: a key of decisions.
+    pub(crate) fn count(&mut self, id: NodeId) -> u64 {
+        let node = self.node_mut(id);
+        node.other_count += 1;
+        node.other_count
+    }
+
+    /// Something happens to a node: at once, later if it is paused, never if it is meant for a
+    /// process that is gone.
+    pub(crate) fn happen(&mut self, id: NodeId, what: Happening) -> Checked {
+        let life = self.life(id);
+        if life == 0 {
+            if let Happening::Arrives { from, number, .. } = what {
+                self.note_undelivered(from, id, number, Undelivered::Down);
+            }
+            return Ok(());
+        }
+        if what.life().is_some_and(|meant| meant != life) {
+            return Ok(());
+        }
+        if let Some(held) = &mut self.node_mut(id).held {
+            held.push(what);
+            return Ok(());
+        }
+        self.take(id, what)?;
+        self.finish(id)?;
+        self.check_overdue()
+    }
+
+    /// All that has come while the node was paused is taken in, and only then acted upon.
+    pub(crate) fn happen_at_once(&mut self, id: NodeId, held: Vec<Happening>) -> Checked {
+        let life = self.life(id);
+        for what in held {
+            if what.life().is_none_or(|meant| meant == life) {
+                self.take(id, what)?;
+            }
+        }
+        self.finish(id)
+    }
+
+    fn take(&mut self, id: NodeId, what: Happening) -> Checked {
+        match what {
+            Happening::Arrives { from, store, bytes, number } => {
+                if !self.network.delivers(from, id) {
+                    self.note_undelivered(from, id, number, Undelivered::Cut);
+                    return Ok(());
+                }
+                if !self.meet(id, from, store)? {
+                    self.note_undelivered(from, id, number, Undelivered::Stranger);
+                    return Ok(());
+                }
+                self.recorder.borrow_mut().bytes(&bytes);
+                if let Ok(hashes) = kontiki::codec::decode_hashes(bytes.clone()) {
+                    self.process(id)?.node.on_hashes(from, hashes);
+                    return Ok(());
+                }
+                let message = kontiki::codec::decode(bytes)
+                    .map_err(|error| format!("{id} cannot read a message of {from}: {error}"))?;
+                let envelope = Envelope { to: id, message };
+                self.note(Note::Delivered(Summary::new(number, from, &envelope)));
+                self.handle_message(id, from, envelope.message)
+            }
+            Happening::Event { event, .. } => self.handle(id, event),
+            Happening::Asked { number, asked, .. } => self.on_asked(id, number, asked),
+            Happening::Timer { .. } => {
+                let now = self.now;
+                self.process(id)?.timer.take_if(|timer| *timer <= now);
+                Ok(())
+            }
+            Happening::Synced { .. } => self.step_log(id),
+            Happening::Applied { .. } => self.on_applied(id),
+            Happening::StoredRead { read, .. } => self.on_stored_read(id, *read),
+            Happening::FillSpare { .. } => self.on_fill_spare(id),
+            Happening::RetryWrite { .. } => {
+                self.process(id)?.is_retrying_write = false;
+                self.maybe_step_log(id)
+            }
+            Happening::StoreFlush { .. } => self.on_store_flush(id),
+            Happening::RetryRestore { .. } => self.on_retry_restore(id),
+            Happening::LeaseLook { .. } => self.on_lease_look(id),
+            Happening::SnapshotMade { .. } => self.on_snapshot_made(id),
+            Happening::BulkSilence { connection, heard, .. } => {
+                self.on_bulk_silence(id, connection, heard)
+            }
+            Happening::BulkWritten { connection, .. } => self.on_bulk_written(id, connection),
+            Happening::Bulk { from, bulk } => self.on_bulk(id, from, *bulk),
+        }
+    }
+
+    pub(crate) fn handle(&mut self, id: NodeId, event: Event) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        process.node.handle(process.clock.at(now), event);
+        Ok(())
+    }
+
+    pub(crate) fn on_asked(&mut self, id: NodeId, number: u64, asked: Asked) -> Checked {
+        let (now, timeout) = (self.now, self.setup.request_timeout);
+        let process = self.process(id)?;
+        let (now, node) = (process.clock.at(now), &mut process.node);
+        match asked {
+            Asked::Propose { command, is_session } => {
+                node.ask(now, number, |id, deadline| Event::Propose {
+                    id,
+                    command,
+                    is_session,
+                    deadline,
+                });
+            }
+            Asked::Read(mode) => {
+                node.ask(now, number, |id, deadline| Event::Read { id, mode, deadline });
+            }
+            Asked::Change(change) => {
+                node.ask(now, number, |id, deadline| Event::ChangeMembership {
+                    id,
+                    change,
+                    deadline,
+                });
+            }
+            Asked::ChangeAndWait(change) => {
+                node.change_and_wait(now, number, change, timeout);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whoever hears of a higher term is in it (§5.1). Only a request for a vote may be ignored,
+    /// by those who are loyal to a leader (thesis §4.2.3).
+    fn handle_message(&mut self, id: NodeId, from: NodeId, message: Message) -> Checked {
+        let term = message.term;
+        let is_vote = matches!(message.body, Body::RequestVote(_));
+        self.handle(id, Event::Message { from, message })?;
+        let state = self.process(id)?.node.status().soft_state;
+        if !is_vote && state.term < term && state.role != Role::Stopped {
+            return Err(format!("{id} stays in term {} after a message of {term}", state.term));
+        }
+        Ok(())
+    }
+
+    /// Asks the node what is to be done, checks it, does it, and sets its timer.
+    pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let mut actions = Vec::new();
+        let process = self.process(id)?;
+        process.node.poll(process.clock.at(now), &mut actions);
+        // What is written is known before anything is judged, and what breaks a rule is noted
+        // before it does: a picture shows it.
+        for action in &actions {
+            match action {
+                NodeAction::Log(LogJob::Write(LogWrite { batch, .. })) => {
+                    let state = self.process(id)?.node.status().soft_state;
+                    let leads = (state.role == Role::Leader).then_some(state.term);
+                    let note = Note::wrote(id, batch);
+                    self.recorder.borrow_mut().note_with(note, Detail::Write(batch));
+                    self.ledger.on_write(id, batch, leads)?;
+                }
+                NodeAction::SoftState(state) => self.note(Note::became(id, *state)),
+                _ => {}
+            }
+        }
+        self.observe(id)?;
+        for action in actions {
+            self.carry_out(id, action)?;
+        }
+        self.assert_answered(id)?;
+        self.assert_no_conflict(id)?;
+        self.set_timer(id)
+    }
+
+    fn observe(&mut self, id: NodeId) -> Checked {
+        let process = self.nodes[place(id)].process.as_ref();
+        let Some(process) = process else { return Ok(()) };
+        let (now, status) = (self.now, process.node.status());
+        let lease = status.lease_until.map(|until| process.clock.when(until));
+        let commits = self.ledger.is_ahead(&status);
+        if commits {
+            self.note(Note::Committed { node: id, upto: status.commit_index });
+        }
+        self.ledger.observe(&status)?;
+        self.observe_lease(id, lease.filter(|&until| now < until))?;
+        if commits {
+            for entry in self.ledger.take_newly_committed() {
+                self.commit_times.push(self.now);
+                self.truth.commit(&entry)?;
+                if let Some(command) = command_of(&entry) {
+                    self.requests.on_committed(command.request, entry.id)?;
+                    self.committed_commands.push(command.request);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn set_timer(&mut self, id: NodeId) -> Checked {
+        let (now, lateness) = (self.now, nanos(self.setup.timer_lateness));
+        let count = self.count(id);
+        let late = match lateness {
+            0 => 0,
+            _ => self.dice.below(lateness, Stream::Timer, id.get(), count),
+        };
+        let process = self.process(id)?;
+        let Some(deadline) = process.node.next_deadline() else { return Ok(()) };
+        let when = process.clock.when(deadline).max(now);
+        // A later timer is left alone: when it fires it looks at the deadline of then.
+        if process.timer.is_none_or(|timer| when < timer) {
+            process.timer = Some(when);
+            let life = process.life;
+            self.schedule(when + late, id, Happening::Timer { life });
+        }
+        Ok(())
+    }
+
+    fn check_overdue(&self) -> Checked {
+        let now = self.now();
+        self.requests.overdue(now, |id| {
+            let node = self.node(id);
+            node.held.is_some() || now < node.resumed + Duration::from_secs(3)
+        })
+    }
+
+    // ------------------------------------------------------------------------- actions
+
+    fn carry_out(&mut self, id: NodeId, action: NodeAction<SimMachine, u64>) -> Checked {
+        match action {
+            NodeAction::Send(envelope) => self.send(id, &envelope),
+            NodeAction::ReadStored(read) => {
+                let delay = self.stored_read_delay(id);
+                let (life, read) = (self.life(id), Box::new(read));
+                self.schedule(self.now + delay, id, Happening::StoredRead { life, read });
+                Ok(())
+            }
+            NodeAction::Log(job) => {
+                if let LogJob::Purge(upto) = &job {
+                    self.process(id)?.purge_asked = upto.index;
+                }
+                self.submit_log(id, job)
+            }
+            NodeAction::Apply(job) => {
+                if let ApplyJob::Apply { what, waiters } = &job {
+                    self.judge_apply(id, what, waiters)?;
+                }
+                self.submit_apply(id, job)
+            }
+            NodeAction::SendSnapshot(transfer) => self.begin_transfer(id, transfer),
+            NodeAction::CancelSnapshot { to, session } => self.cancel_transfer(id, to, session),
+            NodeAction::TellHashes(hashes) => self.tell_hashes(id, &hashes),
+            NodeAction::SettleSnapshots(durable) => {
+                self.process(id)?.snapshots.settle(durable);
+                Ok(())
+            }
+            NodeAction::Membership(at, membership) => self.on_membership(id, at, membership),
+            NodeAction::SoftState(_) => Ok(()), // noted before anything was judged
+            NodeAction::Respond { waiter, at, reply, .. } => self.on_reply(id, waiter, at, &reply),
+            NodeAction::Answer { waiter, answer, .. } => self.answer(id, waiter, answer),
+            NodeAction::Unfinished { waiter, at, .. } => {
+                self.answer(id, waiter, Answer::Unknown { at: Some(at) })
+            }
+            NodeAction::SnapshotMade { .. } => Ok(()),
+            // The process exits soon.
+            NodeAction::Stop(Fault::Log(error)) if self.process(id)?.log.has_failed() => {
+                if !self.node(id).disk.has_failed() {
+                    return Err(format!(
+                        "{id} takes its disk for broken, which it is not: {error}"
+                    ));
+                }
+                self.note(Note::WriteFailed { node: id });
+                Ok(())
+            }
+            NodeAction::Stop(Fault::Diverged { at }) => self.judge_diverged(id, at),
+            NodeAction::Stop(fault) => self.on_apply_fault(id, &fault),
+        }
+    }
+
+    pub(crate) fn send(&mut self, id: NodeId, envelope: &Envelope) -> Checked {
+        self.ledger.on_send(id, envelope)?;
+        let bytes = encode(&envelope.message);
+        let store = self.process(id)?.store;
+        let node = self.node_mut(id);
+        node.counts.messages += 1;
+        node.counts.bytes += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        if self.nodes.len() <= place(envelope.to) {
+            return Ok(()); // named by a membership, and not set up yet
+        }
+        let Envelope { to, message } = envelope;
+        let arrivals = self.network.send(self.now, id, *to, message, bytes.len());
+        self.messages += 1;
+        let number = self.messages;
+        let message = Summary::new(number, id, envelope);
+        let (fate, times) = match arrivals {
+            Arrivals::Full => return self.refuse_to_send(id, envelope),
+            Arrivals::None => (Fate::Lost, [None, None]),
+            Arrivals::Once(at) => (Fate::Travels, [Some(at), None]),
+            Arrivals::Twice(first, second) => (Fate::Twice, [Some(first), Some(second)]),
+        };
+        self.note(Note::Sent { message, fate });
+        if times == [None, None] {
+            self.maybe_give_back(id, envelope);
+        }
+        for at in times.into_iter().flatten() {
+            self.schedule(
+                at,
+                envelope.to,
+                Happening::Arrives { from: id, store, bytes: bytes.clone(), number },
+            );
+        }
+        Ok(())
+    }
+
+    fn note_undelivered(&self, from: NodeId, to: NodeId, number: u64, why: Undelivered) {
+        if number != NO_MESSAGE {
+            self.note(Note::Undelivered { from, to, number, why });
+        }
+    }
+
+    /// A transport without a connection knows that it has not sent a message, and may say so.
+    fn maybe_give_back(&mut self, id: NodeId, envelope: &Envelope) {
+        if self.setup.given_back == 0 {
+            return;
+        }
+        let count = self.count(id);
+        if self.dice.chance(self.setup.given_back, Stream::Unreachable, id.get(), count) {
+            let delay = self.small_delay(id, Stream::Unreachable);
+            let (life, event) = (self.life(id), Event::NotSent(envelope.clone()));
+            self.given_back += 1;
+            self.schedule(self.now + delay, id, Happening::Event { life, event });
+        }
+    }
+
+    fn answer(&mut self, id: NodeId, number: u64, answer: Answer) -> Checked {
+        let now = self.now();
+        let how = match answer {
+            Answer::ReadReady { index } => {
+                let ask = self.requests.get(number).map(|request| &request.ask);
+                let Some(&Ask::Read { key }) = ask else {
+                    return Err(format!("{id} answers #{number} with a read: {ask:?}"));
+                };
+                let process = self.process(id)?;
+                let applied = process.applied();
+                let value = match process.applier.machine().value(key) {
+                    Ok(value) => value,
+                    Err(fatal) => {
+                        self.requests.close(id, now, number, Outcome::Unknown)?;
+                        return self.fail_kv(id, &fatal);
+                    }
+                };
+                self.truth.assert_read(applied, key, value.as_deref())?;
+                self.requests.on_read(id, now, number, (index, applied), value)?
+            }
+            Answer::MembershipChanged { at, membership } => {
+                self.requests.on_changed(id, now, number, (at, &membership))?;
+                self.ledger.assert_committed_membership(id, at, &membership)?;
+                How::Applied(at)
+            }
+            Answer::Rejected(why) => {
+                self.requests.close(id, now, number, Outcome::Rejected(why))?;
+                How::Rejected
+            }
+            Answer::Superseded { .. } => {
+                self.requests.close(id, now, number, Outcome::Superseded)?;
+                How::Superseded
+            }
+            Answer::Unknown { .. } => {
+                self.requests.close(id, now, number, Outcome::Unknown)?;
+                How::Unknown
+            }
+        };
+        self.note(Note::Answered { node: id, request: number, how });
+        Ok(())
+    }
+
+    pub(crate) fn small_delay(&mut self, id: NodeId, stream: Stream) -> u64 {
+        let count = self.count(id);
+        self.dice.below(nanos(Duration::from_millis(2)), stream, id.get(), count)
+    }
+}

@@ -1,0 +1,328 @@
+//! The apply thread: the worker that production runs, and the time that it takes between its jobs.
+//! What the worker has done is judged after each.
+
+use std::{
+    mem,
+    ops::RangeInclusive,
+    sync::{Mutex, PoisonError},
+};
+
+use kontiki::{
+    Fault, LogFailure, LogReader, RequestId,
+    host::{ApplyEvent, ApplyJob, Frozen, Reply},
+    with_causes,
+};
+use kontiki_raft::{Apply, Entry, EntryId, Index, NodeId, SnapshotMeta};
+use kontiki_store::Fatal;
+
+use crate::{
+    report::trace::Note,
+    world::{
+        Checked, World, genesis,
+        machine::{MachineKind, SimMachine, SimSnapshot, Step},
+        network::nanos,
+        node::{Happening, Saved},
+        rng::Stream,
+    },
+};
+
+/// How much of the log is read at once to be applied.
+const APPLY_BYTES: usize = 64 * 1024;
+
+/// Reads the log for the state machine, and keeps what was read until the ledger has seen it.
+#[derive(Debug)]
+pub(crate) struct WatchedReader {
+    log: kontiki_log::LogReader,
+    read: Mutex<Vec<Entry>>,
+}
+
+impl WatchedReader {
+    pub(crate) fn new(log: kontiki_log::LogReader) -> Self {
+        Self { log, read: Mutex::default() }
+    }
+
+    fn take(&self) -> Vec<Entry> {
+        mem::take(&mut self.read.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl LogReader for WatchedReader {
+    fn read(
+        &self,
+        range: RangeInclusive<Index>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, LogFailure> {
+        let entries = self.log.read(range, bytes_max.min(APPLY_BYTES))?;
+        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        read.extend_from_slice(&entries);
+        Ok(entries)
+    }
+}
+
+impl World {
+    /// The ledger hears what a node is about to apply, and for whom.
+    pub(super) fn judge_apply(
+        &mut self,
+        id: NodeId,
+        what: &Apply,
+        waiters: &[(Index, RequestId)],
+    ) -> Checked {
+        match what {
+            Apply::Entries(entries) => match (entries.first(), entries.last()) {
+                (Some(first), Some(last)) => {
+                    self.ledger.on_apply(id, first.id.index, last.id.index)?;
+                }
+                _ => return Err(format!("{id} applies nothing")),
+            },
+            Apply::Stored(range) => self.ledger.on_apply(id, *range.start(), *range.end())?,
+            Apply::Snapshot(meta) => self.ledger.on_apply_snapshot(id, meta.last)?,
+        }
+        let process = self.process(id)?;
+        let (node, handed) = (&process.node, &mut process.handed);
+        handed.extend(waiters.iter().filter_map(|(at, id)| Some((*at, *node.waiter(*id)?))));
+        Ok(())
+    }
+
+    /// Gives the apply thread a job.
+    pub(super) fn submit_apply(&mut self, id: NodeId, job: ApplyJob<SimMachine>) -> Checked {
+        let process = self.process(id)?;
+        process.to_apply.push_back(job);
+        if process.to_apply.len() == 1 {
+            self.schedule_apply(id);
+        }
+        Ok(())
+    }
+
+    fn schedule_apply(&mut self, id: NodeId) {
+        let node = self.node_mut(id);
+        node.apply_count += 1;
+        let count = node.apply_count;
+        let range = nanos(self.setup.apply.0)..=nanos(self.setup.apply.1);
+        let delay = self.dice.within(&range, Stream::Apply, id.get(), count);
+        let life = self.life(id);
+        self.schedule(self.now + delay, id, Happening::Applied { life });
+    }
+
+    /// The thread has done its next job, or all that waited.
+    pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
+        let count = self.node(id).apply_count;
+        let takes_all = self.dice.chance(500_000, Stream::Apply, !id.get(), count);
+        let process = self.process(id)?;
+        let jobs = if takes_all { process.to_apply.len() } else { 1 };
+        let jobs: Vec<_> = process.to_apply.drain(..jobs.min(process.to_apply.len())).collect();
+        let is_more = !process.to_apply.is_empty();
+        if process.has_failed_store() {
+            return Ok(()); // the process is about to exit
+        }
+        let mut events = Vec::new();
+        for job in jobs {
+            if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &job {
+                entries.iter().try_for_each(|entry| self.ledger.on_applied(id, entry))?;
+            }
+            self.process(id)?.applier.step(job, &mut events);
+        }
+        self.process(id)?.applier.flush(&mut events);
+        self.after_apply(id, events)?;
+        if is_more {
+            self.schedule_apply(id);
+        }
+        Ok(())
+    }
+
+    /// There may be space now for a snapshot that had found none.
+    pub(super) fn on_retry_restore(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        process.is_retrying = false;
+        if process.has_failed_store() {
+            return Ok(());
+        }
+        let mut events = Vec::new();
+        process.applier.retry(&mut events);
+        process.applier.flush(&mut events);
+        self.after_apply(id, events)
+    }
+
+    /// The worker has done something: it is judged, and the node hears of it.
+    fn after_apply(&mut self, id: NodeId, events: Vec<ApplyEvent<u64>>) -> Checked {
+        let process = self.process(id)?;
+        let read = process.apply_reader.take();
+        let steps = mem::take(&mut process.applier.machine_mut().steps);
+        let frozen = process.applier.take_frozen();
+        read.iter().try_for_each(|entry| self.ledger.on_applied(id, entry))?;
+        for Step { at, command, digest } in steps {
+            self.ledger.assert_command(id, at, &command)?;
+            self.truth.assert_digest(id, at.index, digest)?;
+        }
+        self.follow_leases(id)?;
+        let (mut has_failed, mut applied_bytes) = (false, 0);
+        for event in events {
+            match &event {
+                ApplyEvent::Applied { upto, bytes, .. } => {
+                    applied_bytes += bytes;
+                    self.note(Note::Applied { node: id, upto: *upto });
+                    self.maybe_save(id)?;
+                    self.maybe_flush(id)?;
+                }
+                ApplyEvent::Restored { meta, .. } => self.on_restored(id, meta)?,
+                ApplyEvent::Hashed(_) | ApplyEvent::NotFrozen(_) => {}
+                ApplyEvent::Failed(_) => has_failed = true,
+            }
+            let now = self.now;
+            let process = self.process(id)?;
+            process.node.on_apply(process.clock.at(now), event);
+        }
+        if has_failed {
+            return Ok(()); // the process exits soon
+        }
+        self.assert_state(id)?;
+        if let Some(frozen) = frozen {
+            self.on_frozen(id, frozen)?;
+        }
+        self.maybe_retry_restore(id)?;
+        self.maybe_snapshot(id, applied_bytes)
+    }
+
+    /// The state, its sessions and its place in the log are what the committed entries make.
+    pub(super) fn assert_state(&self, id: NodeId) -> Checked {
+        let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
+        let (applier, applied) = (&process.applier, process.applied());
+        if applied != applier.machine().content.applied {
+            return Err(format!("{id} has applied {applied}, and its state machine has not"));
+        }
+        if !applier.machine().is_true() {
+            return Ok(());
+        }
+        self.truth.assert_machine(id, &applier.machine().content)?;
+        match applier.sessions() {
+            Some(sessions) if applied != Index::ZERO => {
+                self.truth.assert_sessions(id, applied, sessions)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        id: NodeId,
+        request: u64,
+        at: EntryId,
+        reply: &Reply<u64>,
+    ) -> Checked {
+        let now = self.now();
+        let how = match *reply {
+            Reply::Response(effect) => {
+                self.requests.on_applied(id, now, request, (at, Index(effect)))?
+            }
+            Reply::Opened(session) => self.requests.on_opened(id, now, request, session, at)?,
+            Reply::Refused(why) => self.requests.on_refused(id, now, request, why, at)?,
+            Reply::Closed => return Err(format!("{id} closes a session, and nobody asked")),
+        };
+        self.note(Note::Answered { node: id, request, how });
+        Ok(())
+    }
+
+    /// Whoever waited for an entry that is applied has its answer.
+    pub(super) fn assert_answered(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        if process.has_failed_store() {
+            return Ok(());
+        }
+        let upto = process.applied();
+        let count = process.handed.partition_point(|(index, _)| *index <= upto);
+        let done: Vec<_> = process.handed.drain(..count).collect();
+        let is_open = |(_, request): &&(Index, u64)| {
+            self.requests.get(*request).is_none_or(|request| request.outcome.is_none())
+        };
+        match done.iter().find(is_open) {
+            Some((index, request)) => {
+                Err(format!("{id} has applied {index}, and does not answer #{request}"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The whole state was replaced by that of a snapshot.
+    fn on_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
+        let last = meta.last;
+        self.node_mut(id).kv_is_lost = false;
+        if self.setup.machine == MachineKind::Store {
+            self.node_mut(id).kv_durable = last.index;
+            self.audit_running(id)?;
+        }
+        self.save(id)?;
+        self.snapshots.installed += 1;
+        self.note(Note::Restored { node: id, last });
+        self.note_restored(id, meta)
+    }
+
+    /// The state machine has failed. Only the disk under its store may be to blame.
+    pub(super) fn on_apply_fault(&mut self, id: NodeId, fault: &Fault) -> Checked {
+        let source = match fault {
+            Fault::Machine { source, .. } | Fault::Restore { source, .. } => source.get_ref(),
+            _ => None,
+        };
+        match source.and_then(|source| source.downcast_ref::<Fatal>()) {
+            Some(fatal) => self.fail_kv(id, fatal),
+            None => Err(format!("{id} stops: {}", with_causes(fault))),
+        }
+    }
+
+    /// A snapshot that has found no space is tried again, as the worker says.
+    fn maybe_retry_restore(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        let Some(pause) = process.applier.retry_after().filter(|_| !process.is_retrying) else {
+            return Ok(());
+        };
+        process.is_retrying = true;
+        let life = process.life;
+        self.schedule(now + nanos(pause), id, Happening::RetryRestore { life });
+        Ok(())
+    }
+
+    /// A durable state machine saves itself now and then; up to there it will be known after a
+    /// crash.
+    fn maybe_save(&mut self, id: NodeId) -> Checked {
+        let count = self.count(id);
+        if self.dice.chance(200_000, Stream::Checkpoint, id.get(), count) {
+            self.save(id)?;
+        }
+        Ok(())
+    }
+
+    /// The state and the client sessions are saved in one.
+    pub(super) fn save(&mut self, id: NodeId) -> Checked {
+        if self.setup.machine == MachineKind::Durable {
+            let applier = &mut self.process(id)?.applier;
+            let content = applier.machine().content.clone();
+            applier.machine_mut().saved = Some(content.applied);
+            let sessions = applier.sessions().cloned();
+            self.node_mut(id).saved = Saved { content, sessions };
+        }
+        Ok(())
+    }
+
+    /// A frozen state is written to a file, beside everything else.
+    fn on_frozen(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
+        let meta = &frozen.meta;
+        let committed = self.ledger.snapshot_meta(meta.last.index);
+        if committed.as_ref() != Some(meta) && !self.is_from_invitation(id, meta, committed) {
+            return Err(format!("{id} saves {meta:?}, which nothing committed stands for"));
+        }
+        self.write_snapshot(id, frozen)
+    }
+
+    /// Whether a server that was added has not applied any membership yet: until then it goes by
+    /// the one that it was told when it joined, which is newer than its place in the log.
+    fn is_from_invitation(
+        &self,
+        id: NodeId,
+        meta: &SnapshotMeta,
+        committed: Option<SnapshotMeta>,
+    ) -> bool {
+        let first = genesis(self.setup.nodes);
+        self.setup.nodes < id.get()
+            && committed.is_some_and(|c| c.last == meta.last && *c.membership == first)
+            && self.node(id).genesis.as_ref() == Some(&*meta.membership)
+    }
+}

@@ -1,0 +1,97 @@
+//! Whether all nodes have come to the same state, as they find it themselves. Nobody may be told
+//! that it has diverged when it has not.
+
+use std::sync::Arc;
+
+use kontiki::{AppliedHash, codec::encode_hashes, host::remove_snapshots};
+use kontiki_raft::{Bytes, Index, NodeId};
+
+use super::kv::kv_dir;
+use crate::{
+    report::trace::Failure,
+    world::{
+        Checked, World, kv,
+        machine::{Flip, MachineKind},
+        network::nanos,
+        node::{Happening, NO_MESSAGE, Saved},
+        place,
+        rng::Stream,
+    },
+};
+
+/// Entries between two hashes: a world has hundreds, not millions.
+pub(super) const WINDOW: u64 = 16;
+
+impl World {
+    pub(super) fn assert_no_conflict(&mut self, id: NodeId) -> Checked {
+        match self.process(id)?.node.comparison().conflict() {
+            None => Ok(()),
+            Some(at) => Err(format!("{id} finds that the members differ at {at}, and they do not")),
+        }
+    }
+
+    /// A node has found that its state is not that of the others at this index.
+    pub(super) fn judge_diverged(&mut self, id: NodeId, at: Index) -> Checked {
+        if self.process(id)?.applier.machine().flip != Flip::Done {
+            return Err(format!("{id} finds that it has diverged at {at}, and it has not"));
+        }
+        self.node_mut(id).has_diverged = true;
+        Ok(())
+    }
+
+    /// The state machine of this node will apply a command as another one.
+    pub(crate) fn flip(&mut self, id: NodeId) {
+        if let Some(process) = &mut self.node_mut(id).process {
+            process.applier.machine_mut().flip = Flip::Next;
+        }
+    }
+
+    /// Whether this node has found that its state is not that of the others.
+    pub(crate) fn has_diverged(&self, id: NodeId) -> bool {
+        self.node(id).has_diverged
+    }
+
+    /// What becomes of a node that has diverged: it stops, and has its log and no state.
+    ///
+    /// # Errors
+    ///
+    /// When its disk does not do what is asked of it.
+    pub(crate) fn set_state_aside(&mut self, id: NodeId) -> Result<(), Failure> {
+        let snapshots = self.node(id).process.as_ref().map(|process| process.snapshots.clone());
+        if let Some(snapshots) = snapshots {
+            remove_snapshots(&snapshots);
+        }
+        self.stop(id);
+        let disk = Arc::clone(&self.node(id).disk);
+        if self.setup.machine == MachineKind::Store {
+            let removed = kv::remove(&disk, &kv_dir(id));
+            removed.map_err(|error| self.failure(format!("the store of {id} stays: {error}")))?;
+        }
+        let node = self.node_mut(id);
+        node.saved = Saved::default();
+        node.kv_durable = Index::ZERO;
+        (node.kv_is_lost, node.has_diverged) = (true, false);
+        Ok(())
+    }
+
+    /// Tells all other members. Some of it is lost.
+    pub(super) fn tell_hashes(&mut self, id: NodeId, hashes: &[AppliedHash]) -> Checked {
+        let process = self.process(id)?;
+        let (store, members) = (process.store, process.node.status().membership.replicas());
+        let mut encoded = Vec::new();
+        encode_hashes(hashes, &mut encoded);
+        let bytes = Bytes::from(encoded);
+        for to in members.into_iter().filter(|to| *to != id) {
+            let (loss, delay) = (self.network.settings.loss, self.network.settings.delay);
+            let (key, now) = (id.get() << 16 | to.get(), self.now);
+            if place(to) < self.nodes.len() && !self.dice.chance(loss, Stream::Hashes, key, now) {
+                let range = nanos(delay.0)..=nanos(delay.1);
+                let at = now + self.dice.within(&range, Stream::Hashes, !key, now);
+                let bytes = bytes.clone();
+                let number = NO_MESSAGE;
+                self.schedule(at, to, Happening::Arrives { from: id, store, bytes, number });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,236 @@
+//! The store of a node: how it is opened, written out and looked after, and what may become of
+//! it.
+//!
+//! The thread that writes behind the state machine is here an event that comes later. A crash
+//! may come in the middle of what it does: then the first operations of that are done, and the
+//! disk decides what is left of them.
+
+use std::{error::Error, io, iter, path::PathBuf, sync::Arc};
+
+use kontiki::host::{FULL_RETRY, SpaceSource};
+use kontiki_log::LogError;
+use kontiki_raft::{Index, NodeId};
+use kontiki_store::{Fatal, OpenError, StoreOptions};
+
+use crate::{
+    report::trace::Note,
+    world::{
+        Checked, World, data_dir,
+        disk::SimDisk,
+        kv::{self, Kv},
+        machine::{Flip, MachineKind},
+        network::nanos,
+        node::Happening,
+        rng::Stream,
+    },
+};
+
+/// How often in a million the store is read back after it was written out.
+const AUDITS: u64 = 50_000;
+
+/// The operations that a crash lets through, at most, of what was being written.
+const INTERRUPTED_OPS: u64 = 12;
+
+impl World {
+    // ------------------------------------------------------------------------ starting
+
+    /// Opens the store; a damaged one is removed, and opened empty. `None` if there is no room.
+    pub(super) fn open_kv(&mut self, id: NodeId) -> Checked<Option<Kv>> {
+        let disk = Arc::clone(&self.node(id).disk);
+        let is_rotten = std::mem::take(&mut self.node_mut(id).kv_is_rotten);
+        if is_rotten {
+            // Damage at the very end looks like what a crash has torn, and the log has it.
+            self.node_mut(id).kv_durable = Index::ZERO;
+        }
+        let mut opened = self.open_kv_on(id, Arc::clone(&disk));
+        // What is read seldom may be damaged as well.
+        let verified =
+            opened.as_ref().map_or(Ok(()), |kv| if is_rotten { kv.verify() } else { Ok(()) });
+        if verified.is_err() || matches!(opened, Err(OpenError::Damaged { .. })) {
+            let what = match &opened {
+                Err(error) => error.to_string(),
+                Ok(_) => verified.err().unwrap_or_default(),
+            };
+            if !is_rotten {
+                return Err(format!(
+                    "the store of {id} is damaged, and nobody has done it: {what}"
+                ));
+            }
+            drop(opened);
+            kv::remove(&disk, &kv_dir(id))
+                .map_err(|error| format!("the damaged store of {id} cannot be removed: {error}"))?;
+            self.damaged_stores += 1;
+            opened = self.open_kv_on(id, disk);
+        }
+        match opened {
+            Ok(kv) => Ok(Some(kv)),
+            Err(OpenError::Io { source, .. }) if is_full(&*source) => {
+                // Nothing has been looked at: the next start finds what this one has not.
+                self.node_mut(id).kv_is_rotten = is_rotten;
+                Ok(None)
+            }
+            Err(error) => Err(format!("the store of {id} does not open: {error}")),
+        }
+    }
+
+    fn open_kv_on(&self, id: NodeId, disk: Arc<SimDisk>) -> Result<Kv, OpenError> {
+        let secret = self.dice.roll(Stream::Process, id.get(), u64::MAX);
+        let options = StoreOptions {
+            secret,
+            background: false,
+            pending_bytes_max: usize::MAX,
+            ..self.setup.store.clone()
+        };
+        let kv = Kv::open(disk, &kv_dir(id), options)?;
+        kv.store().set_watch_bytes_max(self.setup.watch_bytes_max);
+        Ok(kv)
+    }
+
+    /// Reads all of a store back and compares it with what is true.
+    fn audit_kv(&mut self, id: NodeId, kv: &Kv) -> Checked {
+        let unreadable = |fatal: Fatal| format!("the store of {id} cannot be read: {fatal}");
+        let applied = kv.applied();
+        self.truth.assert_machine(id, &kv.machine().map_err(unreadable)?)?;
+        let history = kv.history().map_err(unreadable)?;
+        let bounds = (kv.compact_revision(), kv.revision());
+        self.truth.assert_history(id, applied.index, bounds, &history)?;
+        let (oldest, newest) = (bounds.0.max(1), bounds.1);
+        let count = self.count(id);
+        let span = u64::try_from(newest - oldest).unwrap_or_default() + 1;
+        let back = self.dice.below(span, Stream::Checkpoint, id.get(), count);
+        let revision = newest - i64::try_from(back).unwrap_or_default();
+        let all = kv.all_at(revision).map_err(unreadable)?;
+        self.truth.assert_all_at(id, revision, &all)?;
+        self.store_audits += 1;
+        Ok(())
+    }
+
+    /// What the store would be after a crash: `disk` is a copy.
+    pub(super) fn audit_kv_on(&mut self, id: NodeId, disk: Arc<SimDisk>) -> Checked {
+        let (is_rotten, durable) = (self.node(id).kv_is_rotten, self.node(id).kv_durable);
+        if self.setup.machine != MachineKind::Store || is_rotten {
+            return Ok(());
+        }
+        let kv = self
+            .open_kv_on(id, disk)
+            .map_err(|error| format!("the store of {id} would not open: {error}"))?;
+        if kv.applied().index < durable {
+            let applied = kv.applied();
+            return Err(format!("the store of {id}, durable up to {durable}, would be {applied}"));
+        }
+        self.audit_kv(id, &kv)
+    }
+
+    // ------------------------------------------------------------------------- writing
+
+    /// Something was applied: it will be written out.
+    pub(super) fn maybe_flush(&mut self, id: NodeId) -> Checked {
+        if self.process(id)?.kv().is_none() {
+            return Ok(());
+        }
+        let range = nanos(self.setup.store_flush.0)..=nanos(self.setup.store_flush.1);
+        let count = self.count(id);
+        let delay = self.dice.within(&range, Stream::Checkpoint, !id.get(), count);
+        self.schedule_flush(id, delay)
+    }
+
+    fn schedule_flush(&mut self, id: NodeId, delay: u64) -> Checked {
+        let at = (self.now + delay).max(self.node(id).stalled_until);
+        let process = self.process(id)?;
+        let life = process.life;
+        let Some(kv) = process.kv().filter(|kv| !kv.is_scheduled && !kv.has_failed) else {
+            return Ok(());
+        };
+        kv.is_scheduled = true;
+        self.schedule(at, id, Happening::StoreFlush { life });
+        Ok(())
+    }
+
+    pub(super) fn on_store_flush(&mut self, id: NodeId) -> Checked {
+        let Some(kv) = self.process(id)?.kv() else { return Ok(()) };
+        kv.is_scheduled = false;
+        if kv.has_failed {
+            return Ok(());
+        }
+        let flushed = kv.flush().and_then(|is_full| Ok((is_full, kv.upkeep()?)));
+        let (is_full, is_busy) = match flushed {
+            Ok(flushed) => flushed,
+            Err(fatal) => return self.fail_kv(id, &fatal),
+        };
+        let durable = kv.durable_applied();
+        let node = self.node_mut(id);
+        node.kv_durable = node.kv_durable.max(durable);
+        self.store_flushes += 1;
+        self.set_space(id, SpaceSource::Machine, is_full)?;
+        if is_full {
+            self.schedule_flush(id, nanos(FULL_RETRY))?;
+        } else if is_busy {
+            let delay = self.small_delay(id, Stream::Checkpoint);
+            self.schedule_flush(id, delay)?;
+        }
+        let count = self.count(id);
+        if self.dice.chance(AUDITS, Stream::Checkpoint, id.get(), count) {
+            return self.audit_running(id);
+        }
+        Ok(())
+    }
+
+    pub(super) fn audit_running(&mut self, id: NodeId) -> Checked {
+        // Taken out so that the world can look at it.
+        let machine = self.process(id)?.applier.machine_mut();
+        if machine.flip == Flip::Done {
+            return Ok(());
+        }
+        let Some(kv) = machine.kv.take() else { return Ok(()) };
+        let audited = self.audit_kv(id, &kv);
+        self.process(id)?.applier.machine_mut().kv = Some(kv);
+        audited
+    }
+
+    /// The store has failed, and the process exits soon. Only the disk may be to blame.
+    pub(crate) fn fail_kv(&mut self, id: NodeId, fatal: &Fatal) -> Checked {
+        if let Fatal::Corrupt { .. } = fatal {
+            return Err(format!("the store of {id} is damaged, and nobody has done it: {fatal}"));
+        }
+        self.note(Note::WriteFailed { node: id });
+        if let Some(kv) = self.process(id)?.kv() {
+            kv.has_failed = true;
+        }
+        Ok(())
+    }
+
+    /// A process ends, by chance in the middle of what it writes out.
+    pub(crate) fn interrupt(&mut self, id: NodeId) {
+        if self.setup.machine != MachineKind::Store {
+            return;
+        }
+        let count = self.count(id);
+        let Some(process) = &self.node(id).process else { return };
+        let kv = process.applier.machine().kv.as_ref();
+        let Some(kv) = kv.filter(|kv| !kv.has_failed) else { return };
+        if self.dice.chance(500_000, Stream::Crash, !id.get(), count) {
+            let ops = self.dice.below(INTERRUPTED_OPS, Stream::Crash, id.get(), !count);
+            let disk = &self.node(id).disk;
+            disk.halt_after(disk.ops() + ops);
+            // Nobody hears how it went.
+            let mut is_busy = kv.flush().is_ok();
+            while is_busy {
+                is_busy = kv.upkeep().unwrap_or(false);
+            }
+        }
+    }
+}
+
+pub(super) fn kv_dir(id: NodeId) -> PathBuf {
+    data_dir(id).join("store")
+}
+
+/// Whether a full disk is behind an error.
+pub(super) fn is_full(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = iter::successors(Some(error), |&error| error.source());
+    causes.any(|cause| {
+        let kind = cause.downcast_ref().map(io::Error::kind);
+        kind == Some(io::ErrorKind::StorageFull)
+            || matches!(cause.downcast_ref(), Some(LogError::NoSpace { .. }))
+    })
+}

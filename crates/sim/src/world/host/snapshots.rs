@@ -1,0 +1,575 @@
+//! Snapshots: the transfers that production runs, over the world's disks and links.
+//!
+//! A transfer has a connection: its bytes arrive in order, and when some are lost nothing comes
+//! after them. Each end takes a connection that is silent for too long for broken.
+
+use std::time::Duration;
+
+use kontiki::{
+    Event, Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
+    StateMachine as _,
+    host::{
+        DirSnapshots, Frozen,
+        transfer::{
+            IncomingTransfer, Offered, OutgoingTransfer, ReceiveSlot, Received, SinkJob, SlotEntry,
+            TransferError, last_frame,
+        },
+    },
+};
+use kontiki_log::SnapshotFileWriter;
+use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Term};
+
+use crate::{
+    report::trace::Note,
+    world::{
+        Checked, World,
+        machine::{MachineKind, SimSnapshot},
+        network::nanos,
+        node::{Happening, Process},
+        place,
+        rng::Stream,
+    },
+};
+
+/// An end that hears nothing for so long takes the connection for broken.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The snapshots of a process that are being written, sent and received.
+#[derive(Debug, Default)]
+pub(crate) struct Shipping {
+    /// How many commands were applied when the last one was asked for or frozen.
+    commands_at: u64,
+    /// How many bytes were applied since.
+    applied_bytes: u64,
+    making: Option<(SnapshotFileWriter, Frozen<SimSnapshot>)>,
+    outgoing: Vec<Outgoing>,
+    slot: ReceiveSlot,
+    incoming: Option<Incoming>,
+}
+
+impl Shipping {
+    pub(crate) fn new(commands_at: u64) -> Self {
+        Self { commands_at, ..Self::default() }
+    }
+}
+
+/// Nobody waits for a snapshot that the world asks for.
+const NOBODY: u64 = u64::MAX;
+
+#[derive(Debug)]
+struct Outgoing {
+    to: NodeId,
+    session: Session,
+    term: Term,
+    last: EntryId,
+    transfer: OutgoingTransfer,
+    source: Box<dyn SnapshotSource>,
+    connection: Connection,
+}
+
+#[derive(Debug)]
+struct Incoming {
+    from: NodeId,
+    entry: SlotEntry,
+    meta: SnapshotMeta,
+    transfer: IncomingTransfer,
+    sink: Box<dyn SnapshotSink>,
+    /// With the disk.
+    job: Option<SinkJob>,
+    connection: Connection,
+}
+
+/// One end of a connection.
+#[derive(Debug)]
+struct Connection {
+    number: u64,
+    received: Received,
+    /// How often something was heard.
+    heard: u64,
+    /// Something that was sent to this end is lost, and so is all after it.
+    is_deaf: bool,
+    /// Something that this end has sent is lost, and so is all after it.
+    is_broken: bool,
+}
+
+impl Connection {
+    fn new(number: u64) -> Self {
+        Self { number, received: Received::default(), heard: 0, is_deaf: false, is_broken: false }
+    }
+}
+
+/// What travels on the connection of this number.
+#[derive(Clone, Debug)]
+pub(crate) struct Bulk {
+    pub(crate) connection: u64,
+    pub(crate) what: BulkPart,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum BulkPart {
+    /// The first bytes of whoever has made the connection.
+    Open(Vec<u8>),
+    /// Later ones.
+    ToReceiver(Vec<u8>),
+    ToSender(Vec<u8>),
+    /// The other end is gone.
+    Closed,
+}
+
+impl Bulk {
+    /// What it takes of a link, in about.
+    fn byte_len(&self) -> usize {
+        const HEAD_BYTES: usize = 64;
+        match &self.what {
+            BulkPart::Open(bytes) | BulkPart::ToReceiver(bytes) | BulkPart::ToSender(bytes) => {
+                HEAD_BYTES + bytes.len()
+            }
+            BulkPart::Closed => HEAD_BYTES,
+        }
+    }
+}
+
+impl World {
+    // -------------------------------------------------------------------------- making
+
+    /// The state was replaced by that of a snapshot.
+    pub(super) fn note_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
+        self.process(id)?.shipping.commands_at = self.ledger.commands_at(meta.last.index);
+        Ok(())
+    }
+
+    /// So many bytes were applied. A world may want a snapshot after so many commands, too; and of
+    /// a machine that saves itself one is made for who asks.
+    pub(super) fn maybe_snapshot(&mut self, id: NodeId, bytes: u64) -> Checked {
+        let (bytes_max, commands_max) = match self.setup.machine {
+            MachineKind::Store => return Ok(()),
+            MachineKind::Memory => (0, self.setup.snapshot_commands),
+            MachineKind::Durable => (self.setup.snapshot_bytes, self.setup.snapshot_commands),
+        };
+        let applied = self.process(id)?.applied();
+        let commands = self.ledger.commands_at(applied);
+        let Process { shipping, node, .. } = self.process(id)?;
+        shipping.applied_bytes += bytes;
+        let is_due = |count, max| 0 < max && max <= count;
+        if is_due(shipping.applied_bytes, bytes_max)
+            || is_due(commands.saturating_sub(shipping.commands_at), commands_max)
+        {
+            (shipping.commands_at, shipping.applied_bytes) = (commands, 0);
+            node.save(NOBODY);
+        }
+        Ok(())
+    }
+
+    /// Somebody asks for a snapshot by hand.
+    pub(crate) fn begin_snapshot(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        if process.applied() == Index::ZERO {
+            return Ok(()); // there is no state yet
+        }
+        process.node.save(NOBODY);
+        self.finish(id)
+    }
+
+    /// Up to here the state is known after a crash, as the files say: what the scheduler says is
+    /// judged by it.
+    pub(super) fn survives_upto(&mut self, id: NodeId) -> Checked<Index> {
+        let process = self.process(id)?;
+        let saved = process.applier.machine().durable_applied().unwrap_or(Index::ZERO);
+        let newest = process.snapshots.newest().map_or(Index::ZERO, |info| info.meta.last.index);
+        // A snapshot that was received counts when it is restored.
+        Ok(saved.max(newest).min(process.applied()))
+    }
+
+    /// The state is frozen, and is written beside everything else.
+    pub(super) fn write_snapshot(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
+        let commands_at = self.ledger.commands_at(frozen.meta.last.index);
+        let process = self.process(id)?;
+        process.shipping.commands_at = commands_at;
+        match process.snapshots.begin(&frozen.meta) {
+            Ok(writer) => process.shipping.making = Some((writer, frozen)),
+            Err(error) => return self.on_snapshot_written(id, Err(error.into())),
+        }
+        let life = process.life;
+        let delay = self.snapshot_delay(id);
+        self.schedule(self.now + delay, id, Happening::SnapshotMade { life });
+        Ok(())
+    }
+
+    fn snapshot_delay(&mut self, id: NodeId) -> u64 {
+        let count = self.count(id);
+        let range = nanos(self.setup.snapshot_time.0)..=nanos(self.setup.snapshot_time.1);
+        self.dice.within(&range, Stream::Snapshot, id.get(), count)
+    }
+
+    pub(super) fn on_snapshot_made(&mut self, id: NodeId) -> Checked {
+        let made = self.process(id)?.shipping.making.take();
+        let Some((mut writer, frozen)) = made else { return Ok(()) };
+        let meta = frozen.meta.clone();
+        let written = frozen.write_to(&mut writer);
+        let finished = written.and_then(|()| Ok(writer.finish().map(drop)?));
+        if finished.is_ok() {
+            self.snapshots.made += 1;
+            self.note(Note::SnapshotMade { node: id, last: meta.last });
+        }
+        self.on_snapshot_written(id, finished.map(|()| meta))
+    }
+
+    /// The snapshot that was taken is durable, or there is none.
+    fn on_snapshot_written(
+        &mut self,
+        id: NodeId,
+        result: std::io::Result<SnapshotMeta>,
+    ) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        process.node.on_snapshot(process.clock.at(now), result);
+        Ok(())
+    }
+
+    // ------------------------------------------------------------------------ sending
+
+    pub(super) fn cancel_transfer(&mut self, id: NodeId, to: NodeId, session: Session) -> Checked {
+        self.drop_outgoing(id, |outgoing| outgoing.to == to && outgoing.session == session)
+    }
+
+    fn drop_outgoing(&mut self, id: NodeId, is_it: impl Fn(&Outgoing) -> bool) -> Checked {
+        let outgoing = &mut self.process(id)?.shipping.outgoing;
+        let ended: Vec<Outgoing> = outgoing.extract_if(.., |outgoing| is_it(outgoing)).collect();
+        for Outgoing { to, session, connection, .. } in ended {
+            self.send_bulk(id, to, connection.number, BulkPart::Closed);
+            self.end_transfer(id, to, session, None)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_transfer(&mut self, id: NodeId, transfer: SnapshotTransfer) -> Checked {
+        let SnapshotTransfer { to, session, term, last } = transfer;
+        self.drop_outgoing(id, |outgoing| outgoing.to == to)?;
+        let process = self.process(id)?;
+        let source = DirSnapshots(process.snapshots.clone()).source(last);
+        let Ok(source) = source else { return self.end_transfer(id, to, session, None) };
+        let transfer = OutgoingTransfer::new(source.offer().clone());
+        let connection = Connection::new(0);
+        let outgoing = Outgoing { to, session, term, last, transfer, source, connection };
+        self.snapshots.sent += 1;
+        self.note(Note::SnapshotOffered { node: id, to, last });
+        self.connect(id, outgoing)
+    }
+
+    /// Makes a connection and offers the snapshot on it.
+    fn connect(&mut self, id: NodeId, mut outgoing: Outgoing) -> Checked {
+        let number = (self.count(id) << 8) | id.get();
+        let to = outgoing.to;
+        let offer = outgoing.transfer.connect(outgoing.session, outgoing.term);
+        outgoing.connection = Connection::new(number);
+        self.process(id)?.shipping.outgoing.push(outgoing);
+        self.send_on(id, to, number, BulkPart::Open(offer))?;
+        self.expect_word(id, number, 0)
+    }
+
+    /// The transfer of this connection has ended, or only the connection has.
+    fn on_sender_end(&mut self, id: NodeId, number: u64, error: Option<&TransferError>) -> Checked {
+        let outgoing = &mut self.process(id)?.shipping.outgoing;
+        let Some(at) = outgoing.iter().position(|o| o.connection.number == number) else {
+            return Ok(());
+        };
+        let mut outgoing = outgoing.remove(at);
+        let (to, session) = (outgoing.to, outgoing.session);
+        self.send_bulk(id, to, number, BulkPart::Closed);
+        self.snapshots.broken += 1;
+        if outgoing.transfer.resumes_after(error) {
+            return self.connect(id, outgoing);
+        }
+        self.end_transfer(id, to, session, None)
+    }
+
+    fn end_transfer(
+        &mut self,
+        id: NodeId,
+        to: NodeId,
+        session: Session,
+        sent: Option<EntryId>,
+    ) -> Checked {
+        let life = self.process(id)?.life;
+        let event = Event::SnapshotSent { to, session, sent };
+        self.schedule(self.now, id, Happening::Event { life, event });
+        Ok(())
+    }
+
+    /// What an end has asked the disk for: the next chunk, or none.
+    fn read_chunks(&mut self, id: NodeId, number: u64) -> Checked {
+        loop {
+            let outgoing = &mut self.process(id)?.shipping.outgoing;
+            let Some(outgoing) = outgoing.iter_mut().find(|o| o.connection.number == number) else {
+                return Ok(());
+            };
+            let Some(chunk) = outgoing.transfer.next_read() else { return Ok(()) };
+            let to = outgoing.to;
+            let read = outgoing.source.chunk(chunk);
+            let frame = read.map(|bytes| OutgoingTransfer::chunk_frame(chunk, &bytes));
+            let (is_rotten, next) = (frame.is_err(), outgoing.transfer.on_read(frame));
+            self.snapshots.rotten += u64::from(is_rotten);
+            match next {
+                Ok(None) => {}
+                Ok(Some(frame)) => {
+                    let frame = self.maybe_damage(id, frame);
+                    self.send_on(id, to, number, BulkPart::ToReceiver(frame))?;
+                }
+                Err(error) => return self.on_sender_end(id, number, Some(&error)),
+            }
+        }
+    }
+
+    /// Now and then a bit flips on the way.
+    fn maybe_damage(&mut self, id: NodeId, mut frame: Vec<u8>) -> Vec<u8> {
+        let count = self.count(id);
+        if !self.dice.chance(self.setup.chunk_damage, Stream::Snapshot, !id.get(), count) {
+            return frame;
+        }
+        self.snapshots.damaged += 1;
+        let len = u64::try_from(frame.len()).unwrap_or(1).max(1);
+        let at = self.dice.below(len, Stream::Snapshot, !id.get(), !count);
+        if let Some(byte) = frame.get_mut(usize::try_from(at).unwrap_or_default()) {
+            *byte ^= 0x10;
+        }
+        frame
+    }
+
+    // --------------------------------------------------------------------- connections
+
+    /// Sends on a connection, unless something that was sent on it before is lost.
+    fn send_on(&mut self, id: NodeId, to: NodeId, number: u64, what: BulkPart) -> Checked {
+        if self.connection(id, number)?.is_none_or(|connection| connection.is_broken) {
+            return Ok(());
+        }
+        let is_sent = self.send_bulk(id, to, number, what);
+        if let Some(connection) = self.connection(id, number)? {
+            connection.is_broken = !is_sent;
+        }
+        Ok(())
+    }
+
+    fn connection(&mut self, id: NodeId, number: u64) -> Checked<Option<&mut Connection>> {
+        let Shipping { outgoing, incoming, .. } = &mut self.process(id)?.shipping;
+        let outgoing = outgoing.iter_mut().map(|outgoing| &mut outgoing.connection);
+        let incoming = incoming.iter_mut().map(|incoming| &mut incoming.connection);
+        Ok(outgoing.chain(incoming).find(|connection| connection.number == number))
+    }
+
+    fn send_bulk(&mut self, id: NodeId, to: NodeId, connection: u64, what: BulkPart) -> bool {
+        if self.nodes.len() <= place(to) {
+            return false;
+        }
+        let bulk = Bulk { connection, what };
+        let Some(at) = self.network.send_bulk(self.now, id, to, bulk.byte_len()) else {
+            return false;
+        };
+        self.schedule(at, to, Happening::Bulk { from: id, bulk: Box::new(bulk) });
+        true
+    }
+
+    /// Looks, after a while, whether something was heard since.
+    fn expect_word(&mut self, id: NodeId, connection: u64, heard: u64) -> Checked {
+        let life = self.process(id)?.life;
+        let at = self.now + nanos(PATIENCE);
+        self.schedule(at, id, Happening::BulkSilence { life, connection, heard });
+        Ok(())
+    }
+
+    pub(super) fn on_bulk_silence(&mut self, id: NodeId, number: u64, heard: u64) -> Checked {
+        match self.connection(id, number)? {
+            Some(connection) if connection.heard == heard => self.on_closed(id, number),
+            _ => Ok(()),
+        }
+    }
+
+    /// The other end is gone, or is taken for gone.
+    fn on_closed(&mut self, id: NodeId, number: u64) -> Checked {
+        self.on_sender_end(id, number, None)?;
+        self.end_incoming(id, number, None)
+    }
+
+    pub(super) fn on_bulk(&mut self, id: NodeId, from: NodeId, bulk: Bulk) -> Checked {
+        let Bulk { connection: number, what } = bulk;
+        if !self.network.delivers(from, id) {
+            if let Some(connection) = self.connection(id, number)? {
+                connection.is_deaf = true;
+            }
+            return Ok(());
+        }
+        let bytes = match what {
+            BulkPart::Open(offer) => return self.on_offer(id, from, number, &offer),
+            BulkPart::Closed => return self.on_closed(id, number),
+            BulkPart::ToReceiver(bytes) | BulkPart::ToSender(bytes) => bytes,
+        };
+        let Some(connection) = self.connection(id, number)? else {
+            self.send_bulk(id, from, number, BulkPart::Closed); // of an earlier life, or ended
+            return Ok(());
+        };
+        if connection.is_deaf {
+            return Ok(());
+        }
+        connection.received.push(&bytes);
+        connection.heard += 1;
+        let heard = connection.heard;
+        self.expect_word(id, number, heard)?;
+        while let Some(connection) = self.connection(id, number)? {
+            let message = match connection.received.take_message() {
+                Ok(None) => break,
+                Ok(Some(message)) => Ok(message),
+                Err(error) => Err(error),
+            };
+            let shipping = &mut self.process(id)?.shipping;
+            let incoming = shipping.incoming.as_mut().filter(|i| i.connection.number == number);
+            if let Some(incoming) = incoming {
+                match incoming.transfer.on_message(message) {
+                    Ok(None) => {}
+                    Ok(Some(frame)) => self.send_on(id, from, number, BulkPart::ToSender(frame))?,
+                    Err(error) => return self.end_incoming(id, number, Some(&error)),
+                }
+                self.maybe_use_disk(id)?;
+                continue;
+            }
+            let outgoing = shipping.outgoing.iter_mut().find(|o| o.connection.number == number);
+            let Some(outgoing) = outgoing else { break };
+            let (session, last) = (outgoing.session, outgoing.last);
+            let heard = message.map_err(TransferError::from);
+            let heard = heard.and_then(|message| outgoing.transfer.on_message(message));
+            match heard {
+                Ok(false) => self.read_chunks(id, number)?,
+                Ok(true) => {
+                    shipping.outgoing.retain(|outgoing| outgoing.connection.number != number);
+                    return self.end_transfer(id, from, session, Some(last));
+                }
+                Err(error) => return self.on_sender_end(id, number, Some(&error)),
+            }
+        }
+        Ok(())
+    }
+
+    // ---------------------------------------------------------------------- receiving
+
+    fn on_offer(&mut self, id: NodeId, from: NodeId, number: u64, bytes: &[u8]) -> Checked {
+        if self.process(id)?.log.has_failed() {
+            return Ok(());
+        }
+        let mut received = Received::default();
+        received.push(bytes);
+        let message = received.take_message().ok().flatten().unwrap_or_default();
+        let Offered { term, offer, .. } = Offered::decode(message)
+            .map_err(|error| format!("{id} cannot read an offer of {from}: {error}"))?;
+        let entry = match self.process(id)?.shipping.slot.enter(from, term) {
+            Ok(entry) => entry,
+            Err(why) => {
+                self.say_last(id, from, number, Err(&TransferError::Refused(why)));
+                return Ok(());
+            }
+        };
+        if let Some(replaced) = &self.process(id)?.shipping.incoming {
+            let replaced = replaced.connection.number;
+            self.end_incoming(id, replaced, Some(&TransferError::Replaced))?;
+        }
+        let process = self.process(id)?;
+        match DirSnapshots(process.snapshots.clone()).receive(&offer) {
+            Ok(Reception::Here) => {
+                process.shipping.slot.leave(entry);
+                self.on_whole(id, from, number, offer.meta)
+            }
+            Ok(Reception::Wanted(sink)) => {
+                let next = sink.next_chunk();
+                let transfer = IncomingTransfer::new(next, offer.chunk_count);
+                let (want, connection) = (transfer.want(), Connection::new(number));
+                let (meta, job) = (offer.meta, None);
+                process.shipping.incoming =
+                    Some(Incoming { from, entry, meta, transfer, sink, job, connection });
+                self.snapshots.resumed += u64::from(next != 0);
+                self.send_on(id, from, number, BulkPart::ToSender(want))?;
+                self.expect_word(id, number, 0)?;
+                self.maybe_use_disk(id)
+            }
+            Err(error) => {
+                process.shipping.slot.leave(entry);
+                self.say_last(id, from, number, Err(&TransferError::Sink(error)));
+                Ok(())
+            }
+        }
+    }
+
+    /// Gives the disk what has come, if it has nothing to do.
+    fn maybe_use_disk(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        let life = process.life;
+        let Some(incoming) = &mut process.shipping.incoming else { return Ok(()) };
+        let Some(job) = incoming.transfer.next_job() else { return Ok(()) };
+        incoming.job = Some(job);
+        let connection = incoming.connection.number;
+        let delay = self.small_delay(id, Stream::Snapshot);
+        self.schedule(self.now + delay, id, Happening::BulkWritten { life, connection });
+        Ok(())
+    }
+
+    /// The disk has done what the transfer on this connection has asked for.
+    pub(super) fn on_bulk_written(&mut self, id: NodeId, number: u64) -> Checked {
+        let shipping = &mut self.process(id)?.shipping;
+        let is_it = |incoming: &mut Incoming| incoming.connection.number == number;
+        let Some(mut incoming) = shipping.incoming.take_if(is_it) else { return Ok(()) };
+        let from = incoming.from;
+        match incoming.job.take() {
+            None => Ok(()),
+            Some(SinkJob::Put { number: chunk, chunk: bytes }) => {
+                let result = incoming.sink.put(chunk, &bytes);
+                let next = incoming.transfer.on_put(result);
+                shipping.incoming = Some(incoming);
+                match next {
+                    Ok(frame) => self.send_on(id, from, number, BulkPart::ToSender(frame))?,
+                    Err(error) => return self.end_incoming(id, number, Some(&error)),
+                }
+                self.maybe_use_disk(id)
+            }
+            Some(SinkJob::Finish) => {
+                let Incoming { entry, meta, sink, .. } = incoming;
+                shipping.slot.leave(entry);
+                match sink.finish() {
+                    Ok(()) => self.on_whole(id, from, number, meta),
+                    Err(error) => {
+                        self.say_last(id, from, number, Err(&TransferError::Sink(error)));
+                        Ok(())
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_whole(&mut self, id: NodeId, from: NodeId, number: u64, meta: SnapshotMeta) -> Checked {
+        self.note(Note::SnapshotReceived { node: id, from, last: meta.last });
+        self.handle(id, Event::SnapshotReceived { from, meta })?;
+        self.say_last(id, from, number, Ok(()));
+        Ok(())
+    }
+
+    /// The transfer that comes on this connection has ended early.
+    fn end_incoming(&mut self, id: NodeId, number: u64, error: Option<&TransferError>) -> Checked {
+        let shipping = &mut self.process(id)?.shipping;
+        let is_it = |incoming: &mut Incoming| incoming.connection.number == number;
+        let Some(Incoming { from, entry, connection, .. }) = shipping.incoming.take_if(is_it)
+        else {
+            return Ok(());
+        };
+        shipping.slot.leave(entry);
+        match error {
+            Some(error) if !connection.is_broken => self.say_last(id, from, number, Err(error)),
+            _ => {
+                self.send_bulk(id, from, number, BulkPart::Closed);
+            }
+        }
+        Ok(())
+    }
+
+    /// The last word of a receiver, and the end of the connection.
+    fn say_last(&mut self, id: NodeId, from: NodeId, number: u64, end: Result<(), &TransferError>) {
+        if let Some(frame) = last_frame(end) {
+            self.send_bulk(id, from, number, BulkPart::ToSender(frame));
+        }
+        self.send_bulk(id, from, number, BulkPart::Closed);
+    }
+}

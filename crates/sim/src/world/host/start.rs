@@ -1,0 +1,306 @@
+//! How a process begins: what the disk holds, a clock, and a seed.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use kontiki::{
+    LogReader, Replica, StartError,
+    host::{
+        Applier, ApplierParts, LogWorker, NodeSettings, Position, SessionCodec, Sessions,
+        SpaceSources, recover,
+    },
+    with_causes,
+};
+use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
+use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
+
+use super::{apply::WatchedReader, compare::WINDOW, kv::is_full, snapshots::Shipping};
+use crate::{
+    check::watched_log::WatchedLog,
+    report::trace::{Detail, Note},
+    workload::versions::Features,
+    world::{
+        Checked, Setup, World, data_dir,
+        disk::SimDisk,
+        machine::{Machine, MachineKind, SimMachine},
+        node::{Clock, Process, Saved},
+        rng::Stream,
+    },
+};
+
+/// What a process begins with, beside its state machine.
+struct Found {
+    life: u64,
+    clock: Clock,
+    node: kontiki::host::Node<SimMachine, u64>,
+    log: Log,
+    snapshots: Snapshots,
+    shipping: Shipping,
+    log_start: Index,
+    store: StoreId,
+    membership: Arc<Membership>,
+}
+
+impl Found {
+    fn process(
+        self,
+        machine: SimMachine,
+        sessions: Option<Sessions<u64>>,
+        position: Position,
+    ) -> Process {
+        let Self { life, clock, node, log, snapshots, shipping, log_start, store, membership } =
+            self;
+        let apply_reader = Arc::new(WatchedReader::new(log.reader()));
+        let parts = ApplierParts {
+            machine,
+            position,
+            log: Arc::clone(&apply_reader) as Arc<dyn LogReader>,
+            sessions,
+            snapshots: Some(snapshots.clone()),
+        };
+        let applier = Applier::with_window(parts, WINDOW);
+        Process {
+            life,
+            clock,
+            node,
+            reader: log.reader(),
+            spares: log.spares(),
+            log: LogWorker::new(WatchedLog::new(log)),
+            applier,
+            apply_reader,
+            snapshots,
+            shipping,
+            purge_asked: log_start,
+            is_filling: false,
+            to_apply: VecDeque::new(),
+            handed: Vec::new(),
+            is_retrying: false,
+            is_retrying_write: false,
+            timer: None,
+            store,
+            membership,
+            met: BTreeMap::new(),
+            lease: None,
+            is_syncing: false,
+            space: SpaceSources::default(),
+            expiring: None,
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn start_process(&mut self, id: NodeId) -> Checked {
+        let count = self.count(id);
+        let disk = Arc::clone(&self.node(id).disk);
+        let (log, opened) = match self.open_log(id, Arc::clone(&disk), count) {
+            Ok(opened) => opened,
+            Err(error) if error.is_damage() && self.ledger.is_damaged(id) => {
+                return self.give_up_disk(id);
+            }
+            Err(LogError::NoSpace { .. }) => return self.stay_down(id),
+            Err(error) => return Err(format!("the log of {id} does not open: {error}")),
+        };
+        let mut recovered = opened.recovered;
+        let chunk_bytes = usize::try_from(self.setup.chunk_bytes).unwrap_or(1);
+        let snapshots = match Snapshots::open_with_chunks(disk, &data_dir(id), chunk_bytes) {
+            Ok(snapshots) => snapshots,
+            Err(LogError::NoSpace { .. }) => return self.stay_down(id),
+            Err(error) => return Err(format!("the snapshots of {id} do not open: {error}")),
+        };
+        let Some((mut machine, mut sessions)) = self.open_machine(id)? else {
+            return self.stay_down(id);
+        };
+        let recovered_at =
+            recover(id, &mut recovered, &mut machine, sessions.as_mut(), Some(&snapshots));
+        let start = match recovered_at {
+            Ok(start) => start,
+            Err(StartError::NoSnapshot { .. }) if self.may_lack_state(id) => {
+                return self.give_up_disk(id);
+            }
+            Err(error) if is_full(&error) => return self.stay_down(id),
+            Err(error) => return Err(format!("{id} cannot recover: {}", with_causes(&error))),
+        };
+        let position = start.position.clone();
+        let has_waiting = snapshots.newest().is_some();
+        // Asked before the log is found whole: the damage may have hit a snapshot alone.
+        let may_lack_state = self.may_lack_state(id);
+        self.recorder
+            .borrow_mut()
+            .note_with(Note::opened(id, &recovered), Detail::Open(&recovered));
+        self.ledger.on_restart(id, &recovered)?;
+
+        let log_start = recovered.log_start.index;
+        let newest = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
+        let membership = newest.ok_or_else(|| format!("{id} has no membership"))?;
+        let clock = self.new_clock(id, count);
+        let config = self.config_of(id, count);
+        let has_had_peers = self.node(id).has_had_peers;
+        let replica = match Replica::restore(config, recovered, has_had_peers, clock.at(self.now)) {
+            Ok(replica) => replica,
+            Err(RestoreError::DamagedAlone { .. }) if !has_had_peers => {
+                return self.give_up_disk(id);
+            }
+            Err(error) => return Err(format!("{id} does not start: {error}")),
+        };
+        if !position.has_state && !has_waiting && !may_lack_state {
+            return Err(format!("{id} has lost its state, and nobody has damaged it"));
+        }
+        self.lost_states += u64::from(!position.has_state);
+        let commands_at = self.ledger.commands_at(position.applied.index);
+        let shipping = Shipping::new(commands_at);
+        let node = kontiki::host::Node::new(replica, start, self.settings(), clock.at(self.now));
+        let server = self.node_mut(id);
+        server.kv_is_lost = !position.has_state;
+        server.lives += 1;
+        let (life, store) = (server.lives, opened.identity.store);
+        let found =
+            Found { life, clock, node, log, snapshots, shipping, log_start, store, membership };
+        server.process = Some(found.process(machine, sessions, position));
+        self.after_restart(id)?;
+        let delay = self.small_delay(id, Stream::Housekeeping);
+        self.maybe_fill_spare(id, delay)?;
+        self.finish(id)
+    }
+
+    fn settings(&self) -> NodeSettings {
+        let Setup { config, request_timeout, snapshot_bytes, .. } = &self.setup;
+        NodeSettings {
+            request_timeout: *request_timeout,
+            transfer_timeout: config.election_timeout,
+            reads_max: config.pending_reads_max,
+            can_save: true,
+            snapshot_after_bytes: if *snapshot_bytes == 0 { u64::MAX } else { *snapshot_bytes },
+        }
+    }
+
+    fn config_of(&self, id: NodeId, count: u64) -> Config {
+        let priority = if self.setup.has_priorities { id.get() % 3 } else { 0 };
+        Config {
+            id,
+            seed: self.dice.roll(Stream::Process, !id.get(), count),
+            priority: u8::try_from(priority).unwrap_or(0),
+            ..self.setup.config.clone()
+        }
+    }
+
+    /// The state machine as the last process has left it. `None` if there is no room to open it.
+    fn open_machine(&mut self, id: NodeId) -> Checked<Option<(SimMachine, Option<Sessions<u64>>)>> {
+        let codec = SessionCodec::new();
+        let features = Features::new(self.known_by(id), id);
+        Ok(Some(match self.setup.machine {
+            MachineKind::Memory => (
+                SimMachine::new(Machine::default(), None, None, features),
+                Some(Sessions::new(codec)),
+            ),
+            MachineKind::Durable => {
+                let Saved { content, sessions } = self.node(id).saved.clone();
+                let applied = content.applied;
+                let sessions = match sessions {
+                    None => Sessions::new(codec),
+                    Some(table) => Sessions::with_table(codec, table),
+                };
+                (SimMachine::new(content, None, Some(applied), features), Some(sessions))
+            }
+            MachineKind::Store => {
+                let Some(kv) = self.open_kv(id)? else { return Ok(None) };
+                let (applied, durable) = (kv.applied(), self.node(id).kv_durable);
+                if applied.index < durable {
+                    return Err(format!(
+                        "the store of {id} was durable up to {durable}, and is {applied}"
+                    ));
+                }
+                let content = kv
+                    .machine()
+                    .map_err(|fatal| format!("the store of {id} cannot be read: {fatal}"))?;
+                (SimMachine::new(content, Some(kv), None, features), None)
+            }
+        }))
+    }
+
+    /// Whether the state of a node may be gone: its disk was damaged, or it has never had one.
+    fn may_lack_state(&self, id: NodeId) -> bool {
+        let node = self.node(id);
+        let is_new = self.setup.machine == MachineKind::Store && node.kv_durable == Index::ZERO;
+        node.kv_is_lost || is_new || self.ledger.is_damaged(id)
+    }
+
+    /// What a process begins with is judged like what it does.
+    fn after_restart(&mut self, id: NodeId) -> Checked {
+        let durable = self.process(id)?.kv().map(|kv| kv.durable_applied());
+        if let Some(durable) = durable {
+            self.follow_leases(id)?;
+            self.schedule_lease_look(id)?;
+            self.audit_running(id)?;
+            self.node_mut(id).kv_durable = durable;
+        }
+        self.save(id)?;
+        self.assert_state(id)
+    }
+
+    /// There is no room to recover: the process exits, and may be started again.
+    fn stay_down(&mut self, id: NodeId) -> Checked {
+        self.note(Note::Full { node: id });
+        self.node_mut(id).disk.kill();
+        Ok(())
+    }
+
+    /// A disk that was damaged on purpose cannot be started from: the server has to be replaced.
+    fn give_up_disk(&mut self, id: NodeId) -> Checked {
+        self.note(Note::Lost { node: id });
+        let node = self.node_mut(id);
+        node.is_dead = true;
+        node.disk.kill();
+        Ok(())
+    }
+
+    fn open_log(
+        &self,
+        id: NodeId,
+        disk: Arc<SimDisk>,
+        count: u64,
+    ) -> Result<(Log, Opened), LogError> {
+        let identity = IdentityRequest {
+            cluster: 0x6b6f_6e74_696b_6921,
+            node: id,
+            genesis: self.node(id).genesis.clone().unwrap_or_default(),
+            new_store: StoreId(self.dice.roll(Stream::Process, id.get(), count)),
+        };
+        Log::open(disk, &data_dir(id), &identity, self.setup.log.clone())
+    }
+
+    /// Looks at what would be left if all lost their power now. Copies of the disks are crashed;
+    /// the world does not notice.
+    pub(crate) fn audit(&mut self) -> Checked {
+        let mut found = Vec::new();
+        for id in self.node_ids() {
+            let node = self.node(id);
+            if node.is_dead || node.lives == 0 || self.ledger.is_damaged(id) {
+                continue;
+            }
+            let count = self.count(id);
+            let disk = Arc::new(self.node(id).disk.fork());
+            disk.crash(self.dice.roll(Stream::Crash, id.get(), count));
+            self.audit_kv_on(id, Arc::clone(&disk))?;
+            let opened = self
+                .open_log(id, disk, count)
+                .map_err(|error| format!("the log of {id} would not open: {error}"))?;
+            found.push((id, opened.1.recovered));
+        }
+        self.ledger.audit(&found)
+    }
+
+    fn new_clock(&self, id: NodeId, count: u64) -> Clock {
+        let drift = self.setup.clock_drift;
+        let rate = self.dice.within(
+            &(1_000_000 - drift..=1_000_000 + drift),
+            Stream::Clock,
+            id.get(),
+            count,
+        );
+        // No two clocks show the same time, and a later life may see an earlier time.
+        let offset = self.dice.below(1 << 50, Stream::Clock, !id.get(), count);
+        Clock { started: self.now, offset, rate, jumped: 0 }
+    }
+}

@@ -1,0 +1,440 @@
+//! The state machine of simulated nodes: a small key-value store.
+//!
+//! [`Machine`] is what it holds, with a digest of all of that, so that after each entry all nodes
+//! can be compared (State Machine Safety, §5.4.3). The digest of a restored machine is made from
+//! what the snapshot holds, not taken from it. [`SimMachine`] is what the host of a node drives.
+
+mod leases;
+
+use std::{collections::BTreeMap, io};
+
+use kontiki::{Batch, SnapshotWriter, StateHash, StateMachine};
+use kontiki_raft::{Bytes, EntryId, Index, Membership};
+use kontiki_store::{Fatal, LeaseCommand, RestoreError, StoreSnapshot};
+
+use crate::{
+    workload::{
+        command::{Action, Command, Stamp, take_word},
+        versions::Features,
+    },
+    world::{kv::Kv, rng::splitmix},
+};
+use leases::Granted;
+
+/// Whether a state machine survives its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "there is no third way to start")]
+pub enum MachineKind {
+    /// In memory: rebuilt from the newest snapshot and the log at every start.
+    Memory,
+    /// Saved with its applied index from time to time: the log is purged behind it.
+    Durable,
+    /// The store of the server, on the same disk as the log.
+    Store,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Machine {
+    pub(crate) applied: Index,
+    store: BTreeMap<u64, Bytes>,
+    /// The newest guarded operation of each client, and where it took effect.
+    guards: BTreeMap<u64, (u64, Index)>,
+    leases: BTreeMap<i64, Granted>,
+    /// The lease of each key that has one.
+    leased: BTreeMap<u64, i64>,
+    ended: Vec<Vec<u64>>,
+    /// Of all that it holds, whatever the order in which that was filled.
+    digest: u64,
+}
+
+/// What became of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// It was carried out.
+    Done,
+    /// The operation was carried out by an earlier try, at this index.
+    Repeated(Index),
+    /// The client has gone on to later operations: nobody waits for this one.
+    Stale,
+    /// A lease does not exist that should, or exists that should not. Nothing else has changed.
+    Refused,
+}
+
+impl Machine {
+    /// A machine that is at this entry and holds nothing yet.
+    pub(crate) fn at(applied: Index) -> Self {
+        Self { applied, ..Self::default() }
+    }
+
+    /// A key has this value.
+    pub(crate) fn restore_value(&mut self, key: u64, value: Bytes) {
+        self.put(key, value);
+    }
+
+    /// The newest guarded operation of a client, and where it took effect.
+    pub(crate) fn restore_guard(&mut self, client: u64, newest: (u64, Index)) {
+        self.set_guard(client, newest);
+    }
+
+    /// Applies the command of the entry `at`. What became of it, if it is one.
+    pub(crate) fn apply(&mut self, at: Index, data: &[u8]) -> Option<Effect> {
+        self.applied = at;
+        self.ended.clear();
+        let Command { stamp, is_guarded, action, .. } = Command::decode(data)?;
+        if let Some(stamp) = stamp.filter(|_| is_guarded)
+            && let Some(effect) = self.on_guard(stamp)
+        {
+            return Some(effect);
+        }
+        match action {
+            Action::Note { .. } | Action::Compact { .. } => {}
+            Action::Put { key, value } => self.put(key, value),
+            Action::Delete { key } => self.delete(key),
+            Action::PutWithLease { key, value, lease } => {
+                return Some(self.put_with_lease(key, value, lease));
+            }
+            Action::Lease(command) => return Some(self.apply_lease(&command)),
+            Action::Lock { key, .. } if self.store.contains_key(&key) => {
+                return Some(Effect::Refused);
+            }
+            Action::Lock { key, value, lease } => {
+                return Some(self.put_with_lease(key, value, lease));
+            }
+            Action::Append { key, value } => {
+                let mut whole = self.store.get(&key).map_or_else(Vec::new, |old| old.to_vec());
+                whole.extend_from_slice(&value);
+                self.put(key, whole.into());
+            }
+        }
+        Some(Effect::Done)
+    }
+
+    /// Whether the operation was seen before; remembers it otherwise.
+    fn on_guard(&mut self, stamp: Stamp) -> Option<Effect> {
+        match self.guards.get(&stamp.session) {
+            Some(&(newest, at)) if newest == stamp.sequence => return Some(Effect::Repeated(at)),
+            Some(&(newest, _)) if stamp.sequence < newest => return Some(Effect::Stale),
+            _ => {}
+        }
+        self.set_guard(stamp.session, (stamp.sequence, self.applied));
+        None
+    }
+
+    fn set_guard(&mut self, client: u64, newest: (u64, Index)) {
+        if let Some(old) = self.guards.insert(client, newest) {
+            self.digest ^= guard_digest(client, old);
+        }
+        self.digest ^= guard_digest(client, newest);
+    }
+
+    fn delete(&mut self, key: u64) {
+        if let Some(old) = self.store.remove(&key) {
+            self.digest ^= value_digest(key, &old);
+        }
+        self.set_lease_of(key, 0);
+    }
+
+    fn put(&mut self, key: u64, value: Bytes) {
+        self.set_lease_of(key, 0);
+        self.digest ^= value_digest(key, &value);
+        if let Some(old) = self.store.insert(key, value) {
+            self.digest ^= value_digest(key, &old);
+        }
+    }
+
+    pub(crate) fn value(&self, key: u64) -> Option<Bytes> {
+        self.store.get(&key).cloned()
+    }
+
+    /// One number for the whole content.
+    pub(crate) fn digest(&self) -> u64 {
+        self.digest ^ splitmix(self.applied.get())
+    }
+
+    /// The content as bytes, to be read back by [`decode`](Self::decode). Only a store has guards,
+    /// and it writes itself.
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for word in [self.applied.get(), count(self.store.len())] {
+            bytes.extend_from_slice(&word.to_le_bytes());
+        }
+        for (key, value) in &self.store {
+            bytes.extend_from_slice(&key.to_le_bytes());
+            bytes.extend_from_slice(&count(value.len()).to_le_bytes());
+            bytes.extend_from_slice(value);
+        }
+        bytes
+    }
+
+    /// The machine that was encoded. `None` if these are not its bytes.
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let bytes = &mut bytes;
+        let mut machine = Self::at(Index(take_word(bytes)?));
+        for _ in 0..take_word(bytes)? {
+            let (key, len) = (take_word(bytes)?, usize::try_from(take_word(bytes)?).ok()?);
+            let (value, rest) = bytes.split_at_checked(len)?;
+            machine.put(key, Bytes::copy_from_slice(value));
+            *bytes = rest;
+        }
+        bytes.is_empty().then_some(machine)
+    }
+}
+
+fn count(len: usize) -> u64 {
+    u64::try_from(len).unwrap_or(u64::MAX)
+}
+
+fn value_digest(key: u64, value: &[u8]) -> u64 {
+    splitmix(splitmix(key) ^ bytes_digest(value))
+}
+
+fn guard_digest(client: u64, (sequence, at): (u64, Index)) -> u64 {
+    splitmix(splitmix(splitmix(!client) ^ sequence) ^ at.get())
+}
+
+/// One number for these bytes.
+pub(crate) fn bytes_digest(bytes: &[u8]) -> u64 {
+    let mut digest = count(bytes.len());
+    for chunk in bytes.chunks(8) {
+        let mut word = [0; 8];
+        word[..chunk.len()].copy_from_slice(chunk);
+        digest = splitmix(digest ^ u64::from_le_bytes(word));
+    }
+    digest
+}
+
+/// The state machine that the host of a node drives.
+#[derive(Debug)]
+pub(crate) struct SimMachine {
+    /// What the state is, be it kept in a store or not.
+    pub(crate) content: Machine,
+    /// The store, if the state is kept in one.
+    pub(crate) kv: Option<Kv>,
+    /// Saved up to here, if it is saved.
+    pub(crate) saved: Option<Index>,
+    /// What it was given since the world last looked.
+    pub(crate) steps: Vec<Step>,
+    pub(crate) features: Features,
+    pub(crate) flip: Flip,
+}
+
+/// Whether a state machine applies a command as another one, as a bug or a flipped bit has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flip {
+    No,
+    /// The next one.
+    Next,
+    /// It has done so: its state is not that of the others any more.
+    Done,
+}
+
+/// The key that is written then. No client reads it.
+const FLIPPED_KEY: u64 = u64::MAX;
+
+/// A command that a state machine was given, and the digest of what it holds after that.
+#[derive(Debug)]
+pub(crate) struct Step {
+    pub(crate) at: EntryId,
+    pub(crate) command: Bytes,
+    pub(crate) digest: u64,
+}
+
+impl SimMachine {
+    pub(crate) const fn new(
+        content: Machine,
+        kv: Option<Kv>,
+        saved: Option<Index>,
+        features: Features,
+    ) -> Self {
+        Self { content, kv, saved, steps: Vec::new(), features, flip: Flip::No }
+    }
+
+    /// Whether `content` is what the log makes. Beside a store it always is.
+    pub(crate) fn is_true(&self) -> bool {
+        self.flip != Flip::Done || self.kv.is_some()
+    }
+
+    /// The command that is applied instead of the first of these, if one is to be.
+    fn take_flip(&mut self, commands: &[kontiki::Command<'_>]) -> Option<Bytes> {
+        if self.flip != Flip::Next || commands.is_empty() {
+            return None;
+        }
+        self.flip = Flip::Done;
+        let value = Bytes::from_static(b"flipped");
+        if self.kv.is_none() {
+            self.content.restore_value(FLIPPED_KEY, value);
+            return None;
+        }
+        let action = Action::Put { key: FLIPPED_KEY, value };
+        Some(Command { request: 0, stamp: None, is_guarded: false, action }.encode())
+    }
+
+    pub(crate) fn value(&self, key: u64) -> Result<Option<Bytes>, Fatal> {
+        self.kv.as_ref().map_or_else(|| Ok(self.content.value(key)), |kv| kv.value(key))
+    }
+}
+
+impl StateMachine for SimMachine {
+    /// Where the command took effect: there, or where an earlier try of the same operation stands.
+    type Response = u64;
+    type Snapshot = SimSnapshot;
+
+    fn apply(&mut self, _: kontiki::Command<'_>) -> u64 {
+        unreachable!("it applies batches")
+    }
+
+    fn needs_no_space(command: &Bytes) -> bool {
+        let command = Command::decode(command);
+        command.is_some_and(|command| match command.action {
+            Action::Delete { .. } | Action::Compact { .. } => true,
+            Action::Lease(command) => !matches!(command, LeaseCommand::Grant { .. }),
+            _ => false,
+        })
+    }
+
+    fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(u64)) -> io::Result<()> {
+        let Batch { commands, upto } = batch;
+        if upto.index <= self.content.applied {
+            let applied = self.content.applied;
+            return Err(io::Error::other(format!("{upto} is applied after {applied}")));
+        }
+        let flipped = self.take_flip(commands);
+        let said = match &mut self.kv {
+            Some(kv) => {
+                let mut commands = commands.to_vec();
+                if let (Some(data), Some(first)) = (&flipped, commands.first_mut()) {
+                    first.data = data;
+                }
+                kv.apply(&commands, upto).map_err(io::Error::other)?
+            }
+            None => BTreeMap::new(),
+        };
+        for command in commands {
+            let (id, data) = (command.id, command.data);
+            self.features.apply(id, data)?;
+            let effect = self.content.apply(id.index, data);
+            if let Some(said) = said.get(&id.index).filter(|&&said| Some(said) != effect) {
+                let text = format!("the store says {said:?} to {id}: {effect:?} is true");
+                return Err(io::Error::other(text));
+            }
+            let digest = self.content.digest();
+            if self.is_true() {
+                self.steps.push(Step { at: id, command: data.clone(), digest });
+            }
+            respond(match effect {
+                Some(Effect::Repeated(at)) => at.get(),
+                Some(Effect::Done | Effect::Stale | Effect::Refused) | None => id.index.get(),
+            });
+        }
+        self.content.applied = upto.index;
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<SimSnapshot> {
+        match &self.kv {
+            Some(kv) => kv.snapshot().map(SimSnapshot::Store).map_err(io::Error::other),
+            None => Ok(SimSnapshot::Content(self.content.encode())),
+        }
+    }
+
+    fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
+        self.features.membership_changed(at, membership);
+    }
+
+    fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+        self.features.restored();
+        if let Some(kv) = &mut self.kv {
+            kv.restore(at, from).map_err(restore_failed)?;
+            self.content = kv.machine().map_err(io::Error::other)?;
+            return Ok(());
+        }
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        let content = Machine::decode(&bytes).filter(|machine| machine.applied == at.index);
+        self.content = content.ok_or(io::ErrorKind::InvalidData)?;
+        self.saved = self.saved.map(|_| at.index);
+        Ok(())
+    }
+
+    fn state_hash(&self) -> Option<StateHash> {
+        let Some(kv) = &self.kv else { return Some(StateHash::new(1, self.content.digest())) };
+        let hash = kv.quick_hash();
+        Some(StateHash::new(2, hash.state).with_changes(hash.changes))
+    }
+
+    fn durable_applied(&self) -> Option<Index> {
+        self.kv.as_ref().map(Kv::durable_applied).or(self.saved)
+    }
+}
+
+/// As the server says it: a full disk by its kind.
+fn restore_failed(error: RestoreError) -> io::Error {
+    let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
+    let kind = match &fatal {
+        Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
+        _ => None,
+    };
+    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
+}
+
+/// The state at one moment.
+#[derive(Debug)]
+pub(crate) enum SimSnapshot {
+    Content(Vec<u8>),
+    Store(StoreSnapshot),
+}
+
+impl SnapshotWriter for SimSnapshot {
+    fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
+        match self {
+            Self::Content(bytes) => to.write_all(&bytes),
+            Self::Store(snapshot) => snapshot.write_to(to),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(index: u64, stamp: Option<(u64, u64)>, action: Action) -> (Index, Bytes) {
+        let stamp = stamp.map(|(session, sequence)| Stamp { session, sequence });
+        let command = Command { request: index, stamp, is_guarded: stamp.is_some(), action };
+        (Index(index), command.encode())
+    }
+
+    fn append(text: &'static str) -> Action {
+        Action::Append { key: 1, value: Bytes::from_static(text.as_bytes()) }
+    }
+
+    #[test]
+    fn a_guarded_operation_takes_effect_once() {
+        let mut machine = Machine::default();
+        let mut apply = |index, stamp, text| {
+            let (at, data) = command(index, Some((7, stamp)), append(text));
+            machine.apply(at, &data)
+        };
+        assert_eq!(apply(1, 1, "a"), Some(Effect::Done));
+        assert_eq!(apply(2, 1, "a"), Some(Effect::Repeated(Index(1))));
+        assert_eq!(apply(3, 2, "b"), Some(Effect::Done));
+        assert_eq!(apply(4, 1, "a"), Some(Effect::Stale));
+        assert_eq!(machine.value(1).as_deref(), Some(&b"ab"[..]));
+    }
+
+    #[test]
+    fn a_restored_machine_has_the_digest_of_the_one_it_was_made_from() {
+        let mut machine = Machine::default();
+        for (index, text) in [(1, "a"), (2, "b")] {
+            let (at, data) = command(index, None, append(text));
+            machine.apply(at, &data);
+        }
+        let bytes = machine.encode();
+        let restored = Machine::decode(&bytes).expect("its own bytes");
+        assert_eq!((restored.digest(), restored.applied), (machine.digest(), Index(2)));
+        let mut other = restored;
+        let (at, data) = command(3, None, Action::Note { value: 1, padding: 0 });
+        other.apply(at, &data);
+        assert_ne!(other.digest(), machine.digest(), "the index counts, too");
+        assert!(Machine::decode(&bytes[..bytes.len() - 1]).is_none());
+    }
+}

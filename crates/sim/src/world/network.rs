@@ -1,0 +1,359 @@
+//! The links between nodes: every directed pair has its own weather.
+
+use std::time::Duration;
+
+use kontiki::Lane;
+use kontiki_raft::{Message, NodeId, Purpose};
+
+use crate::world::rng::{Dice, Stream};
+
+/// How messages travel. Rates count in a million.
+#[derive(Clone, Debug)]
+pub struct NetworkSettings {
+    /// How long a message travels.
+    pub delay: (Duration, Duration),
+    /// How many messages are lost.
+    pub loss: u64,
+    /// How many messages arrive twice.
+    pub duplicates: u64,
+    /// How many messages travel for up to a second.
+    pub stragglers: u64,
+    /// Two thirds of all replies are held back for 0.2 to 2.2 s (the labs' "long reordering").
+    pub has_long_reordering: bool,
+    /// Messages of a link arrive in the order in which they were sent, as on a TCP connection.
+    pub is_ordered: bool,
+    /// What is on its way when a link is cut still arrives.
+    pub keeps_in_flight: bool,
+    /// What a link carries in a second, in bytes. What is sent faster waits, and all behind it.
+    /// Zero: as much as there is.
+    pub rate: u64,
+    /// What is small does not wait behind what is large, as with a connection for each.
+    pub has_lanes: bool,
+}
+
+impl NetworkSettings {
+    /// The labs' reliable network: 1 to 10 ms, in order, nothing is lost.
+    #[must_use]
+    pub const fn reliable() -> Self {
+        Self {
+            delay: (Duration::from_millis(1), Duration::from_millis(10)),
+            loss: 0,
+            duplicates: 0,
+            stragglers: 0,
+            has_long_reordering: false,
+            is_ordered: true,
+            keeps_in_flight: false,
+            rate: 0,
+            has_lanes: false,
+        }
+    }
+
+    /// The labs' unreliable network: 10 % are lost, the rest takes 1 to 27 ms in any order.
+    #[must_use]
+    pub const fn unreliable() -> Self {
+        Self {
+            delay: (Duration::from_millis(1), Duration::from_millis(27)),
+            loss: 100_000,
+            is_ordered: false,
+            ..Self::reliable()
+        }
+    }
+}
+
+/// All links of a world.
+#[derive(Debug)]
+pub(crate) struct Network {
+    pub(crate) settings: NetworkSettings,
+    dice: Dice,
+    /// So much waits for a slow link; what comes then is refused, as by a connection with a full
+    /// queue.
+    pub(crate) queue_bytes_max: u64,
+    /// By sender, then by receiver.
+    links: Vec<Vec<Link>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Link {
+    is_cut: bool,
+    /// Packets of more than [`PACKET_BYTES`] vanish.
+    is_narrow: bool,
+    /// What it carries in a second, if that is less than the others do.
+    rate: u64,
+    sent: u64,
+    /// By lane: when the last message arrives, so that the next can arrive after it.
+    last_arrival: [u64; 2],
+    /// By lane, that of snapshots last: when all that was sent has left.
+    free_at: [u64; 3],
+    /// What has left, in all.
+    bytes: u64,
+    bulk_sent: u64,
+    last_bulk: u64,
+}
+
+/// What a wrong MTU lets through: a little less than an Ethernet frame.
+const PACKET_BYTES: usize = 1_400;
+
+/// The lane of snapshots, behind those of messages.
+const SNAPSHOTS: usize = 2;
+
+/// When a message arrives: not at all, once or twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrivals {
+    /// It was not sent, for too much is waiting.
+    Full,
+    None,
+    Once(u64),
+    Twice(u64, u64),
+}
+
+impl Network {
+    pub(crate) const fn new(settings: NetworkSettings, dice: Dice, queue_bytes_max: u64) -> Self {
+        Self { settings, dice, queue_bytes_max, links: Vec::new() }
+    }
+
+    /// How many bytes were sent to this node since the beginning.
+    pub(crate) fn bytes_to(&self, to: NodeId) -> u64 {
+        self.links.iter().map(|links| links[place(to)].bytes).sum()
+    }
+
+    /// One more node: its links are whole.
+    pub(crate) fn add(&mut self, id: NodeId) {
+        let count = place(id) + 1;
+        self.links.resize(count, Vec::new());
+        for links in &mut self.links {
+            links.resize(count, Link::default());
+        }
+    }
+
+    fn link(&mut self, from: NodeId, to: NodeId) -> &mut Link {
+        &mut self.links[place(from)][place(to)]
+    }
+
+    /// Cuts or heals one direction. True if that changes anything.
+    pub(crate) fn set_cut(&mut self, from: NodeId, to: NodeId, is_cut: bool) -> bool {
+        let link = self.link(from, to);
+        std::mem::replace(&mut link.is_cut, is_cut) != is_cut
+    }
+
+    /// Lets large packets vanish in one direction, or not. True if that changes anything.
+    pub(crate) fn set_narrow(&mut self, from: NodeId, to: NodeId, is_narrow: bool) -> bool {
+        let link = self.link(from, to);
+        std::mem::replace(&mut link.is_narrow, is_narrow) != is_narrow
+    }
+
+    /// Limits what one direction carries, in bytes in a second. Zero: no more than all are.
+    pub(crate) fn set_rate(&mut self, from: NodeId, to: NodeId, rate: u64) -> bool {
+        let link = self.link(from, to);
+        std::mem::replace(&mut link.rate, rate) != rate
+    }
+
+    pub(crate) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
+        self.links[place(from)][place(to)].is_cut
+    }
+
+    /// Whether a message that is due now is let through.
+    pub(crate) fn delivers(&self, from: NodeId, to: NodeId) -> bool {
+        self.settings.keeps_in_flight || !self.is_cut(from, to)
+    }
+
+    /// Decides what becomes of a message.
+    pub(crate) fn send(
+        &mut self,
+        now: u64,
+        from: NodeId,
+        to: NodeId,
+        message: &Message,
+        bytes: usize,
+    ) -> Arrivals {
+        let key = key(from, to);
+        let dice = self.dice;
+        let lane = usize::from(self.settings.has_lanes && Lane::of(message) == Lane::Append);
+        let link = self.link(from, to);
+        link.sent += 1;
+        let count = link.sent;
+        let is_too_large = link.is_narrow && PACKET_BYTES < bytes;
+        if link.is_cut || dice.chance(self.settings.loss, Stream::Loss, key, count) {
+            return Arrivals::None;
+        }
+        let Some(left) = self.leave(now, from, to, lane, bytes) else { return Arrivals::Full };
+        if is_too_large {
+            return Arrivals::None;
+        }
+        let first = self.arrival(left, from, to, (lane, is_reply(message)), count * 2);
+        if dice.chance(self.settings.duplicates, Stream::Duplicate, key, count) {
+            let second = self.arrival(left, from, to, (lane, is_reply(message)), count * 2 + 1);
+            return Arrivals::Twice(first, second);
+        }
+        Arrivals::Once(first)
+    }
+
+    /// When the last byte of a message is on the link. `None` if too much waits before it.
+    fn leave(
+        &mut self,
+        now: u64,
+        from: NodeId,
+        to: NodeId,
+        lane: usize,
+        bytes: usize,
+    ) -> Option<u64> {
+        const NANOS: u64 = 1_000_000_000;
+        let (all, queue_bytes_max) = (self.settings.rate, self.queue_bytes_max);
+        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
+        let link = self.link(from, to);
+        let rate = [all, link.rate].into_iter().filter(|&rate| rate != 0).min();
+        let Some(rate) = rate else {
+            link.bytes += bytes;
+            return Some(now);
+        };
+        let free_at = link.free_at[lane].max(now);
+        let waiting = (free_at - now).saturating_mul(rate) / NANOS;
+        // What is larger than the queue is taken when nothing else waits.
+        if lane != SNAPSHOTS && 0 < waiting && queue_bytes_max < waiting.saturating_add(bytes) {
+            return None;
+        }
+        link.bytes += bytes;
+        link.free_at[lane] = free_at.saturating_add(bytes.saturating_mul(NANOS) / rate);
+        Some(link.free_at[lane])
+    }
+
+    /// When a piece on a connection for snapshots arrives: in order, or never.
+    pub(crate) fn send_bulk(
+        &mut self,
+        now: u64,
+        from: NodeId,
+        to: NodeId,
+        bytes: usize,
+    ) -> Option<u64> {
+        let (dice, key) = (self.dice, key(from, to) << 32);
+        let loss = self.settings.loss / 4;
+        let delay = nanos(self.settings.delay.0)..=nanos(self.settings.delay.1);
+        let left = self.leave(now, from, to, SNAPSHOTS, bytes)?;
+        let link = self.link(from, to);
+        link.bulk_sent += 1;
+        let is_too_large = link.is_narrow && PACKET_BYTES < bytes;
+        if link.is_cut || is_too_large || dice.chance(loss, Stream::Loss, key, link.bulk_sent) {
+            return None;
+        }
+        let at = left + dice.within(&delay, Stream::Delay, key, link.bulk_sent);
+        link.last_bulk = at.max(link.last_bulk + 1);
+        Some(link.last_bulk)
+    }
+
+    fn arrival(
+        &mut self,
+        now: u64,
+        from: NodeId,
+        to: NodeId,
+        (lane, is_reply): (usize, bool),
+        count: u64,
+    ) -> u64 {
+        let (dice, key) = (self.dice, key(from, to));
+        let settings = &self.settings;
+        let delay = nanos(settings.delay.0)..=nanos(settings.delay.1);
+        let mut arrival = now + dice.within(&delay, Stream::Delay, key, count);
+        if dice.chance(settings.stragglers, Stream::Delay, !key, count) {
+            arrival += dice.below(MAX_STRAGGLE, Stream::Delay, !key, !count);
+        }
+        if settings.has_long_reordering
+            && is_reply
+            && dice.below(3, Stream::Reorder, key, count) < 2
+        {
+            // As in the course's network: 200 ms and up to 2 s more, the longer the rarer.
+            let bound = 1 + dice.below(2_000, Stream::Reorder, !key, count);
+            let more = 200 + dice.below(bound, Stream::Reorder, key, !count);
+            arrival += more * 1_000_000;
+        }
+        if settings.is_ordered {
+            let link = self.link(from, to);
+            arrival = arrival.max(link.last_arrival[lane] + 1);
+            link.last_arrival[lane] = arrival;
+        }
+        arrival
+    }
+}
+
+/// One second, in nanoseconds.
+const MAX_STRAGGLE: u64 = 1_000_000_000;
+
+/// A key for decisions that other links do not share.
+const fn key(from: NodeId, to: NodeId) -> u64 {
+    from.get() << 16 | to.get()
+}
+
+fn place(id: NodeId) -> usize {
+    usize::try_from(id.get().saturating_sub(1)).unwrap_or(usize::MAX)
+}
+
+fn is_reply(message: &Message) -> bool {
+    message.body.purpose() == Purpose::Answer
+}
+
+pub(crate) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_raft::{AppendEntries, Body, Entry, Payload, Term};
+
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const MILLI: u64 = 1_000_000;
+
+    /// Two nodes; links without delay that carry a byte in a microsecond.
+    fn network(has_lanes: bool) -> Network {
+        let settings = NetworkSettings {
+            delay: (Duration::ZERO, Duration::ZERO),
+            rate: 1_000_000,
+            has_lanes,
+            ..NetworkSettings::reliable()
+        };
+        let mut network = Network::new(settings, Dice::new(1), 10_000);
+        network.add(A);
+        network.add(B);
+        network
+    }
+
+    fn message(is_large: bool) -> Message {
+        let id = kontiki_raft::EntryId { index: kontiki_raft::Index(1), term: Term(1) };
+        let entries = if is_large { vec![Entry::new(id, Payload::Blank)] } else { Vec::new() };
+        let append = AppendEntries {
+            session: kontiki_raft::Session(1),
+            round: kontiki_raft::Round(1),
+            prev: kontiki_raft::EntryId::ZERO,
+            commit: kontiki_raft::Index::ZERO,
+            held_by_all: kontiki_raft::Index::ZERO,
+            readmission: None,
+            entries,
+        };
+        Message { term: Term(1), body: Body::AppendEntries(append) }
+    }
+
+    #[test]
+    fn bytes_take_time_and_delay_what_comes_behind_them() {
+        for has_lanes in [false, true] {
+            let mut network = network(has_lanes);
+            let large = network.send(0, A, B, &message(true), 4_000);
+            assert_eq!(large, Arrivals::Once(4 * MILLI));
+            let small = network.send(0, A, B, &message(false), 1_000);
+            let waits = if has_lanes { MILLI } else { 5 * MILLI };
+            assert!(matches!(small, Arrivals::Once(at) if at <= waits + 1 && waits <= at));
+            assert_eq!(network.send(0, A, B, &message(true), 9_000), Arrivals::Full);
+            // The other way is free, and later this one is again.
+            assert_ne!(network.send(0, B, A, &message(true), 9_000), Arrivals::Full);
+            assert_ne!(network.send(9 * MILLI, A, B, &message(true), 9_000), Arrivals::Full);
+        }
+    }
+
+    #[test]
+    fn a_narrow_link_loses_what_is_large_in_one_direction() {
+        let mut network = network(true);
+        network.set_narrow(A, B, true);
+        assert_eq!(network.send(0, A, B, &message(true), 1_500), Arrivals::None);
+        assert_ne!(network.send(0, A, B, &message(true), 1_400), Arrivals::None);
+        assert_ne!(network.send(0, B, A, &message(true), 1_500), Arrivals::None);
+        assert_eq!(network.send_bulk(0, A, B, 1_500), None);
+    }
+}

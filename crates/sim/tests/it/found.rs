@@ -1,0 +1,28 @@
+//! What the swarm has found, made smaller: each file below `found` failed once.
+
+use std::{fs, path::Path};
+
+use drawn::drawn;
+use kontiki_sim::{scenario::Scenario, swarm};
+
+use crate::drawn;
+
+#[test]
+fn what_was_found_once_does_not_come_back() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");
+    let mut count = 0;
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let scenario: Scenario = fs::read_to_string(&path).unwrap().parse().unwrap();
+        if let Err(failure) = swarm::play(&scenario) {
+            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            let replay = format!("kontiki sim --replay {}", path.display());
+            let seen = drawn(&name, |listeners| {
+                drop(swarm::play_told(&scenario, (name.clone(), replay), listeners));
+            });
+            panic!("{}:\n{failure}\n  {seen}", path.display());
+        }
+        count += 1;
+    }
+    assert!(0 < count, "there is something to play");
+}

@@ -1,0 +1,13 @@
+//! Integration tests of the simulator, linked into one binary.
+
+mod book;
+mod determinism;
+mod drawn;
+mod found;
+mod labs;
+mod linear;
+mod log_disk;
+mod log_sim_disk;
+mod picture;
+mod reads;
+mod swarm;

@@ -1,0 +1,57 @@
+//! Random worlds under random faults, with clients whose history is checked.
+
+use drawn::drawn;
+use kontiki_sim::swarm::{Kind, Options, play_told, run_many};
+
+use crate::drawn;
+
+const SEEDS: u64 = 160;
+
+/// Too rare to be met in so few worlds.
+const RARE: [&str; 6] = [
+    "disks that were set back and found out",
+    "messages that found a full queue",
+    "repaired logs",
+    "snapshot transfers broken",
+    "snapshot transfers resumed",
+    "damaged pieces of snapshots",
+];
+
+#[test]
+fn random_worlds_are_safe_and_come_round() {
+    let options = Options { seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
+    let report = run_many(&options, &|_| ());
+    if let Some(failed) = report.failures.first() {
+        let replay = format!("kontiki sim --seeds 1 --seed {}", failed.seed);
+        let name = format!("swarm-{}", failed.seed);
+        let seen = drawn(&name, |listeners| {
+            drop(play_told(&failed.scenario, (name.clone(), replay.clone()), listeners));
+        });
+        panic!("{name}:\n{}\n  to replay: {replay}\n  {seen}", failed.text);
+    }
+    // A run that has not met what it is for proves nothing.
+    for (what, count) in report.seen.rows() {
+        assert!(0 < count || RARE.contains(&what), "{SEEDS} seeds have seen no {what}");
+    }
+}
+
+/// Kinds that few random worlds have are what they say when they are asked for.
+#[test]
+fn a_kind_of_trouble_that_is_asked_for_is_there() {
+    let seen_in = |seeds, kinds: &[Kind]| {
+        let kinds = kinds.to_vec();
+        let options = Options { seeds: Some(seeds), jobs: Some(2), kinds, ..Options::default() };
+        let report = run_many(&options, &|_| ());
+        assert!(report.failures.is_empty(), "{:?}", report.failures);
+        report.seen
+    };
+    let seen_with = |kinds: &[Kind]| seen_in(12, kinds);
+    let seen = seen_with(&[Kind::SlowLinks, Kind::LargePacketsLost, Kind::SlowReads]);
+    assert!(0 < seen.slow_links && 0 < seen.narrow_links && 0 < seen.slow_reads, "{seen:?}");
+    assert!(0 < seen_with(&[Kind::Calm]).trials && 0 < seen_with(&[Kind::FullFollower]).trials);
+    assert!(0 < seen_with(&[Kind::Diverged]).diverged);
+    let seen = seen_in(30, &[Kind::DisksSetBack]);
+    assert!(0 < seen.told_lost, "{seen:?}");
+    let seen = seen_with(&[Kind::SuspendedMachines, Kind::FullDisks]);
+    assert!(0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks, "{seen:?}");
+}
