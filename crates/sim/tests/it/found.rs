@@ -2,10 +2,9 @@
 
 use std::{fs, path::Path};
 
-use drawn::drawn;
 use kontiki_sim::{scenario::Scenario, swarm};
 
-use crate::drawn;
+use crate::drawn::drawn;
 
 #[test]
 fn what_was_found_once_does_not_come_back() {

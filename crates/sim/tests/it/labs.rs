@@ -6,13 +6,12 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use drawn::drawn;
 use kontiki_sim::{
     Listeners, TextTrace,
     labs::{self, Options, scenario_named},
 };
 
-use crate::drawn;
+use crate::drawn::drawn;
 
 /// Runs one scenario under many seeds and shows the first failure.
 fn check(name: &str, seeds: u64) {

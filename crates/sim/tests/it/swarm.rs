@@ -1,9 +1,8 @@
 //! Random worlds under random faults, with clients whose history is checked.
 
-use drawn::drawn;
 use kontiki_sim::swarm::{Kind, Options, play_told, run_many};
 
-use crate::drawn;
+use crate::drawn::drawn;
 
 const SEEDS: u64 = 160;
 

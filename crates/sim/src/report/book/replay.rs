@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
 /// What a server is at a moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Server {
@@ -64,7 +66,7 @@ impl Moment {
 pub fn moments(trace: &str) -> Vec<Moment> {
     let mut now = Moment::default();
     let mut found = Vec::new();
-    for line in trace.lines().map(Line) {
+    for line in trace.lines().filter_map(Line::parse) {
         let Some(event) = line.text("event") else { continue };
         now.at = line.number("at");
         match event {
@@ -77,8 +79,8 @@ pub fn moments(trace: &str) -> Vec<Moment> {
                 let link = (line.number("from"), line.number("to"));
                 now.cut.retain(|cut| *cut != link);
             }
-            _ if line.text("node").is_some() => {
-                now.servers.entry(line.number("node")).or_default().follow(event, line);
+            _ if line.has("node") => {
+                now.servers.entry(line.number("node")).or_default().follow(event, &line);
             }
             _ => {}
         }
@@ -90,14 +92,14 @@ pub fn moments(trace: &str) -> Vec<Moment> {
 pub(super) fn servers_after(trace: &str) -> Vec<(u64, u64, Server)> {
     let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
     let mut found = Vec::new();
-    for line in trace.lines().map(Line) {
-        let (Some(event), true) = (line.text("event"), line.text("node").is_some()) else {
+    for line in trace.lines().filter_map(Line::parse) {
+        let (Some(event), true) = (line.text("event"), line.has("node")) else {
             continue;
         };
         let id = line.number("node");
         let server = servers.entry(id).or_default();
         let before = (server.is_up, server.role.clone(), server.term);
-        server.follow(event, line);
+        server.follow(event, &line);
         if before != (server.is_up, server.role.clone(), server.term) {
             found.push((line.number("at"), id, server.clone()));
         }
@@ -106,12 +108,12 @@ pub(super) fn servers_after(trace: &str) -> Vec<(u64, u64, Server)> {
 }
 
 impl Server {
-    fn follow(&mut self, event: &str, line: Line<'_>) {
+    fn follow(&mut self, event: &str, line: &Line) {
         match event {
             "open" => {
                 let last = line.entry("last").0;
                 let runs = line.list("runs");
-                let firsts: Vec<(u64, u64)> = runs.iter().map(|text| entry(text)).collect();
+                let firsts: Vec<(u64, u64)> = runs.filter_map(Value::as_str).map(entry).collect();
                 let term_at = |index| firsts.iter().rfind(|run| run.0 <= index).map(|run| run.1);
                 self.log = (1..=last).filter_map(term_at).collect();
                 self.is_up = true;
@@ -120,13 +122,12 @@ impl Server {
                 self.commit = line.number("commit");
             }
             "write" => {
-                if line.text("first").is_some() {
+                if line.has("first") {
                     let before = line.number("first").saturating_sub(1);
                     self.log.truncate(usize::try_from(before).unwrap_or(usize::MAX));
-                    self.log
-                        .extend(line.list("terms").iter().filter_map(|it| it.parse::<u64>().ok()));
+                    self.log.extend(line.list("terms").filter_map(Value::as_u64));
                 }
-                if line.text("term").is_some() {
+                if line.has("term") {
                     self.term = line.number("term");
                 }
             }
@@ -141,46 +142,34 @@ impl Server {
     }
 }
 
-/// A line of a trace.
-#[derive(Clone, Copy, Debug)]
-struct Line<'a>(&'a str);
+/// One event of a trace.
+#[derive(Debug)]
+struct Line(Value);
 
-impl<'a> Line<'a> {
-    /// What stands behind a key, up to the end of the line. A key cannot be mistaken for what
-    /// somebody has stored: there the quotation marks are escaped.
-    fn after(self, key: &str) -> Option<&'a str> {
-        let (_, rest) = self.0.split_once(&format!("\"{key}\":"))?;
-        Some(rest)
+impl Line {
+    fn parse(text: &str) -> Option<Self> {
+        serde_json::from_str(text).ok().map(Self)
     }
 
-    /// A value, without the marks around a string. Escaped characters stay as they are.
-    fn text(self, key: &str) -> Option<&'a str> {
-        let rest = self.after(key)?;
-        let Some(string) = rest.strip_prefix('"') else {
-            return rest.split([',', '}']).next();
-        };
-        let mut is_escaped = false;
-        let end = string.find(|c| {
-            let is_end = c == '"' && !is_escaped;
-            is_escaped = c == '\\' && !is_escaped;
-            is_end
-        })?;
-        Some(&string[..end])
+    fn has(&self, key: &str) -> bool {
+        self.0.get(key).is_some()
     }
 
-    /// A number, or 0 if there is none.
-    fn number(self, key: &str) -> u64 {
-        self.text(key).and_then(|text| text.parse().ok()).unwrap_or_default()
+    fn text(&self, key: &str) -> Option<&str> {
+        self.0[key].as_str()
     }
 
-    fn entry(self, key: &str) -> (u64, u64) {
+    /// Returns 0 if the field is missing.
+    fn number(&self, key: &str) -> u64 {
+        self.0[key].as_u64().unwrap_or_default()
+    }
+
+    fn entry(&self, key: &str) -> (u64, u64) {
         self.text(key).map_or((0, 0), entry)
     }
 
-    fn list(self, key: &str) -> Vec<&'a str> {
-        let list = self.after(key).and_then(|rest| rest.strip_prefix('[')?.split(']').next());
-        let items = list.unwrap_or_default().split(',');
-        items.map(|item| item.trim_matches('"')).filter(|item| !item.is_empty()).collect()
+    fn list(&self, key: &str) -> impl Iterator<Item = &Value> {
+        self.0[key].as_array().into_iter().flatten()
     }
 }
 

@@ -7,6 +7,7 @@ use kontiki_raft::{
     Entry, Index, MemberRole, Membership, NodeId, Payload, Recovered, Term, VoteKind, WriteBatch,
 };
 use kontiki_store::LeaseCommand;
+use serde_json::Value;
 
 use super::{
     Detail, Event, Fate, Fault, How, Kind, Listener, Note, Run, RunName, Summary, Undelivered,
@@ -86,9 +87,9 @@ impl JsonLines {
         self.told.clear();
         Line::new(&mut self.text)
             .text("run", &run.name)
-            .number("version", VERSION)
-            .number("seed", run.seed)
-            .number("nodes", run.nodes)
+            .field("version", VERSION)
+            .field("seed", run.seed)
+            .field("nodes", run.nodes)
             .text("replay", &run.replay)
             .end();
     }
@@ -98,7 +99,7 @@ impl JsonLines {
             for entry in &batch.entries {
                 if self.told.insert((entry.id.index, entry.id.term)) {
                     let line = Line::event(&mut self.text, event.at, "entry");
-                    line.plain("id", entry.id).text("holds", &content(entry)).end();
+                    line.text("id", entry.id).text("holds", content(entry)).end();
                 }
             }
         }
@@ -114,97 +115,49 @@ impl JsonLines {
     }
 }
 
-/// An object on one line.
+/// A JSON object on one line. Fields keep their insertion order.
 struct Line<'a> {
     out: &'a mut String,
+    fields: Vec<(&'static str, Value)>,
 }
 
 impl<'a> Line<'a> {
-    fn new(out: &'a mut String) -> Self {
-        out.push('{');
-        Self { out }
+    const fn new(out: &'a mut String) -> Self {
+        Self { out, fields: Vec::new() }
     }
 
     fn event(out: &'a mut String, at: Duration, name: &str) -> Self {
         let nanos = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
-        Self::new(out).number("at", nanos).text("event", name)
+        Self::new(out).field("at", nanos).field("event", name)
     }
 
-    fn key(&mut self, key: &str) {
-        if !self.out.ends_with('{') {
-            self.out.push(',');
-        }
-        self.push(format_args!("\"{key}\":"));
-    }
-
-    fn push(&mut self, what: fmt::Arguments<'_>) {
-        fmt::Write::write_fmt(self.out, what).expect("a string takes what is written");
-    }
-
-    fn number(mut self, key: &str, value: u64) -> Self {
-        self.key(key);
-        self.push(format_args!("{value}"));
+    fn field(mut self, key: &'static str, value: impl Into<Value>) -> Self {
+        self.fields.push((key, value.into()));
         self
     }
 
-    fn signed(mut self, key: &str, value: i64) -> Self {
-        self.key(key);
-        self.push(format_args!("{value}"));
-        self
+    fn node(self, key: &'static str, id: impl Into<Option<NodeId>>) -> Self {
+        self.field(key, id.into().map(NodeId::get))
     }
 
-    fn node(self, key: &str, id: NodeId) -> Self {
-        self.number(key, id.get())
+    fn list(self, key: &'static str, values: impl IntoIterator<Item: Into<Value>>) -> Self {
+        self.field(key, Value::from_iter(values))
     }
 
-    fn maybe_node(mut self, key: &str, id: Option<NodeId>) -> Self {
-        match id {
-            Some(id) => self.node(key, id),
-            None => {
-                self.key(key);
-                self.out.push_str("null");
-                self
-            }
-        }
-    }
-
-    fn list<T: fmt::Display>(mut self, key: &str, values: impl IntoIterator<Item = T>) -> Self {
-        self.key(key);
-        self.out.push('[');
-        for (at, value) in values.into_iter().enumerate() {
-            let comma = if at == 0 { "" } else { "," };
-            self.push(format_args!("{comma}{value}"));
-        }
-        self.out.push(']');
-        self
-    }
-
-    /// A string in which nothing has to be escaped.
-    fn plain(mut self, key: &str, value: impl fmt::Display) -> Self {
-        self.key(key);
-        self.push(format_args!("\"{value}\""));
-        self
-    }
-
-    fn text(mut self, key: &str, value: &str) -> Self {
-        self.key(key);
-        self.out.push('"');
-        for c in value.chars() {
-            match c {
-                '"' | '\\' => self.out.extend(['\\', c]),
-                // `<` could end the element of a page in which the line stands.
-                '<' | '\u{2028}' | '\u{2029}' | '\0'..='\x1f' => {
-                    self.push(format_args!("\\u{:04x}", u32::from(c)));
-                }
-                _ => self.out.push(c),
-            }
-        }
-        self.out.push('"');
-        self
+    fn text(self, key: &'static str, value: impl fmt::Display) -> Self {
+        self.field(key, value.to_string())
     }
 
     fn end(self) {
-        self.out.push_str("}\n");
+        let fields: Vec<_> =
+            self.fields.iter().map(|(key, value)| format!("\"{key}\":{value}")).collect();
+        // Traces are embedded in HTML, where `<` could close the script element.
+        let escaped = fields
+            .join(",")
+            .replace('<', "\\u003c")
+            .replace('\u{2028}', "\\u2028")
+            .replace('\u{2029}', "\\u2029");
+        self.out.extend(["{", &escaped, "}\n"]);
     }
 }
 
@@ -255,16 +208,16 @@ fn describe<'a>(line: Line<'a>, event: &Event<'_>) -> Line<'a> {
             let line = message_fields(line, message);
             match fate {
                 Fate::Travels => line,
-                Fate::Lost => line.plain("fate", "lost"),
-                Fate::Twice => line.plain("fate", "twice"),
+                Fate::Lost => line.text("fate", "lost"),
+                Fate::Twice => line.text("fate", "twice"),
             }
         }
         Note::Delivered(Summary { number, from, to, .. }) => {
-            line.number("message", *number).node("from", *from).node("to", *to)
+            line.field("message", *number).node("from", *from).node("to", *to)
         }
         Note::Undelivered { from, to, number, why } => {
             let why = reason(*why);
-            line.number("message", *number).node("from", *from).node("to", *to).plain("why", why)
+            line.field("message", *number).node("from", *from).node("to", *to).text("why", why)
         }
         Note::Opened { node, .. } => match event.detail {
             Detail::Open(found) => opened(line.node("node", *node), found),
@@ -274,45 +227,45 @@ fn describe<'a>(line: Line<'a>, event: &Event<'_>) -> Line<'a> {
             Detail::Write(batch) => written(line.node("node", *node), batch),
             _ => line.node("node", *node),
         },
-        Note::Durable { node, last } => line.node("node", *node).plain("last", last),
+        Note::Durable { node, last } => line.node("node", *node).text("last", last),
         Note::Applied { node, upto } | Note::Committed { node, upto } => {
-            line.node("node", *node).number("index", upto.get())
+            line.node("node", *node).field("index", upto.get())
         }
         Note::Became { node, role, term, leader } => line
             .node("node", *node)
-            .plain("role", role)
-            .number("term", term.get())
-            .maybe_node("leader", *leader),
-        Note::Purged { node, upto } => line.node("node", *node).plain("upto", upto),
+            .text("role", role)
+            .field("term", term.get())
+            .node("leader", *leader),
+        Note::Purged { node, upto } => line.node("node", *node).text("upto", upto),
         Note::Membership { node, at, voters: [incoming, outgoing] } => line
             .node("node", *node)
-            .plain("entry", at)
+            .text("entry", at)
             .list("voters", bits(*incoming))
             .list("outgoing", bits(*outgoing)),
         Note::Full { node } | Note::Lost { node } | Note::WriteFailed { node } => {
             line.node("node", *node)
         }
         Note::SnapshotMade { node, last } | Note::Restored { node, last } => {
-            line.node("node", *node).plain("last", last)
+            line.node("node", *node).text("last", last)
         }
         Note::SnapshotOffered { node, to, last } => {
-            line.node("node", *node).node("to", *to).plain("last", last)
+            line.node("node", *node).node("to", *to).text("last", last)
         }
         Note::SnapshotReceived { node, from, last } => {
-            line.node("node", *node).node("from", *from).plain("last", last)
+            line.node("node", *node).node("from", *from).text("last", last)
         }
         Note::Asked { node, request, is_read } => {
             let kind = if *is_read { "read" } else { "write" };
-            line.node("node", *node).number("request", *request).plain("kind", kind)
+            line.node("node", *node).field("request", *request).text("kind", kind)
         }
         Note::Answered { node, request, how } => {
-            answer_fields(line.node("node", *node).number("request", *request), how)
+            answer_fields(line.node("node", *node).field("request", *request), how)
         }
         Note::Watches { node, client, from } => {
-            line.node("node", *node).number("client", *client).signed("from_revision", *from)
+            line.node("node", *node).field("client", *client).field("from_revision", *from)
         }
         Note::Told { node, client, upto } => {
-            line.node("node", *node).number("client", *client).signed("upto_revision", *upto)
+            line.node("node", *node).field("client", *client).field("upto_revision", *upto)
         }
         Note::Fault(fault) => fault_fields(line, fault),
         Note::Remark(text) => line.text("text", text),
@@ -345,18 +298,18 @@ fn fault_fields<'a>(line: Line<'a>, fault: &Fault) -> Line<'a> {
 
 fn answer_fields<'a>(line: Line<'a>, how: &How) -> Line<'a> {
     match how {
-        How::Applied(at) => line.plain("outcome", "applied").plain("entry", at),
-        How::ReadReady(index) => line.plain("outcome", "read").number("index", index.get()),
-        How::Rejected => line.plain("outcome", "rejected"),
-        How::Superseded => line.plain("outcome", "superseded"),
-        How::Unknown => line.plain("outcome", "unknown"),
+        How::Applied(at) => line.text("outcome", "applied").text("entry", at),
+        How::ReadReady(index) => line.text("outcome", "read").field("index", index.get()),
+        How::Rejected => line.text("outcome", "rejected"),
+        How::Superseded => line.text("outcome", "superseded"),
+        How::Unknown => line.text("outcome", "unknown"),
     }
 }
 
 fn message_fields<'a>(line: Line<'a>, message: &Summary) -> Line<'a> {
     let Summary { number, from, to, term, kind } = message;
-    let line = line.number("message", *number).node("from", *from).node("to", *to);
-    let line = line.number("term", term.get()).plain("type", type_name(kind));
+    let line = line.field("message", *number).node("from", *from).node("to", *to);
+    let line = line.field("term", term.get()).text("type", type_name(kind));
     let vote = |kind: &VoteKind| match kind {
         VoteKind::PreVote => "pre-vote",
         VoteKind::Vote => "vote",
@@ -364,33 +317,33 @@ fn message_fields<'a>(line: Line<'a>, message: &Summary) -> Line<'a> {
     };
     match kind {
         Kind::RequestVote { kind, for_term, last } => {
-            line.plain("kind", vote(kind)).number("for", for_term.get()).plain("last", last)
+            line.text("kind", vote(kind)).field("for", for_term.get()).text("last", last)
         }
         Kind::RequestVoteReply { kind, for_term, granted } => line
-            .plain("kind", vote(kind))
-            .number("for", for_term.get())
-            .plain("vote", if *granted { "granted" } else { "refused" }),
+            .text("kind", vote(kind))
+            .field("for", for_term.get())
+            .text("vote", if *granted { "granted" } else { "refused" }),
         Kind::AppendEntries { prev, entries, commit } => {
-            let line = line.plain("prev", prev);
+            let line = line.text("prev", prev);
             let line = match entries {
                 None => line,
-                Some(Run { first, last }) if first == last => line.plain("entries", first),
-                Some(Run { first, last }) => line.plain("entries", format_args!("{first}..{last}")),
+                Some(Run { first, last }) if first == last => line.text("entries", first),
+                Some(Run { first, last }) => line.text("entries", format_args!("{first}..{last}")),
             };
-            line.number("commit", commit.get())
+            line.field("commit", commit.get())
         }
-        Kind::Match(index) => line.number("match", index.get()),
-        Kind::Conflict { prev, hint } => line.plain("conflict", prev).plain("hint", hint),
-        Kind::TimeoutNow { last } => line.plain("last", last),
+        Kind::Match(index) => line.field("match", index.get()),
+        Kind::Conflict { prev, hint } => line.text("conflict", prev).text("hint", hint),
+        Kind::TimeoutNow { last } => line.text("last", last),
         Kind::Propose { count } | Kind::ProposeReply { count } => {
-            line.number("count", u64::try_from(*count).unwrap_or(u64::MAX))
+            line.field("count", u64::try_from(*count).unwrap_or(u64::MAX))
         }
-        Kind::ReadIndex { batch } => line.number("batch", *batch),
+        Kind::ReadIndex { batch } => line.field("batch", *batch),
         Kind::ReadIndexReply { batch, index } => {
-            let line = line.number("batch", *batch);
+            let line = line.field("batch", *batch);
             match index {
-                Some(index) => line.number("index", index.get()),
-                None => line.plain("index", "refused"),
+                Some(index) => line.field("index", index.get()),
+                None => line.text("index", "refused"),
             }
         }
     }
@@ -413,30 +366,30 @@ const fn type_name(kind: &Kind) -> &'static str {
 /// What a write does to the log, in this order: drop it, put entries in, note term and vote.
 fn written<'a>(mut line: Line<'a>, batch: &WriteBatch) -> Line<'a> {
     if let Some(snapshot) = &batch.reset_to {
-        line = line.plain("reset_to", snapshot.last);
+        line = line.text("reset_to", snapshot.last);
     }
     if let Some(first) = batch.entries.first() {
-        let terms = batch.entries.iter().map(|entry| entry.id.term);
-        line = line.number("first", first.id.index.get()).list("terms", terms);
+        let terms = batch.entries.iter().map(|entry| entry.id.term.get());
+        line = line.field("first", first.id.index.get()).list("terms", terms);
     }
     if let Some(state) = batch.hard_state {
-        line = line.number("term", state.term.get()).maybe_node("vote", state.voted_for);
+        line = line.field("term", state.term.get()).node("vote", state.voted_for);
     }
     line
 }
 
 fn opened<'a>(line: Line<'a>, found: &Recovered) -> Line<'a> {
-    let runs = found.term_runs.iter().map(|first| format!("\"{first}\""));
+    let runs = found.term_runs.iter().map(ToString::to_string);
     let line = line
-        .plain("start", found.log_start)
+        .text("start", found.log_start)
         .list("runs", runs)
-        .plain("last", found.last)
-        .number("term", found.hard_state.term.get())
-        .maybe_node("vote", found.hard_state.voted_for)
-        .number("commit", found.hard_state.commit.get())
-        .number("applied", found.applied.get());
+        .text("last", found.last)
+        .field("term", found.hard_state.term.get())
+        .node("vote", found.hard_state.voted_for)
+        .field("commit", found.hard_state.commit.get())
+        .field("applied", found.applied.get());
     match &found.damaged {
-        Some(range) => line.list("damaged", [range.start(), range.end()]),
+        Some(range) => line.list("damaged", [range.start().get(), range.end().get()]),
         None => line,
     }
 }
