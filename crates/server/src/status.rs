@@ -161,7 +161,7 @@ impl From<StoreError> for Failure {
             StoreError::LeaseNotFound => Refusal::LeaseNotFound,
             StoreError::LeaseExists => Refusal::LeaseExists,
             // etcd has no such bound and so no text; the code keeps clients from trying again.
-            StoreError::TooLarge => {
+            StoreError::TooLarge | StoreError::WriteTooLarge => {
                 return Self(Status::resource_exhausted(format!("etcdserver: {error}")));
             }
             // The node stops, or has stopped: another server may well answer.
@@ -336,6 +336,12 @@ pub(crate) fn not_streamed(what: &str) -> Status {
     Status::unimplemented(format!("RangeStream does not support {what}"))
 }
 
+/// Rejects a request to a member that has not caught up with its cluster yet.
+pub(crate) fn joining() -> Status {
+    Status::unavailable(
+        "etcdserver: this member has not finished joining its cluster; retry or use another endpoint",
+    )
+}
 #[cfg(test)]
 mod tests {
     use super::*;

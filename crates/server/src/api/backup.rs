@@ -28,14 +28,14 @@ pub(crate) async fn snapshot(
 ) {
     let sent = async {
         let request = requests.next().await?.unwrap_or_default();
-        access::check(&service, &caller, &request).await?;
-        service.read_barrier().await?;
+        let permit = access::admit(&service, &caller, &request).await?;
         let written = service.run_blocking(|service, _| {
             let taken = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
             let dir = &service.settings.data_dir;
             write(&taken, dir).map_err(|error| crate::status::no_backup(&error).into())
         });
         let (file, length) = written.await?;
+        permit.recheck(&service)?;
         send(&service, file, length, &answers).await
     };
     if let Err(Failure(status)) = sent.await {

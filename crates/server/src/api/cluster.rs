@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use kontiki::{Change, ChangeSet, ProposeError, Rejection};
 
 use crate::{
+    api::access::{Admitted, Permit},
     config,
-    net::grpc::Received,
     proto::{etcdserverpb as pb, kontikipb},
     state::{
         members::{self, Member},
@@ -27,11 +27,8 @@ const LEARNERS_MAX: usize = 1;
 /// `Cluster.MemberList`. The revision of its header is unset, as in etcd.
 pub(crate) async fn member_list(
     service: &Service,
-    call: Received<pb::MemberListRequest>,
+    _: Admitted<pb::MemberListRequest>,
 ) -> Result<pb::MemberListResponse, Failure> {
-    if call.message.linearizable {
-        service.raft.read_barrier().await?;
-    }
     let header = Some(service.header(0));
     Ok(pb::MemberListResponse { header, members: service.registry.list() })
 }
@@ -39,12 +36,12 @@ pub(crate) async fn member_list(
 /// `Cluster.MemberAdd`.
 pub(crate) async fn member_add(
     service: &Service,
-    call: Received<pb::MemberAddRequest>,
+    call: Admitted<pb::MemberAddRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let pb::MemberAddRequest { peer_ur_ls, is_learner } = call.message;
     let peer_urls = checked_urls(&peer_ur_ls)?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
-    let members = change(service, |members| {
+    let members = change(service, &call.permit, |members| {
         refuse_used(members, &newcomer.peer_urls, None)?;
         if is_learner && LEARNERS_MAX <= members.iter().filter(|member| member.waits).count() {
             return Err(Refusal::TooManyLearners.into());
@@ -65,7 +62,7 @@ pub(crate) async fn member_add(
 /// step, once it has caught up.
 pub(crate) async fn member_replace(
     service: &Service,
-    call: Received<kontikipb::MemberReplaceRequest>,
+    call: Admitted<kontikipb::MemberReplaceRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let kontikipb::MemberReplaceRequest { id, peer_urls } = call.message;
     let peer_urls = if peer_urls.is_empty() {
@@ -74,7 +71,7 @@ pub(crate) async fn member_replace(
         checked_urls(&peer_urls)?
     };
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
-    let members = change(service, |members| {
+    let members = change(service, &call.permit, |members| {
         let old = found(members, id)?;
         if let Some(other) = members.iter().find(|member| member.replaces == Some(old.node)) {
             return Err(status::replaced_already(id, other.id, &other.peer_urls).into());
@@ -104,10 +101,12 @@ fn added(service: &Service, newcomer: &Member, members: &[Member]) -> pb::Member
 /// `Cluster.MemberRemove`.
 pub(crate) async fn member_remove(
     service: &Service,
-    call: Received<pb::MemberRemoveRequest>,
+    call: Admitted<pb::MemberRemoveRequest>,
 ) -> Result<pb::MemberRemoveResponse, Failure> {
     let id = call.message.id;
-    let members = change(service, |members| Ok(Change::Remove(found(members, id)?.node))).await?;
+    let members =
+        change(service, &call.permit, |members| Ok(Change::Remove(found(members, id)?.node)))
+            .await?;
     tracing::info!(id = %format_args!("{id:x}"), "removed a member");
     let header = Some(service.header(0));
     Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
@@ -116,11 +115,11 @@ pub(crate) async fn member_remove(
 /// `Cluster.MemberUpdate`: where the others find a member.
 pub(crate) async fn member_update(
     service: &Service,
-    call: Received<pb::MemberUpdateRequest>,
+    call: Admitted<pb::MemberUpdateRequest>,
 ) -> Result<pb::MemberUpdateResponse, Failure> {
     let pb::MemberUpdateRequest { id, peer_ur_ls } = call.message;
     let peer_urls = checked_urls(&peer_ur_ls)?;
-    let members = change(service, |members| {
+    let members = change(service, &call.permit, |members| {
         let member = found(members, id)?;
         refuse_used(members, &peer_urls, Some(id))?;
         Ok(service.registry.update(&Member { peer_urls: peer_urls.clone(), ..member.clone() }))
@@ -133,10 +132,10 @@ pub(crate) async fn member_update(
 /// `Cluster.MemberPromote`.
 pub(crate) async fn member_promote(
     service: &Service,
-    call: Received<pb::MemberPromoteRequest>,
+    call: Admitted<pb::MemberPromoteRequest>,
 ) -> Result<pb::MemberPromoteResponse, Failure> {
     let id = call.message.id;
-    let members = change(service, |members| {
+    let members = change(service, &call.permit, |members| {
         let member = found(members, id)?;
         if !member.is_learner {
             return Err(Refusal::MemberNotLearner.into());
@@ -155,11 +154,17 @@ pub(crate) async fn publish(service: &Service) -> Result<(), Failure> {
     change_all(service, plan).await.map(drop)
 }
 
+/// Makes one change for a client. Each attempt is authorized after its read barrier.
 async fn change(
     service: &Service,
+    permit: &Permit,
     plan: impl Fn(&[Member]) -> Result<Change, Failure>,
 ) -> Result<Vec<Member>, Failure> {
-    change_all(service, |members| plan(members).map(|change| vec![change])).await
+    change_all(service, |members| {
+        permit.recheck(service)?;
+        Ok(vec![plan(members)?])
+    })
+    .await
 }
 
 /// Carries out what `plan` makes of the members, together with the records that are missing.

@@ -7,9 +7,8 @@
 use kontiki::Change;
 
 use crate::{
-    api::cluster,
+    api::{access::Admitted, cluster},
     config::features,
-    net::grpc::Received,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
@@ -21,7 +20,7 @@ use crate::{
 /// `Maintenance.Downgrade`.
 pub(crate) async fn downgrade(
     service: &Service,
-    call: Received<pb::DowngradeRequest>,
+    call: Admitted<pb::DowngradeRequest>,
 ) -> Result<pb::DowngradeResponse, Failure> {
     let action = call.message.action();
     if action == DowngradeAction::Cancel {
@@ -33,7 +32,6 @@ pub(crate) async fn downgrade(
         tracing::info!("a downgrade was cancelled: the feature level may rise again");
         return Ok(answer(service));
     }
-    service.raft.read_barrier().await?;
     let target = target(&call.message.version)?;
     let check = |members: &[Member]| {
         if members.iter().any(|member| !member.downgrade_target.is_empty()) {

@@ -12,8 +12,12 @@ use kontiki_store::{
 };
 
 use crate::{
-    api::{from_wire, to_wire},
-    net::grpc::{self, Received},
+    api::{
+        access::{Admitted, Permit},
+        from_wire, to_wire,
+    },
+    config::features,
+    net::grpc,
     proto::etcdserverpb as pb,
     state::service::Service,
     status::{Failure, Refusal},
@@ -25,16 +29,11 @@ const COMPACTION_INTERVAL: Duration = Duration::from_millis(50);
 /// `KV.Range`.
 pub(crate) async fn range(
     service: &Arc<Service>,
-    call: Received<pb::RangeRequest>,
+    call: Admitted<pb::RangeRequest>,
 ) -> Result<grpc::Response, Failure> {
     let request = from_wire::range(call.message);
     request.validate()?;
     service.telemetry.meters.ranges(1);
-    if !request.serializable {
-        service.read_barrier().await?;
-    } else {
-        service.check_local()?;
-    }
     let answered = |service: &Service, answer: RangeResponse| {
         let header = service.header(answer.revision);
         to_wire::range(answer, header)
@@ -57,10 +56,10 @@ pub(crate) async fn range(
 /// `KV.Put`.
 pub(crate) async fn put(
     service: &Arc<Service>,
-    call: Received<pb::PutRequest>,
+    call: Admitted<pb::PutRequest>,
 ) -> Result<pb::PutResponse, Failure> {
     let request = Request::Put(from_wire::put(call.message));
-    match write(service, request, call.bytes).await? {
+    match write(service, Some(&call.permit), request, call.bytes).await? {
         Response::Put(answer) => {
             let header = service.header(answer.revision);
             Ok(to_wire::put(answer, header))
@@ -72,10 +71,10 @@ pub(crate) async fn put(
 /// `KV.DeleteRange`.
 pub(crate) async fn delete_range(
     service: &Arc<Service>,
-    call: Received<pb::DeleteRangeRequest>,
+    call: Admitted<pb::DeleteRangeRequest>,
 ) -> Result<pb::DeleteRangeResponse, Failure> {
     let request = Request::DeleteRange(from_wire::delete_range(call.message));
-    match write(service, request, call.bytes).await? {
+    match write(service, Some(&call.permit), request, call.bytes).await? {
         Response::DeleteRange(answer) => {
             let header = service.header(answer.revision);
             Ok(to_wire::delete_range(answer, header))
@@ -87,17 +86,12 @@ pub(crate) async fn delete_range(
 /// `KV.Txn`.
 pub(crate) async fn txn(
     service: &Arc<Service>,
-    call: Received<pb::TxnRequest>,
+    call: Admitted<pb::TxnRequest>,
 ) -> Result<grpc::Response, Failure> {
     let request = from_wire::txn(call.message);
     if request.is_read_only() {
         request.validate(service.settings.limits.txn_ops_max)?;
         service.telemetry.meters.ranges(request.success.len());
-        if !request.is_serializable() {
-            service.read_barrier().await?;
-        } else {
-            service.check_local()?;
-        }
         drop(call.charge); // whoever waits for memory holds none
         let request = Arc::new(request);
         let read = move |service: &Service, bounds: ReadBounds<'_>| {
@@ -107,7 +101,7 @@ pub(crate) async fn txn(
         };
         return service.read(&call.share, read).await;
     }
-    match write(service, Request::Txn(request), call.bytes).await? {
+    match write(service, Some(&call.permit), Request::Txn(request), call.bytes).await? {
         Response::Txn(answer) => {
             let header = service.header(answer.revision);
             Ok(grpc::reply_within(&to_wire::txn(answer, header), &call.share))
@@ -120,11 +114,12 @@ pub(crate) async fn txn(
 /// does.
 pub(crate) async fn compact(
     service: &Arc<Service>,
-    call: Received<pb::CompactionRequest>,
+    call: Admitted<pb::CompactionRequest>,
 ) -> Result<pb::CompactionResponse, Failure> {
     let request = from_wire::compact(call.message);
     let (revision, is_physical) = (request.revision, request.physical);
-    let Response::Compact(answer) = write(service, Request::Compact(request), call.bytes).await?
+    let Response::Compact(answer) =
+        write(service, Some(&call.permit), Request::Compact(request), call.bytes).await?
     else {
         unreachable!("a compaction is answered by a compaction")
     };
@@ -149,19 +144,18 @@ pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Re
 /// Forgets the history before a revision, on behalf of nobody.
 pub(crate) async fn compact_to(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
     let request = CompactRequest { revision, physical: false };
-    write(service, Request::Compact(request), 0).await.map(drop)
+    write(service, None, Request::Compact(request), 0).await.map(drop)
 }
 
-/// Checks a request, replicates it, and waits until it is applied here.
+/// Validates and replicates a request, and waits until this member has applied it. Only the
+/// server's own writes have no `permit`.
 pub(crate) async fn write(
     service: &Arc<Service>,
+    permit: Option<&Permit>,
     request: Request,
     bytes: usize,
 ) -> Result<Response, Failure> {
     kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
-    if service.settings.limits.request_bytes_max < bytes {
-        return Err(Refusal::RequestTooLarge.into());
-    }
     let counted = service.in_flight.count(bytes);
     if let Some(quota) = service.settings.limits.quota_bytes
         && request.needs_space()
@@ -169,7 +163,14 @@ pub(crate) async fn write(
     {
         return Err(Refusal::NoSpace.into());
     }
-    match service.propose(request.encode()).await? {
+    let is_bounded =
+        matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);
+    let command = if is_bounded { request.encode_bounded() } else { request.encode() };
+    let outcome = match permit {
+        Some(permit) => permit.propose(service, &command).await?,
+        None => service.propose(command).await?,
+    };
+    match outcome {
         Outcome::Response(response) => Ok(response),
         // Beside the thread that applies, for which others wait.
         Outcome::Unread(unread) => {

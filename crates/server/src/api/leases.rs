@@ -1,28 +1,22 @@
-//! The service `Lease`, and the clock that ends leases.
-//!
-//! Renewals go through the log, all that wait in one command. So every server knows when each lease was
-//! renewed last, whoever leads goes on where the former leader has left off, and a client may renew
-//! through any of them.
+//! The `Lease` service.
 
-use std::{
-    collections::VecDeque,
-    hash::{BuildHasher, RandomState},
-    sync::Arc,
-};
+use std::{collections::VecDeque, pin::pin, sync::Arc};
 
-use kontiki::{Clock as _, Role};
-use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
-use tokio::{
-    sync::oneshot,
-    time::{self, MissedTickBehavior},
-};
+use kontiki::{Index, Role};
+use kontiki_store::{LeaseCommand, LeaseResponse, Outcome};
+use tokio::sync::oneshot;
 
 use crate::{
-    api::access::{self, Caller},
+    api::access::{self, Admitted, Caller, Permit},
     config::features,
-    net::grpc::{self, Received, Requests, ResponseSender},
+    net::grpc::{self, Requests, ResponseSender},
     proto::etcdserverpb as pb,
-    state::{leases::Renewed, service::Service},
+    state::{
+        command,
+        leases::LeaseDeadline,
+        renewals::{Renewal, RenewalResult},
+        service::Service,
+    },
     status::{Failure, Refusal},
 };
 
@@ -32,76 +26,21 @@ const TTL_MAX: i64 = 9_000_000_000;
 /// Renewals of one stream that wait for their answers.
 const WAITING_MAX: usize = 4_096;
 
-/// Ends leases for as long as this server runs, whenever it leads.
-pub(crate) async fn expire(service: Arc<Service>) {
-    let mut ticks = time::interval(LeaseExpiry::INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        let is_leader = service.soft_state().role == Role::Leader;
-        let election_timeout = service.settings.timing.election_timeout;
-        let look = |expiry: &mut LeaseExpiry, now| expiry.look(now, is_leader, election_timeout);
-        let Some(command) = service.leases.with_expiry(look) else { continue };
-        tracing::debug!(count = command.ids().count(), "leases have ended");
-        match service.propose(command.encode()).await {
-            Ok(_) => service.telemetry.meters.leases_expired(command.ids().count()),
-            Err(Failure(status)) => {
-                let error = status.message();
-                tracing::debug!(error, "leases cannot be ended now");
-            }
-        }
-    }
-}
-
-/// Renews leases for as long as this server runs: while one command is under way, the next gathers.
-pub(crate) async fn renew(service: Arc<Service>) {
-    loop {
-        let waiting = service.renewals.take();
-        if waiting.is_empty() {
-            service.renewals.asked.notified().await;
-            continue;
-        }
-        let ids: Vec<i64> = waiting.iter().map(|(id, _)| *id).collect();
-        let proposed_at = service.renewals.clock.now();
-        let renewed = renew_all(&service, ids.clone()).await;
-        if renewed.is_ok() {
-            service.renewals.note(proposed_at, ids.into_iter());
-        }
-        for (at, (_, tell)) in waiting.into_iter().enumerate() {
-            // A client that has gone does not mind.
-            drop(tell.send(match &renewed {
-                Ok((ttls, revision)) => {
-                    Ok((ttls.get(at).copied().flatten().unwrap_or(0), *revision))
-                }
-                Err(Failure(status)) => Err(status.clone()),
-            }));
-        }
-    }
-}
-
-async fn renew_all(service: &Service, ids: Vec<i64>) -> Result<(Vec<Option<i64>>, i64), Failure> {
-    if service.registry.require(features::LEASES).is_err() {
-        return Ok((Vec::new(), service.store.revision())); // there are none yet
-    }
-    match service.propose(LeaseCommand::Renew { ids }.encode()).await? {
-        Outcome::Lease(LeaseResponse::Renewed { revision, ttls }) => Ok((ttls, revision)),
-        other => unreachable!("a renewal was answered by {other:?}"),
-    }
-}
-
 /// Does something to a lease. Returns the current revision.
-async fn change(service: &Service, command: LeaseCommand) -> Result<i64, Failure> {
+async fn change(service: &Service, permit: &Permit, command: LeaseCommand) -> Result<i64, Failure> {
     service.wait_for_level(features::LEASES).await?;
-    match service.propose(command.encode()).await? {
+    match permit.propose(service, &command.encode()).await? {
         Outcome::Lease(LeaseResponse::Done { revision }) => Ok(revision),
         other => unreachable!("a change of a lease was answered by {other:?}"),
     }
 }
 
 /// A lease of at least this TTL, in seconds, with this id, or one that is chosen.
-pub(crate) async fn make(
+pub(crate) async fn create(
     service: &Service,
-    (id, ttl): (i64, i64),
+    permit: &Permit,
+    id: i64,
+    ttl: i64,
 ) -> Result<pb::LeaseGrantResponse, Failure> {
     if TTL_MAX < ttl {
         return Err(Refusal::LeaseTtlTooLarge.into());
@@ -110,8 +49,8 @@ pub(crate) async fn make(
     let least = (service.settings.timing.election_timeout * 3 / 2).as_millis().div_ceil(1_000);
     let ttl = ttl.max(i64::try_from(least).unwrap_or(TTL_MAX)).max(1);
     loop {
-        let chosen = if id == 0 { random_id() } else { id };
-        match change(service, LeaseCommand::Grant { id: chosen, ttl }).await {
+        let chosen = if id == 0 { random_id(service) } else { id };
+        match change(service, permit, LeaseCommand::Grant { id: chosen, ttl }).await {
             Err(Failure(status))
                 if id == 0 && status.message() == Refusal::LeaseExists.message() => {}
             Err(failure) => return Err(failure),
@@ -124,41 +63,41 @@ pub(crate) async fn make(
     }
 }
 
-fn random_id() -> i64 {
-    let random = RandomState::new().hash_one(0) >> 1;
-    i64::try_from(random).unwrap_or(1).max(1)
+fn random_id(service: &Service) -> i64 {
+    (i64::from_le_bytes(service.env.random()) & i64::MAX).max(1)
 }
 
 /// `Lease.LeaseGrant`.
 pub(crate) async fn grant(
     service: &Service,
-    call: Received<pb::LeaseGrantRequest>,
+    call: Admitted<pb::LeaseGrantRequest>,
 ) -> Result<pb::LeaseGrantResponse, Failure> {
-    make(service, (call.message.id, call.message.ttl)).await
+    create(service, &call.permit, call.message.id, call.message.ttl).await
 }
 
 /// `Lease.LeaseRevoke`.
 pub(crate) async fn revoke(
     service: &Service,
-    call: Received<pb::LeaseRevokeRequest>,
+    call: Admitted<pb::LeaseRevokeRequest>,
 ) -> Result<pb::LeaseRevokeResponse, Failure> {
-    let revision = change(service, LeaseCommand::Revoke { id: call.message.id }).await?;
+    let revision =
+        change(service, &call.permit, LeaseCommand::Revoke { id: call.message.id }).await?;
     Ok(pb::LeaseRevokeResponse { header: Some(service.header(revision)) })
 }
 
 /// `Lease.LeaseTimeToLive`.
 pub(crate) async fn time_to_live(
     service: &Service,
-    call: Received<pb::LeaseTimeToLiveRequest>,
+    call: Admitted<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Failure> {
     let pb::LeaseTimeToLiveRequest { id, keys } = call.message;
-    service.read_barrier().await?;
+    confirm_deadline(service, id).await;
     let header = Some(service.header(service.store.revision()));
     let Some(lease) = service.store.lease(id) else {
         let ttl = -1;
         return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, ..Default::default() });
     };
-    let remaining = service.leases.remaining(id).unwrap_or_default().as_secs();
+    let remaining = service.leases.remaining(id).map_or(u64::MAX, |remaining| remaining.as_secs());
     Ok(pb::LeaseTimeToLiveResponse {
         header,
         id,
@@ -168,12 +107,30 @@ pub(crate) async fn time_to_live(
     })
 }
 
+/// Asks the leader for a lease's deadline if this member's may be too late. Call it after a read
+/// barrier.
+async fn confirm_deadline(service: &Service, id: i64) {
+    service.leases.on_caught_up(Index(service.store.applied().0));
+    if service.leases.is_accurate(id)
+        || service.soft_state().role == Role::Leader
+        || !service.registry.has_level(features::DEADLINE_REPORTS)
+    {
+        return;
+    }
+    let ask = async {
+        let request = command::lease_deadline(&LeaseDeadline::request(id));
+        if service.raft.propose(request.into()).await.is_ok() {
+            service.leases.wait_until_accurate(id).await;
+        }
+    };
+    service.env.timeout(service.settings.timing.election_timeout, ask).await;
+}
+
 /// `Lease.LeaseLeases`.
 pub(crate) async fn leases(
     service: &Service,
-    _: Received<pb::LeaseLeasesRequest>,
+    _: Admitted<pb::LeaseLeasesRequest>,
 ) -> Result<pb::LeaseLeasesResponse, Failure> {
-    service.read_barrier().await?;
     let header = Some(service.header(service.store.revision()));
     let mut leases: Vec<_> =
         service.store.leases().iter().map(|lease| pb::LeaseStatus { id: lease.id }).collect();
@@ -181,63 +138,90 @@ pub(crate) async fn leases(
     Ok(pb::LeaseLeasesResponse { header, leases })
 }
 
-/// `Lease.LeaseKeepAlive`: one answer to each request, in their order.
+/// `Lease.LeaseKeepAlive`: sends one response for each request, in order.
 pub(crate) async fn keep_alive(
     service: Arc<Service>,
     caller: Caller,
-    mut requests: Requests<pb::LeaseKeepAliveRequest>,
-    answers: ResponseSender,
+    requests: Requests<pb::LeaseKeepAliveRequest>,
+    responses: ResponseSender,
 ) {
-    let mut waiting: VecDeque<(i64, oneshot::Receiver<Renewed>)> = VecDeque::new();
-    let mut has_requests = true;
-    let end = loop {
-        if !has_requests && waiting.is_empty() {
-            return;
-        }
-        tokio::select! {
-            biased;
-            () = service.shutdown.wait() => break Refusal::Stopped.into(),
-            () = answers.closed() => return,
-            request = requests.next(), if has_requests && waiting.len() < WAITING_MAX => match request {
-                Ok(Some(request)) => {
-                    if let Err(failure) = access::check(&service, &caller, &request).await {
-                        break failure;
-                    }
-                    waiting.push_back((request.id, service.renewals.renew(&service, request.id)));
-                }
-                Ok(None) => has_requests = false,
-                Err(failure) => break failure,
-            },
-            renewed = first(&mut waiting), if !waiting.is_empty() => {
-                let Some((id, _)) = waiting.pop_front() else { continue };
-                let (ttl, revision) = match renewed {
-                    Ok(Ok(renewed)) => renewed,
-                    Ok(Err(status)) => break status.into(),
-                    Err(_) => break Refusal::Stopped.into(),
-                };
-                if 0 < ttl {
-                    service.telemetry.meters.lease_renewed();
-                }
-                let header = Some(service.header(revision));
-                let answer = pb::LeaseKeepAliveResponse { header, id, ttl };
-                let frame = match grpc::encode_answer(&answer) {
-                    Ok(frame) => frame,
-                    Err(status) => break status.into(),
-                };
-                if answers.send(Ok(frame)).await.is_err() {
-                    return;
-                }
-            }
-        }
-    };
-    drop(answers.send(Err(end.0)).await);
+    if let Err(Failure(status)) = serve_renewals(&service, &caller, requests, &responses).await {
+        drop(responses.send(Err(status)).await);
+    }
 }
 
-async fn first(
-    waiting: &mut VecDeque<(i64, oneshot::Receiver<Renewed>)>,
-) -> Result<Renewed, oneshot::error::RecvError> {
-    match waiting.front_mut() {
-        Some((_, renewed)) => renewed.await,
-        None => std::future::pending().await,
+async fn serve_renewals(
+    service: &Arc<Service>,
+    caller: &Caller,
+    mut requests: Requests<pb::LeaseKeepAliveRequest>,
+    responses: &ResponseSender,
+) -> Result<(), Failure> {
+    let mut shutdown = pin!(service.shutdown.wait());
+    let mut waiting = VecDeque::new();
+    let mut has_requests = true;
+    while has_requests || !waiting.is_empty() {
+        tokio::select! {
+            biased;
+            () = &mut shutdown => return Err(Refusal::Stopped.into()),
+            () = responses.closed() => break,
+            request = requests.next(), if has_requests && waiting.len() < WAITING_MAX => {
+                match request? {
+                    Some(request) => waiting.push_back(renew(service, caller, request.id).await?),
+                    None => has_requests = false,
+                }
+            }
+            Some((id, result)) = next_result(&mut waiting) => match result {
+                RenewalResult::Renewed { ttl, revision } => {
+                    if 0 < ttl {
+                        service.telemetry.meters.lease_renewed();
+                    }
+                    let header = Some(service.header(revision));
+                    let response = pb::LeaseKeepAliveResponse { header, id, ttl };
+                    drop(responses.send(Ok(grpc::encode_answer(&response)?)).await);
+                }
+                RenewalResult::Stale => waiting.push_front(renew(service, caller, id).await?),
+                RenewalResult::Failed(status) => return Err(status.into()),
+            },
+        }
     }
+    Ok(())
+}
+
+/// A lease and its renewal in flight.
+type Waiting = (i64, oneshot::Receiver<RenewalResult>);
+
+/// Authorizes and starts a renewal.
+async fn renew(service: &Arc<Service>, caller: &Caller, id: i64) -> Result<Waiting, Failure> {
+    let guard =
+        access::admit(service, caller, &pb::LeaseKeepAliveRequest { id }).await?.guard(service)?;
+    let (reply, result) = oneshot::channel();
+    let renewal = Renewal { id, guard, reply };
+    if service.renewals.is_recent(id, service.env.now()) {
+        service.env.spawn(Box::pin(confirm_renewal(Arc::clone(service), renewal)));
+    } else {
+        service.renewals.push(renewal);
+    }
+    Ok((id, result))
+}
+
+/// Completes a renewal that the previous one covers: the lease only has to exist.
+async fn confirm_renewal(service: Arc<Service>, renewal: Renewal) {
+    let result = match service.read_barrier().await {
+        Err(Failure(status)) => RenewalResult::Failed(status),
+        Ok(()) if !service.auth.state().allows(&service.store, &renewal.guard) => {
+            RenewalResult::Stale
+        }
+        Ok(()) => RenewalResult::Renewed {
+            ttl: service.store.lease(renewal.id).map_or(0, |lease| lease.ttl),
+            revision: service.store.revision(),
+        },
+    };
+    renewal.finish(result);
+}
+
+/// Waits for the oldest renewal and removes it. Cancel safe.
+async fn next_result(waiting: &mut VecDeque<Waiting>) -> Option<(i64, RenewalResult)> {
+    let stopped = |_| RenewalResult::Failed(Failure::from(Refusal::Stopped).0);
+    let result = (&mut waiting.front_mut()?.1).await.unwrap_or_else(stopped);
+    Some((waiting.pop_front()?.0, result))
 }

@@ -5,21 +5,20 @@ use std::sync::Arc;
 use kontiki::Role;
 
 use crate::{
-    api::kv,
-    net::grpc::Received,
+    api::{access::Admitted, kv},
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         kontikipb::{TopRequest, TopResponse},
     },
-    state::{alarms, machine, service::Service},
+    state::{alarms, command, service::Service},
     status::{self, Failure, Refusal},
 };
 
 /// `Maintenance.Status`.
 pub(crate) async fn status(
     service: &Service,
-    _: Received<pb::StatusRequest>,
+    _: Admitted<pb::StatusRequest>,
 ) -> Result<pb::StatusResponse, Failure> {
     let status = service.raft.status().await?;
     let leader = service.registry.id_of(status.soft_state.leader);
@@ -78,7 +77,7 @@ pub(crate) fn quota_bytes(service: &Service) -> u64 {
 /// `Maintenance.HashKV`. Equal on all members with equal data, and on no server of another kind.
 pub(crate) async fn hash_kv(
     service: &Arc<Service>,
-    call: Received<pb::HashKvRequest>,
+    call: Admitted<pb::HashKvRequest>,
 ) -> Result<pb::HashKvResponse, Failure> {
     let revision = call.message.revision;
     service
@@ -98,7 +97,7 @@ pub(crate) async fn hash_kv(
 /// the last compaction has. Its answer has no header, as in etcd.
 pub(crate) async fn defragment(
     service: &Arc<Service>,
-    _: Received<pb::DefragmentRequest>,
+    _: Admitted<pb::DefragmentRequest>,
 ) -> Result<pb::DefragmentResponse, Failure> {
     kv::until_compacted(service, service.store.compact_revision()).await?;
     Ok(pb::DefragmentResponse { header: None })
@@ -107,19 +106,19 @@ pub(crate) async fn defragment(
 /// `Maintenance.Hash`: of all that the store holds now.
 pub(crate) async fn hash(
     service: &Arc<Service>,
-    call: Received<pb::HashRequest>,
+    call: Admitted<pb::HashRequest>,
 ) -> Result<pb::HashResponse, Failure> {
-    let Received { bytes, share, charge, .. } = call;
+    let Admitted { bytes, share, charge, permit, .. } = call;
     let message = pb::HashKvRequest { revision: 0 };
     let pb::HashKvResponse { header, hash, .. } =
-        hash_kv(service, Received { message, bytes, share, charge }).await?;
+        hash_kv(service, Admitted { message, bytes, share, charge, permit }).await?;
     Ok(pb::HashResponse { header, hash })
 }
 
 /// `Maintenance.MoveLeader`. Its answer has no header, as in etcd.
 pub(crate) async fn move_leader(
     service: &Service,
-    call: Received<pb::MoveLeaderRequest>,
+    call: Admitted<pb::MoveLeaderRequest>,
 ) -> Result<pb::MoveLeaderResponse, Failure> {
     let target = call.message.target_id;
     if service.soft_state().role != Role::Leader {
@@ -143,15 +142,13 @@ pub(crate) async fn move_leader(
 /// disarmed while it is true comes back.
 pub(crate) async fn alarm(
     service: &Service,
-    call: Received<pb::AlarmRequest>,
+    call: Admitted<pb::AlarmRequest>,
 ) -> Result<pb::AlarmResponse, Failure> {
     let pb::AlarmRequest { action, member_id, alarm: kind } = call.message;
     let is_of_kind = |alarm: &pb::AlarmMember| kind == 0 || alarm.alarm == kind;
     let is_meant = |alarm: &pb::AlarmMember| is_of_kind(alarm) && alarm.member_id == member_id;
     let mut alarms = service.registry.alarms();
     if action == i32::from(AlarmAction::Get) {
-        service.raft.read_barrier().await?;
-        alarms = service.registry.alarms();
         alarms.retain(is_of_kind); // of whichever member, as in etcd
     } else {
         alarms.retain(is_meant);
@@ -160,7 +157,7 @@ pub(crate) async fn alarm(
         }
         if action == i32::from(AlarmAction::Deactivate) {
             for alarm in &alarms {
-                service.raft.propose(machine::disarming(alarm).into()).await?;
+                service.raft.propose(command::disarm(alarm).into()).await?;
             }
         }
     }
@@ -175,7 +172,7 @@ fn signed(bytes: u64) -> i64 {
 /// `kontikipb.Maintenance.Top`: the load of the last few seconds.
 pub(crate) async fn top(
     service: &Service,
-    call: Received<TopRequest>,
+    call: Admitted<TopRequest>,
 ) -> Result<TopResponse, Failure> {
     let report = service.telemetry.top.report(call.message.depth);
     Ok(TopResponse { header: Some(service.header(0)), ..report })

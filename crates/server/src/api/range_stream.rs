@@ -35,11 +35,12 @@ pub(crate) async fn range_stream(
 ) {
     let served = async {
         let request = requests.next().await?.unwrap_or_default();
-        let share = match access::check(&service, &caller, &request).await? {
-            Some(memory) => share.of_user(&memory),
+        let permit = access::admit(&service, &caller, &request).await?;
+        let share = match &permit.memory {
+            Some(memory) => share.of_user(memory),
             None => Share::clone(&share),
         };
-        serve(&service, &share, from_wire::range(request), &answers).await
+        serve(&service, &permit, &share, from_wire::range(request), &answers).await
     };
     if let Err(Failure(status)) = served.await {
         // Whoever has gone does not hear it.
@@ -49,6 +50,7 @@ pub(crate) async fn range_stream(
 
 async fn serve(
     service: &Arc<Service>,
+    permit: &access::Permit,
     share: &Share,
     mut request: RangeRequest,
     answers: &ResponseSender,
@@ -65,11 +67,6 @@ async fn serve(
     if [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] != [0; 4] {
         return Err(status::not_streamed("revision filters").into());
     }
-    if request.serializable {
-        service.check_local()?;
-    } else {
-        service.read_barrier().await?;
-    }
     request.sort_target = SortTarget::Key;
 
     let revision = service.store.revision();
@@ -80,6 +77,7 @@ async fn serve(
     let (mut sent, mut is_cut) = (0, only_counts);
     while !is_cut {
         let page = next_page(service, share, request.clone()).await?;
+        permit.recheck(service)?;
         if answers.send(Ok(page.frame)).await.is_err() {
             return Ok(()); // nobody listens any more
         }
@@ -92,6 +90,7 @@ async fn serve(
         }
     }
     let left = if is_cut { count(service, share, request).await? } else { 0 };
+    permit.recheck(service)?;
     let end = pb::RangeResponse {
         header: Some(service.header(revision)),
         kvs: Vec::new(),

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::{
     api::{
-        access::{self, Caller, Guarded},
+        access::{self, Admitted, Caller, Guarded},
         auth, backup, cluster, downgrade,
         health::Health,
         http::{self, gateway, page},
@@ -112,7 +112,7 @@ async fn dispatch(
     }
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let Some(rpc) = StreamingRpc::from_path(&path) else {
-        return unary((service, &caller), share, &path, Call::Http(Box::new(call))).await;
+        return unary(service, &caller, share, &path, Call::Http(Box::new(call))).await;
     };
     let needs_leader = call.headers().get("hasleader").is_some_and(|value| value == "true");
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
@@ -179,23 +179,30 @@ fn requests<M: Message + Default>(
 
 /// Answers a call of the method at `path` that has one message and one answer.
 pub(crate) async fn unary(
-    (service, caller): (&Arc<Service>, &Caller),
+    service: &Arc<Service>,
+    caller: &Caller,
     share: &Arc<Share>,
     path: &str,
     call: Call,
 ) -> Result<Response, Failure> {
+    macro_rules! serve {
+        ($handler:path) => {{
+            let request = receive(service, caller, share, call).await?;
+            let permit = Arc::clone(&request.permit);
+            let response = $handler(service, request).await;
+            permit.check_response(service).and(response)
+        }};
+    }
     macro_rules! unary {
-        ($method:path) => {
-            $method(service, receive((service, caller), share, call).await?)
-                .await
-                .map(|answer| grpc::reply_within(&answer, share))
+        ($handler:path) => {
+            serve!($handler).map(|message| grpc::reply_within(&message, share))
         };
     }
     match UnaryRpc::from_path(path).ok_or_else(|| not_there(path))? {
-        UnaryRpc::Range => kv::range(service, receive((service, caller), share, call).await?).await,
+        UnaryRpc::Range => serve!(kv::range),
         UnaryRpc::Put => unary!(kv::put),
         UnaryRpc::DeleteRange => unary!(kv::delete_range),
-        UnaryRpc::Txn => kv::txn(service, receive((service, caller), share, call).await?).await,
+        UnaryRpc::Txn => serve!(kv::txn),
         UnaryRpc::Compact => unary!(kv::compact),
         UnaryRpc::LeaseGrant => unary!(leases::grant),
         UnaryRpc::LeaseRevoke => unary!(leases::revoke),
@@ -243,19 +250,17 @@ pub(crate) async fn unary(
 
 /// The message of a call, if whoever makes it may do so.
 async fn receive<M: Message + Default + Guarded>(
-    (service, caller): (&Service, &Caller),
+    service: &Service,
+    caller: &Caller,
     share: &Arc<Share>,
     call: Call,
-) -> Result<Received<M>, Failure> {
-    let mut received: Received<M> = match call {
+) -> Result<Admitted<M>, Failure> {
+    let received: Received<M> = match call {
         Call::Http(call) => grpc::receive(*call, request_bytes_max(service), share).await?,
         Call::Messages(mut messages) => grpc::received(messages.pop().unwrap_or_default(), share)?,
     };
     trace::received(received.message.subject(), received.bytes);
-    if let Some(memory) = access::check(service, caller, &received.message).await? {
-        received.share = Arc::new(share.of_user(&memory));
-    }
-    Ok(received)
+    access::admit_unary(service, caller, received).await
 }
 
 pub(crate) fn request_bytes_max(service: &Service) -> usize {

@@ -10,9 +10,10 @@
 //! | 1 | all that version 0.1.0 knows |
 //! | 2 | the log has the client URLs of each member, so that they are listed while it is down |
 //! | 3 | leases, users and roles |
+//! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes |
 
 /// What this version knows.
-pub(crate) const LEVEL: u64 = 3;
+pub(crate) const LEVEL: u64 = 4;
 
 /// What the version before this one knows.
 pub(crate) const PREVIOUS_LEVEL: u64 = 1;
@@ -25,6 +26,24 @@ pub(crate) const LEASES: u64 = 3;
 
 /// Every server asks who somebody is.
 pub(crate) const AUTH: u64 = 3;
+
+/// Commands carry guards, which are checked at apply.
+pub(crate) const GUARDS: u64 = 4;
+
+/// Users and roles are stored as metadata records.
+pub(crate) const AUTH_RECORDS: u64 = 4;
+
+/// Apply rejects transactions that would copy too much data.
+pub(crate) const BOUNDED_WRITES: u64 = 4;
+
+/// Followers can ask the leader for the remaining time of a lease.
+pub(crate) const DEADLINE_REPORTS: u64 = 4;
+
+/// Every member rewrites a lock key that it reuses.
+pub(crate) const LOCK_TAKEOVER: u64 = 4;
+
+/// The state hash covers leases and metadata.
+pub(crate) const TABLE_HASHES: u64 = 4;
 
 /// The cluster uses what this server does not know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -9,7 +9,7 @@ pub(crate) mod restore;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, LogOptions, Raft, with_causes};
+use kontiki::{Builder, LogOptions, Raft, RealDisk, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
@@ -17,16 +17,17 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 use crate::{
     ServerOptions,
     config::{Birth, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings},
-    environment::System,
+    environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
     net::{sockets, tls::Protection},
     server::listener::Manner,
     shutdown::Shutdown,
     state::{
-        auth::{AuthStore, Tokens},
-        leases::LeaseClock,
-        machine::{KvMachine, Signals, announcement},
+        auth::Tokens,
+        command::announcement,
+        machine::{KvMachine, Signals},
         members::MemberRegistry,
+        readiness::Readiness,
         service::Service,
     },
     storage::{
@@ -35,7 +36,6 @@ use crate::{
         reserve::{self, Reserve},
     },
     tasks,
-    telemetry::apply_counts::ApplyCounts,
 };
 
 /// How often the store is asked whether its own thread has failed.
@@ -52,7 +52,6 @@ pub struct RunningServer {
     pub(crate) service: Arc<Service>,
     raft: Raft<KvMachine>,
     client_addresses: Vec<std::net::SocketAddr>,
-    is_ready: watch::Receiver<bool>,
     stop: watch::Sender<bool>,
     listeners: JoinSet<()>,
     companions: JoinSet<()>,
@@ -110,24 +109,20 @@ impl Server {
         let (birth, advertised) =
             bootstrap::arrive(&config, &checked, protection.peers.as_ref()).await?;
         let Checked { listen_peers, advertised: own_address, .. } = checked;
-        let registry = Arc::new(registry);
 
-        let (store, is_empty) = open_store(&config).await?;
-        let signals = Arc::new(Signals::default());
-        let (kept_free, quota) = (options.disk_reserve_bytes, options.quota_bytes);
-        let reserve = Reserve::new(store_dir(&config.data_dir), kept_free, quota);
-        let reserve = Arc::new(reserve.with_faults(options.faults.clone()));
-        let leases = Arc::new(LeaseClock::new(&store));
-        let auth = Arc::new(AuthStore::new(&store, tokens));
-        let machine = KvMachine {
-            store: Arc::clone(&store),
-            auth: Arc::clone(&auth),
-            registry: Arc::clone(&registry),
-            signals: Arc::clone(&signals),
-            reserve: Arc::clone(&reserve),
-            leases: Arc::clone(&leases),
-            applied: Arc::new(ApplyCounts::new(Settings::new(&config, &options).timing.slow_apply)),
-        };
+        let (env, settings) = (System::current(), Settings::new(&config, &options));
+        let (store, was_quarantined) = open_store(&config).await?;
+        let readiness = open_readiness(&config, &store).await?;
+        if is_repaired || was_quarantined {
+            readiness.begin_repair();
+        }
+        let reserve = Reserve::new(
+            store_dir(&config.data_dir),
+            options.disk_reserve_bytes,
+            options.quota_bytes,
+        )
+        .with_faults(options.faults.clone());
+        let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
         let mut node = node(&config, machine.clone(), birth)
             .advertise(advertised)
             .listen(sockets::everywhere(&listen_peers));
@@ -138,20 +133,23 @@ impl Server {
             node = node.isolation(faults.isolation());
         }
         let raft = node.start().await.map_err(StartError::Raft)?;
-        registry.set_node(raft.identity().id);
         if let Ok(status) = raft.status().await {
-            registry.know_rebuilt(raft.identity().cluster, &status.membership);
-            registry.expect(&status.membership);
-            let corrupt = is_repaired || is_empty || status.needs_snapshot.is_some();
-            registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
+            machine.on_node_started(raft.identity().id, raft.identity().cluster, &status);
         }
-        if let Some(outgrown) = registry.outgrown() {
+        if let Some(outgrown) = machine.registry.outgrown() {
             drop(raft.shutdown().await); // what it has applied is whole
             return Err(StartError::Outgrown(outgrown));
         }
 
-        let mut server =
-            RunningServer::assemble((config, options), &own_address, raft, machine, listeners);
+        let mut server = RunningServer::assemble(
+            (config, options),
+            &own_address,
+            raft,
+            machine,
+            env,
+            settings,
+            listeners,
+        );
         let others = async {
             server.serve_http(protection.clients.clone()).await?;
             server.serve_metrics(protection.clients).await
@@ -238,6 +236,18 @@ async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartEr
     .await
 }
 
+async fn open_readiness(
+    config: &ServerConfig,
+    store: &Arc<Store>,
+) -> Result<Readiness, StartError> {
+    let (path, store) = (data_dir::member_dir(&config.data_dir), Arc::clone(store));
+    run_blocking(move || {
+        Readiness::open(Arc::new(RealDisk), path.clone(), &store)
+            .map_err(|source| StartError::DataDir { path, source })
+    })
+    .await
+}
+
 /// Moves a damaged store aside, and says so.
 fn move_aside(data_dir: &Path, damage: &str) -> Result<(), RepairError> {
     tracing::error!(damage, "the store is damaged");
@@ -265,9 +275,10 @@ impl RunningServer {
         advertised: &str,
         raft: Raft<KvMachine>,
         machine: KvMachine,
+        env: Env,
+        settings: Settings,
         sockets: Vec<Listener>,
     ) -> Self {
-        let (set_ready, is_ready) = watch::channel(false);
         let (stop, shutdown) = Shutdown::channel();
         let bound =
             sockets.iter().filter_map(|(s, tls)| Some((s.local_addr().ok()?, tls.is_some())));
@@ -286,13 +297,8 @@ impl RunningServer {
         machine.registry.set_client_urls(client_urls);
         let reserve = Arc::clone(&machine.reserve);
         let is_stopping = shutdown.subscribe();
-        let service = Arc::new(Service::new(
-            machine,
-            Arc::new(raft.clone()),
-            System::current(),
-            Settings::new(&config, &options),
-            shutdown,
-        ));
+        let service =
+            Arc::new(Service::new(machine, Arc::new(raft.clone()), env, settings, shutdown));
 
         let mut listeners = JoinSet::new();
         for socket in sockets {
@@ -301,25 +307,18 @@ impl RunningServer {
             listeners.spawn(listener::serve(socket, service, manner, is_stopping));
         }
         let card = (config.data_dir.clone(), bootstrap::card(&config, advertised));
-        let told = (&options, reserve);
-        let companions = tasks::start(&service, told, card, set_ready, &is_ready);
-        Self {
-            raft,
-            service,
-            client_addresses,
-            is_ready,
-            stop,
-            listeners,
-            companions,
-            config,
-            options,
-        }
+        let companions = tasks::start(&service, &options, reserve, card);
+        Self { raft, service, client_addresses, stop, listeners, companions, config, options }
     }
 
     /// Waits until this server can serve: it knows a leader, and has applied what was committed
     /// when it asked. `false` when it has stopped instead.
     pub async fn ready(&self) -> bool {
-        self.is_ready.clone().wait_for(|is_ready| *is_ready).await.is_ok()
+        tokio::select! {
+            biased;
+            () = self.service.readiness.wait_until_ready() => true,
+            _ = self.raft.stopped() => false,
+        }
     }
 
     /// Waits until the replication has stopped by itself, because its disk failed for example,
@@ -372,6 +371,7 @@ impl RunningServer {
     /// now, they are when it is back.
     async fn raise_corrupt(&self) {
         let service = &self.service;
+        service.readiness.begin_repair();
         service.registry.change_own_alarms(|alarms| alarms.corrupt = true);
         let proposed = self.raft.propose(announcement(&service.registry, false));
         let patience = service.settings.timing.election_timeout;
@@ -489,8 +489,8 @@ mod tests {
     }
 
     /// A leader that cannot send what it has must not try for ever.
-    #[test]
-    fn damage_that_a_snapshot_meets_is_heard_of() {
+    #[tokio::test]
+    async fn damage_that_a_snapshot_meets_is_heard_of() {
         let dir = tempfile::tempdir().unwrap();
         let options =
             StoreOptions { value_cache_bytes: 0, background: false, ..StoreOptions::default() };
@@ -499,26 +499,18 @@ mod tests {
         let put = PutRequest { key: "k".into(), value: value.clone(), ..PutRequest::default() };
         store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
         store.flush().unwrap();
-        let registry = Arc::new(MemberRegistry::new(&[], "t", "a", false));
-        let signals = Arc::new(Signals::default());
-        let reserve = Arc::new(Reserve::new(dir.path().to_owned(), None, None));
-        let leases = Arc::new(LeaseClock::new(&store));
+        let registry = MemberRegistry::new(&[], "t", "a", false);
+        let readiness = Readiness::open(Arc::new(RealDisk), dir.path().to_owned(), &store).unwrap();
+        let reserve = Reserve::new(dir.path().to_owned(), None, None);
         let options = ServerOptions::default();
-        let auth = Arc::new(AuthStore::new(&store, Tokens::new(&options).unwrap()));
-        let cues_too = Arc::clone(&signals);
-        let mut machine = KvMachine {
-            store,
-            registry,
-            signals: cues_too,
-            reserve,
-            leases,
-            auth,
-            applied: Arc::new(ApplyCounts::new(Duration::MAX)),
-        };
+        let settings = Settings::new(&ServerConfig::default(), &options);
+        let (env, tokens) = (System::current(), Tokens::new(&options).unwrap());
+        let mut machine =
+            KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
         damage(&dir.path().join("00000001-0000000000000001-00000000.seg"), &value);
         let snapshot = machine.snapshot().unwrap();
         assert!(snapshot.write_to(&mut Vec::new()).is_err());
-        let fault = signals.store_fault.borrow().clone();
+        let fault = machine.signals.store_fault.borrow().clone();
         assert!(matches!(fault, Some(kontiki_store::Fatal::Corrupt { .. })), "{fault:?}");
     }
 

@@ -41,15 +41,18 @@ pub(crate) fn write(taken: &StoreSnapshot, dir: &Path) -> io::Result<(File, u64)
     fs::remove_file(&path)?;
     let mut out = BoltWriter::new(file)?;
     let revision = taken.revision();
-    let mut saved = AuthTable::default();
+    let mut table = AuthTable::default();
     taken.keys(&mut |event, place| {
         if event.key.is_empty() {
-            saved = AuthTable::decode(event.value).map_err(io::Error::other)?;
+            table = AuthTable::decode(event.value).map_err(io::Error::other)?;
             return Ok(());
         }
         out.put(revision_key(event.mod_revision, place), kept(&event).encode_to_vec())
     })?;
     out.end_bucket("key")?;
+    if let Some((current, _)) = AuthTable::from_records(taken.metadata()?)? {
+        table = current;
+    }
     for lease in taken.leases()? {
         let kept = KeptLease { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };
         out.put(lease.id.to_be_bytes().to_vec(), kept.encode_to_vec())?;
@@ -67,11 +70,11 @@ pub(crate) fn write(taken: &StoreSnapshot, dir: &Path) -> io::Result<(File, u64)
         out.put(key.into(), value)?;
     }
     out.end_bucket("meta")?;
-    saved.write(&mut |key, value| out.put(key, value), "auth")?;
+    table.write(&mut |key, value| out.put(key, value), "auth")?;
     out.end_bucket("auth")?;
-    saved.write(&mut |key, value| out.put(key, value), "authUsers")?;
+    table.write(&mut |key, value| out.put(key, value), "authUsers")?;
     out.end_bucket("authUsers")?;
-    saved.write(&mut |key, value| out.put(key, value), "authRoles")?;
+    table.write(&mut |key, value| out.put(key, value), "authRoles")?;
     out.end_bucket("authRoles")?;
     for empty in ["alarm", "cluster", "members", "members_removed"] {
         out.end_bucket(empty)?;

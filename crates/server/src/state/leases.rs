@@ -1,117 +1,206 @@
-//! Lease deadlines and queued renewals.
+//! Lease deadlines, on a clock that stops while the cluster cannot process renewals.
+//!
+//! Renewals go through the log, so every member tracks deadlines and a new leader continues where
+//! the previous one stopped. A member starts a lease's time when it applies the renewal, and its
+//! clock never runs faster than real time. No deadline is therefore earlier than promised.
+//!
+//! Deadlines are too late on a member that has restarted or was partitioned. That is safe, but
+//! the member asks the leader before it reports such a deadline to a client.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
+    collections::BTreeSet,
+    mem,
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use kontiki::{Clock as _, MonotonicClock, Timestamp};
-use kontiki_store::{LeaseExpiry, RENEWAL_SLACK, Store};
-use tokio::sync::{Notify, oneshot};
-use tonic::Status;
+use kontiki::{Index, Status};
+use kontiki_store::{LeaseCommand, LeaseExpiry, Store};
+use tokio::sync::Notify;
 
-use crate::{state::service::Service, status::Failure};
+use crate::environment::Env;
 
-/// Leases that are renewed with one command.
-const RENEWED_MAX: usize = 4_096;
+/// The shortest interruption that counts as an outage. It must span several samples.
+const OUTAGE_MIN: Duration = Duration::from_millis(250);
 
-/// When leases end, by the clock of this server.
+/// A request for the leader's deadline of a lease, or the leader's report.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LeaseDeadline {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    /// The renewal that the report refers to.
+    #[prost(uint64, tag = "2")]
+    renewed_at: u64,
+    /// `None` in a request.
+    #[prost(uint64, optional, tag = "3")]
+    remaining_millis: Option<u64>,
+}
+
+impl LeaseDeadline {
+    pub(crate) fn request(id: i64) -> Self {
+        Self { id, ..Self::default() }
+    }
+}
+
+/// This member's lease deadlines.
 #[derive(Debug)]
 pub(crate) struct LeaseClock {
-    pub(crate) clock: MonotonicClock,
-    expiry: Mutex<LeaseExpiry>,
+    env: Env,
+    /// An interruption longer than this is an outage. The grace period after an outage is twice as
+    /// long, which makes up for the time it took to detect.
+    outage_after: Duration,
+    state: Mutex<State>,
+    requested: Notify,
+    reported: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    expiry: LeaseExpiry,
+    /// The lease clock at the last sample.
+    elapsed: Duration,
+    sampled_at: Duration,
+    is_running: bool,
+    /// An outage has occurred since the last check for expired leases.
+    needs_grace: bool,
+    applied: Index,
+    /// When the log was last seen fully applied, or advancing.
+    progressed_at: Duration,
+    /// Entries after this index were applied promptly. `None` until the member has caught up.
+    prompt_after: Option<Index>,
+    /// Leases whose deadlines the leader has reported since then.
+    confirmed: BTreeSet<i64>,
+    requests: BTreeSet<i64>,
+}
+
+impl State {
+    fn note_outage(&mut self) {
+        self.needs_grace = true;
+        self.prompt_after = None;
+        self.confirmed.clear();
+    }
+
+    fn was_prompt(&self, index: Index) -> bool {
+        self.prompt_after.is_some_and(|after| after < index)
+    }
 }
 
 impl LeaseClock {
-    pub(crate) fn new(store: &Store) -> Self {
-        let clock = Self { clock: MonotonicClock::new(), expiry: Mutex::default() };
-        clock.follow_all(store);
+    pub(crate) fn new(env: Env, store: &Store, election_timeout: Duration) -> Self {
+        let clock = Self {
+            env,
+            outage_after: election_timeout.max(OUTAGE_MIN),
+            state: Mutex::default(),
+            requested: Notify::new(),
+            reported: Notify::new(),
+        };
+        clock.reload(store);
         clock
     }
 
-    /// Commands have changed these leases.
-    pub(crate) fn follow(&self, store: &Store, ids: Vec<i64>) {
-        if !ids.is_empty() {
-            self.with_expiry(|expiry, now| expiry.follow(now, store, ids));
+    /// Locks the state and reads the lease clock. The clock also stops if samples stop, as they
+    /// do when the process is suspended.
+    fn lock(&self) -> (MutexGuard<'_, State>, Duration) {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let limit = if state.is_running { self.outage_after } else { Duration::ZERO };
+        let now = state.elapsed + self.env.now().saturating_sub(state.sampled_at).min(limit);
+        (state, now)
+    }
+
+    /// Starts or stops the clock. Call it every [`LeaseExpiry::INTERVAL`].
+    pub(crate) fn sample(&self, status: &Status) {
+        let (mut state, elapsed) = self.lock();
+        let now = self.env.now();
+        if state.applied < status.applied_index || status.last.index <= status.applied_index {
+            (state.applied, state.progressed_at) = (status.applied_index, now);
+        }
+        let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at);
+        let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
+        state.is_running = status.soft_state.leader.is_some() && !is_stalled;
+        (state.elapsed, state.sampled_at) = (elapsed, now);
+        if !state.is_running || was_suspended {
+            state.note_outage();
         }
     }
 
-    /// The store holds another state.
-    pub(crate) fn follow_all(&self, store: &Store) {
-        self.with_expiry(|expiry, now| expiry.follow_all(now, store));
+    /// The command that expires overdue leases, if this member is the leader and there are any.
+    pub(crate) fn expired(&self, is_leader: bool) -> Option<LeaseCommand> {
+        let (mut state, now) = self.lock();
+        let is_sampled = self.env.now().saturating_sub(state.sampled_at) <= self.outage_after;
+        let is_available = !mem::take(&mut state.needs_grace) && state.is_running && is_sampled;
+        state.expiry.look(now, is_leader && is_available, self.outage_after)
+    }
+
+    pub(crate) fn on_applied(&self, store: &Store, command: &LeaseCommand) {
+        let (mut state, now) = self.lock();
+        state.expiry.follow(now, store, command.ids());
+        for id in command.ids() {
+            state.confirmed.remove(&id);
+        }
+    }
+
+    /// Reads all leases, after the store was opened or replaced.
+    pub(crate) fn reload(&self, store: &Store) {
+        let (mut state, now) = self.lock();
+        state.expiry.follow_all(now, store);
+        state.note_outage();
     }
 
     pub(crate) fn remaining(&self, id: i64) -> Option<Duration> {
-        self.with_expiry(|expiry, now| expiry.remaining(now, id))
+        let (state, now) = self.lock();
+        state.expiry.remaining(now, id)
     }
 
-    pub(crate) fn with_expiry<T>(&self, act: impl FnOnce(&mut LeaseExpiry, Duration) -> T) -> T {
-        let now = self.clock.now() - Timestamp(0);
-        act(&mut self.expiry.lock().unwrap_or_else(PoisonError::into_inner), now)
+    /// Records that this member has passed a read barrier, and has applied the log up to `index`.
+    pub(crate) fn on_caught_up(&self, index: Index) {
+        self.lock().0.prompt_after.get_or_insert(index);
     }
-}
 
-/// How long a lease lives on, in seconds, and the revision when that was said. 0: there is none.
-pub(crate) type Renewed = Result<(i64, i64), Status>;
+    /// Whether this member's deadline for a lease is as early as the leader's.
+    pub(crate) fn is_accurate(&self, id: i64) -> bool {
+        let (state, _) = self.lock();
+        state.confirmed.contains(&id)
+            || state.expiry.renewed_at(id).is_none_or(|index| state.was_prompt(Index(index)))
+    }
 
-/// Renewals that wait to go into one command.
-#[derive(Debug)]
-pub(crate) struct Renewals {
-    waiting: Mutex<VecDeque<(i64, oneshot::Sender<Renewed>)>>,
-    pub(crate) asked: Notify,
-    /// When commands were proposed that have renewed leases, as far as it was lately.
-    proposed: Mutex<BTreeMap<i64, Timestamp>>,
-    pub(crate) clock: MonotonicClock,
-}
-
-impl Renewals {
-    pub(crate) fn new() -> Self {
-        Self {
-            waiting: Mutex::default(),
-            asked: Notify::new(),
-            proposed: Mutex::default(),
-            clock: MonotonicClock::new(),
+    pub(crate) async fn wait_until_accurate(&self, id: i64) {
+        loop {
+            let reported = self.reported.notified();
+            if self.is_accurate(id) {
+                return;
+            }
+            reported.await;
         }
     }
 
-    pub(crate) fn renew(&self, service: &Arc<Service>, id: i64) -> oneshot::Receiver<Renewed> {
-        let (tell, renewed) = oneshot::channel();
-        if self.proposed().get(&id).is_some_and(|&at| self.is_recent(at)) {
-            let service = Arc::clone(service);
-            tokio::spawn(async move { drop(tell.send(confirm(&service, id).await)) });
-            return renewed;
+    /// Applies a request or a report. A delayed report only overstates the remaining time.
+    pub(crate) fn on_deadline(&self, index: Index, deadline: &LeaseDeadline) {
+        let (mut state, now) = self.lock();
+        let LeaseDeadline { id, renewed_at, remaining_millis } = *deadline;
+        if let Some(millis) = remaining_millis {
+            state.expiry.shorten(id, renewed_at, now.saturating_add(Duration::from_millis(millis)));
+            if state.was_prompt(index) && state.expiry.renewed_at(id) == Some(renewed_at) {
+                state.confirmed.insert(id);
+            }
+            self.reported.notify_waiters();
+        } else {
+            state.requests.insert(id);
+            self.requested.notify_one();
         }
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push_back((id, tell));
-        self.asked.notify_one();
-        renewed
     }
 
-    pub(crate) fn take(&self) -> Vec<(i64, oneshot::Sender<Renewed>)> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = waiting.len().min(RENEWED_MAX);
-        waiting.drain(..count).collect()
+    /// Waits for requests, and returns this member's reports for them.
+    pub(crate) async fn next_reports(&self) -> Vec<LeaseDeadline> {
+        self.requested.notified().await;
+        let (mut state, now) = self.lock();
+        let report = |id, expiry: &LeaseExpiry| {
+            let millis = expiry.remaining(now, id).unwrap_or_default().as_millis() + 1; // rounded up
+            LeaseDeadline {
+                id,
+                renewed_at: expiry.renewed_at(id).unwrap_or_default(),
+                remaining_millis: Some(millis.try_into().unwrap_or(u64::MAX)),
+            }
+        };
+        mem::take(&mut state.requests).into_iter().map(|id| report(id, &state.expiry)).collect()
     }
-
-    /// Leases were renewed by a command that was proposed then.
-    pub(crate) fn note(&self, at: Timestamp, ids: impl Iterator<Item = i64>) {
-        let mut proposed = self.proposed();
-        proposed.retain(|_, at| self.is_recent(*at));
-        proposed.extend(ids.map(|id| (id, at)));
-    }
-
-    pub(crate) fn is_recent(&self, at: Timestamp) -> bool {
-        self.clock.now() - at < RENEWAL_SLACK
-    }
-
-    pub(crate) fn proposed(&self) -> std::sync::MutexGuard<'_, BTreeMap<i64, Timestamp>> {
-        self.proposed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Renews a lease that was renewed a moment ago: it need only be there still.
-async fn confirm(service: &Service, id: i64) -> Renewed {
-    service.read_barrier().await.map_err(|Failure(status)| status)?;
-    let ttl = service.store.lease(id).map_or(0, |lease| lease.ttl);
-    Ok((ttl, service.store.revision()))
 }

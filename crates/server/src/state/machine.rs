@@ -1,17 +1,4 @@
-//! What the log of this cluster says: commands of the store, and announcements of members.
-//!
-//! ```text
-//!   0       1
-//!   │ kind  │ content │     1     a command of the store; the byte is the version of its encoding
-//!                         0xa0  a member announces itself: an encoded `Member`
-//!                         0xa1  the same, and it asks the others to do so too
-//!                         0xa2  an alarm is to be forgotten: an encoded `AlarmMember`
-//! ```
-//!
-//! Announcements tell everyone where clients reach a member, and what is wrong with it. They are not part of the replicated
-//! state and are on no disk but the log's: a server that starts, or that skips a part of the log
-//! by a snapshot, announces itself and asks, so what the others know of themselves it soon knows
-//! as well.
+//! The state machine of a server: the store, and the views that follow it.
 
 use std::{
     fmt, io,
@@ -19,45 +6,47 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
 };
 
 use kontiki::{
-    Batch, Command, EntryId, Index, LevelStatement, Membership, SnapshotWriter, StateHash,
-    StateMachine,
+    Batch, Command, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotWriter, StateHash,
+    StateMachine, Status,
 };
-use kontiki_store::{
-    Bytes, Fatal, Outcome, RestoreError, Store, StoreCommand, StoreError, StoreSnapshot,
-};
+use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 
 use crate::{
+    config::{features, settings::Settings},
+    environment::Env,
     proto::etcdserverpb as pb,
     state::{
         alarms::Alarms,
-        auth::AuthStore,
+        apply,
+        auth::{AuthStore, Guard, Tokens},
+        command::{Announcement, LogCommand},
         leases::LeaseClock,
         members::{Heard, MemberRegistry},
+        readiness::Readiness,
     },
     storage::{repair, reserve::Reserve},
     telemetry::apply_counts::ApplyCounts,
 };
 
-/// Grows with each change of how the store hashes its state, or of what a command does to it:
-/// members of both versions do not compare themselves then.
-const HASH_SCHEME: u32 = 1;
+/// Members compare state hashes only within one scheme. This one covers keys and revisions.
+const HASH_KEYS: u32 = 1;
 
-const ANNOUNCE: u8 = 0xa0;
-const ANNOUNCE_AND_ASK: u8 = 0xa1;
-const DISARM: u8 = 0xa2;
+/// This scheme also covers leases and metadata.
+const HASH_TABLES: u32 = 2;
 
-/// What applying a command returns to the one who proposed it.
+/// The result of a command, for its proposer.
 pub(crate) enum Reply {
-    /// The store's answer.
+    /// The store has applied the command.
     Store(Result<Outcome, StoreError>),
-    /// An announcement was heard.
-    Announced,
+    /// The command does not involve the store.
+    Done,
+    /// The command had no effect, because the auth table has changed since it was prepared.
+    Stale,
 }
 
 /// The state machine of a server: the store, and who the members say they are.
@@ -70,6 +59,7 @@ pub(crate) struct KvMachine {
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
     pub(crate) applied: Arc<ApplyCounts>,
+    pub(crate) readiness: Arc<Readiness>,
 }
 
 /// What the state machine has for the rest of the server to do.
@@ -94,50 +84,6 @@ impl fmt::Debug for KvMachine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KvMachine").finish_non_exhaustive()
     }
-}
-
-/// The command with which this server announces itself.
-pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<u8> {
-    let mut command = vec![if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE }];
-    let level = registry.level_statement(is_question);
-    let Heard { name, client_urls, alarms } = registry.own();
-    let announced = Announcement {
-        id: registry.me().id,
-        name,
-        client_urls,
-        alarms: alarms.numbers(),
-        feature_level: level.level,
-        answers: level.answers.get(),
-    };
-    announced.encode(&mut command).expect("a vector grows as needed");
-    command
-}
-
-/// The command with which everyone forgets an alarm. Whose it is raises it again if it is true.
-pub(crate) fn disarming(alarm: &pb::AlarmMember) -> Vec<u8> {
-    let mut command = vec![DISARM];
-    alarm.encode(&mut command).expect("a vector grows as needed");
-    command
-}
-
-/// What a member says of itself: etcd's `Member`, as far as it has a use here, and more. Fields
-/// are only ever added.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Announcement {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(string, tag = "2")]
-    name: String,
-    #[prost(string, repeated, tag = "4")]
-    client_urls: Vec<String>,
-    /// Numbers of etcd's `AlarmType`.
-    #[prost(int32, repeated, tag = "16")]
-    alarms: Vec<i32>,
-    /// See [`LevelStatement`].
-    #[prost(uint64, tag = "17")]
-    feature_level: u64,
-    #[prost(uint64, tag = "18")]
-    answers: u64,
 }
 
 /// The store at one moment. Who the members are is not in it: Raft keeps that beside.
@@ -172,11 +118,10 @@ impl StateMachine for KvMachine {
         let at = (at.index.get(), at.term.get());
         let is_restoring = &self.applied.is_restoring;
         is_restoring.store(true, Ordering::Relaxed);
-        let restored = self.store.restore(at, from);
+        let restored = self.auth.install_snapshot(|| self.store.restore(at, from));
         is_restoring.store(false, Ordering::Relaxed);
         restored.map_err(restore_failed)?;
-        self.leases.follow_all(&self.store);
-        self.auth.follow(&self.store);
+        self.leases.reload(&self.store);
         self.signals.restored.notify_one();
         Ok(())
     }
@@ -191,7 +136,12 @@ impl StateMachine for KvMachine {
 
     fn state_hash(&self) -> Option<StateHash> {
         let hash = self.store.quick_hash();
-        Some(StateHash::new(HASH_SCHEME, hash.state).with_changes(hash.changes))
+        let state = if self.registry.has_level(features::TABLE_HASHES) {
+            StateHash::new(HASH_TABLES, hash.state ^ hash.tables)
+        } else {
+            StateHash::new(HASH_KEYS, hash.state)
+        };
+        Some(state.with_changes(hash.changes))
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -203,68 +153,21 @@ impl StateMachine for KvMachine {
     }
 
     fn needs_no_space(command: &Bytes) -> bool {
-        match command.first() {
-            // Without them nobody would hear of the alarm.
-            Some(&(ANNOUNCE | ANNOUNCE_AND_ASK | DISARM)) => true,
-            _ => StoreCommand::decode(command).is_ok_and(|command| !command.needs_space()),
-        }
+        LogCommand::decode(command).is_ok_and(|command| !command.needs_space())
     }
 
     fn is_brief(&self, command: &Bytes) -> bool {
-        // Announcements are none of its commands.
-        StoreCommand::decode(command).is_ok_and(|command| self.store.is_brief(&command))
+        let Ok(LogCommand::Store { guards, command }) = LogCommand::decode(command) else {
+            return false;
+        };
+        !guards.iter().any(Guard::reads_leases) && self.store.is_brief(&command)
     }
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {
         if let Some(outgrown) = self.registry.outgrown() {
             return Err(io::Error::other(outgrown));
         }
-        let mut commands = Vec::with_capacity(batch.commands.len());
-        let mut leases = Vec::new();
-        let mut changes_auth = false;
-        let mut announcements = Vec::new();
-        for command in batch.commands {
-            let (index, term) = (command.id.index.get(), command.id.term.get());
-            match command.data.first() {
-                Some(&kind @ (ANNOUNCE | ANNOUNCE_AND_ASK)) => {
-                    self.hear(command.id, kind == ANNOUNCE_AND_ASK, command.data.slice(1..));
-                    announcements.push(index);
-                }
-                Some(&DISARM) => {
-                    self.disarm(command.data.slice(1..));
-                    announcements.push(index);
-                }
-                _ => {
-                    let decoded = StoreCommand::decode(command.data).map_err(|error| {
-                        let text = format!("entry {} is no command: {error}", command.id);
-                        io::Error::new(io::ErrorKind::InvalidData, text)
-                    })?;
-                    changes_auth |= AuthStore::is_change(&decoded);
-                    if let StoreCommand::Lease(command) = &decoded {
-                        leases.extend(command.ids());
-                    }
-                    commands.push((index, term, decoded));
-                }
-            }
-        }
-
-        let upto = (batch.upto.index.get(), batch.upto.term.get());
-        let began = Instant::now();
-        let answers = self.store.apply_commands(&commands, upto).map_err(io::Error::other)?;
-        self.applied.note(&commands, &answers, began.elapsed());
-        self.leases.follow(&self.store, leases);
-        if changes_auth {
-            self.auth.follow(&self.store);
-        }
-        let mut answers = answers.into_iter();
-        for command in batch.commands {
-            respond(if announcements.contains(&command.id.index.get()) {
-                Reply::Announced
-            } else {
-                Reply::Store(answers.next().expect("the store answers every request"))
-            });
-        }
-        Ok(())
+        apply::batch(self, &batch, respond)
     }
 }
 
@@ -280,9 +183,46 @@ fn restore_failed(error: RestoreError) -> io::Error {
 }
 
 impl KvMachine {
+    pub(crate) fn new(
+        env: &Env,
+        settings: &Settings,
+        store: Arc<Store>,
+        registry: MemberRegistry,
+        readiness: Readiness,
+        reserve: Reserve,
+        tokens: Tokens,
+    ) -> Self {
+        Self {
+            registry: Arc::new(registry),
+            signals: Arc::default(),
+            reserve: Arc::new(reserve),
+            leases: Arc::new(LeaseClock::new(
+                Arc::clone(env),
+                &store,
+                settings.timing.election_timeout,
+            )),
+            auth: Arc::new(AuthStore::new(Arc::clone(&store), tokens)),
+            applied: Arc::new(ApplyCounts::new(settings.timing.slow_apply)),
+            readiness: Arc::new(readiness),
+            store,
+        }
+    }
+
+    /// Takes over what the Raft node has recovered. Call it before serving requests.
+    pub(crate) fn on_node_started(&self, node: NodeId, cluster: u64, status: &Status) {
+        self.registry.set_node(node);
+        self.registry.know_rebuilt(cluster, &status.membership);
+        self.registry.expect(&status.membership);
+        if status.needs_snapshot.is_some() {
+            self.readiness.begin_repair();
+        }
+        let corrupt = self.readiness.is_repairing();
+        self.registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
+    }
+
     /// Takes note of an announcement. One that cannot be read is of a later version, and is
     /// ignored: it carries nothing that the store depends on.
-    fn hear(&self, at: EntryId, is_question: bool, content: Bytes) {
+    pub(super) fn on_announcement(&self, at: EntryId, is_question: bool, content: Bytes) {
         let Ok(said) = Announcement::decode(content) else { return };
         let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
         let Announcement { id, name, client_urls, .. } = said;
@@ -298,7 +238,7 @@ impl KvMachine {
         self.signals.unpublished.notify_one();
     }
 
-    fn disarm(&self, content: Bytes) {
+    pub(super) fn disarm(&self, content: Bytes) {
         let Ok(pb::AlarmMember { member_id, alarm }) = pb::AlarmMember::decode(content) else {
             return;
         };

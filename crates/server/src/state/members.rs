@@ -476,6 +476,11 @@ impl MemberRegistry {
         (people.levels.level(), known.collect())
     }
 
+    /// Whether the cluster has reached a feature level.
+    pub(crate) fn has_level(&self, level: u64) -> bool {
+        level <= self.people().levels.level()
+    }
+
     /// Refuses what needs a feature level that the cluster has not reached, and names the members
     /// that keep it back.
     pub(crate) fn require(&self, level: u64) -> Result<(), Failure> {

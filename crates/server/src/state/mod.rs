@@ -1,10 +1,14 @@
 //! The replicated state of a member, and the in-memory views derived from it.
 
 pub(crate) mod alarms;
+mod apply;
 pub(crate) mod auth;
 pub(crate) mod backup;
+pub(crate) mod command;
 pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;
+pub(crate) mod readiness;
+pub(crate) mod renewals;
 pub(crate) mod service;
 pub(crate) mod wakeups;

@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    config::settings::Settings,
+    config::{features, settings::Settings},
     environment::{Env, Replication},
     net::{
         budget::{Budget, SMALL_BYTES_MAX, Share},
@@ -20,13 +20,16 @@ use crate::{
     proto::etcdserverpb as pb,
     shutdown::Shutdown,
     state::{
-        auth::AuthStore,
-        leases::{LeaseClock, Renewals},
+        auth::{AuthStore, Guard},
+        command,
+        leases::LeaseClock,
         machine::{KvMachine, Reply, Signals},
         members::MemberRegistry,
+        readiness::Readiness,
+        renewals::Renewals,
         wakeups::Wakeups,
     },
-    status::{self, Failure, Refusal},
+    status::{Failure, Refusal},
     storage::reserve::InFlightBytes,
     telemetry::{Telemetry, trace},
 };
@@ -52,6 +55,7 @@ pub(crate) struct Service {
     pub(crate) registry: Arc<MemberRegistry>,
     pub(crate) settings: Settings,
     pub(crate) env: Env,
+    pub(crate) readiness: Arc<Readiness>,
     pub(crate) shutdown: Shutdown,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) signals: Arc<Signals>,
@@ -65,6 +69,7 @@ pub(crate) struct Service {
     pub(crate) in_flight: InFlightBytes,
     /// A read that waits for a place costs no more than its request.
     large_reads: Arc<Semaphore>,
+    bcrypt_slots: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Service {
@@ -81,9 +86,12 @@ impl Service {
         settings: Settings,
         shutdown: Shutdown,
     ) -> Self {
-        let KvMachine { store, registry, signals, leases, auth, applied, .. } = machine;
+        let KvMachine { store, registry, signals, leases, auth, applied, readiness, .. } = machine;
         Self {
             soft_state: raft.watch(),
+            readiness,
+            // One CPU is left for everything else.
+            bcrypt_slots: Arc::new(Semaphore::new(env.parallelism().saturating_sub(1).max(1))),
             telemetry: Arc::new(Telemetry::new(&settings.timing, applied, raft.clone())),
             raft,
             store,
@@ -97,24 +105,55 @@ impl Service {
             budget: Budget::new(),
             leases,
             auth,
-            renewals: Renewals::new(),
+            renewals: Renewals::default(),
             wakeups: Arc::default(),
             in_flight: InFlightBytes::default(),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
         }
     }
 
-    /// Replicates a command and waits until this member has applied it.
+    /// Replicates an unconditional store command, and waits until this member has applied it.
     pub(crate) async fn propose(&self, command: Vec<u8>) -> Result<Outcome, Failure> {
-        let pending = self.telemetry.meters.proposal();
+        Ok(self.try_propose(command).await?.expect("an unconditional command is never stale"))
+    }
+
+    /// Replicates a store command if all `guards` hold. Otherwise returns `None`.
+    pub(crate) async fn propose_guarded(
+        &self,
+        guards: &[Guard],
+        command: &[u8],
+    ) -> Result<Option<Outcome>, Failure> {
+        let command = if self.registry.has_level(features::GUARDS) {
+            command::guarded(guards, command)
+        } else {
+            // Older members cannot check guards at apply, so check them on current state here.
+            self.read_barrier().await?;
+            let auth = self.auth.state();
+            if !guards.iter().all(|guard| auth.allows(&self.store, guard)) {
+                return Ok(None);
+            }
+            // The barrier may have revealed a higher level.
+            if self.registry.has_level(features::GUARDS) {
+                command::guarded(guards, command)
+            } else {
+                command.to_vec()
+            }
+        };
+        self.try_propose(command).await
+    }
+
+    /// Replicates a command. Returns `None` if it was [stale](Reply::Stale).
+    pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
+        let meters = &self.telemetry.meters;
+        let pending = meters.proposal();
         let (proposed, _) =
             trace::waiting(true, self.raft.propose(command.into()), |applied| applied.at.index)
                 .await;
         pending.answered();
-        let applied = proposed.inspect_err(|_| self.telemetry.meters.proposal_failed())?;
-        match applied.response {
-            Reply::Store(response) => response.map_err(Failure::from),
-            Reply::Announced => unreachable!("a store command is not an announcement"),
+        match proposed.inspect_err(|_| meters.proposal_failed())?.response {
+            Reply::Store(outcome) => Ok(Some(outcome?)),
+            Reply::Stale => Ok(None),
+            Reply::Done => unreachable!("the command involves the store"),
         }
     }
 
@@ -143,10 +182,31 @@ impl Service {
         })
     }
 
-    /// Refuses a read that would be served by this server alone, if what it has is a beginning of
-    /// what it had.
-    pub(crate) fn check_local(&self) -> Result<(), Failure> {
-        if self.registry.own_alarms().corrupt { Err(status::refetching().into()) } else { Ok(()) }
+    /// Waits, up to the request timeout, until this member has a state to answer from. A local read
+    /// does not wait for a repair, so that its client tries another member at once.
+    pub(crate) async fn wait_for_state(&self, is_local: bool) -> Result<(), Failure> {
+        if !(is_local && self.readiness.is_repairing()) {
+            tokio::select! {
+                biased;
+                () = self.readiness.wait_until_ready() => {}
+                () = self.shutdown.wait() => return Err(Refusal::Stopped.into()),
+                () = self.env.sleep(self.settings.timing.request_timeout) => {}
+            }
+        }
+        self.readiness.check()
+    }
+
+    /// Hashes or verifies a password. This has its own queue, so that logins do not delay reads.
+    pub(crate) async fn run_bcrypt<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let slot = Arc::clone(&self.bcrypt_slots).acquire_owned().await;
+        let work = move || {
+            let _slot = slot; // held even if the client cancels
+            work()
+        };
+        Ok(trace::working(self.env.run_blocking(work)).await.ok_or(Refusal::Stopped)?)
     }
 
     /// Takes note of a read that met damage: nobody else hears of it.

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki::{Index, with_causes};
 use kontiki_store::Fatal;
-use tokio::{sync::watch, task::spawn_blocking, time};
+use tokio::{task::spawn_blocking, time};
 
 use crate::{
     proto::etcdserverpb::{AlarmMember, AlarmType},
@@ -28,10 +28,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reads on for as long as the server runs.
-pub(crate) async fn run(service: Arc<Service>, mut is_ready: watch::Receiver<bool>) {
-    if is_ready.wait_for(|is_ready| *is_ready).await.is_err() {
-        return;
-    }
+pub(crate) async fn run(service: Arc<Service>) {
+    service.readiness.wait_until_ready().await;
     let mut cursor = service.store.scrub_anywhere();
     loop {
         let store = Arc::clone(&service.store);

@@ -63,6 +63,20 @@ impl LeaseDeadlines {
         }
     }
 
+    pub(super) fn shorten(&mut self, id: i64, renewed_at: u64, ends: Duration) {
+        if let Some(deadline) = self.leases.get_mut(&id)
+            && deadline.renewed_at == renewed_at
+            && ends < deadline.ends
+        {
+            *deadline = Deadline { renewed_at, ends, look_at: ends.saturating_add(RENEWAL_SLACK) };
+            self.queue.push(Reverse((deadline.look_at, id)));
+        }
+    }
+
+    pub(super) fn renewed_at(&self, id: i64) -> Option<u64> {
+        self.leases.get(&id).map(|deadline| deadline.renewed_at)
+    }
+
     /// Forgets all leases but these.
     pub(super) fn keep(&mut self, is_there: impl Fn(i64) -> bool) {
         self.leases.retain(|id, _| is_there(*id));

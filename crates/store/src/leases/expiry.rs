@@ -45,6 +45,18 @@ impl LeaseExpiry {
         self.deadlines.remaining(now, id)
     }
 
+    /// Moves a lease's deadline forward to `ends`, unless the lease was renewed after `renewed_at`.
+    /// A restarted member uses this to adopt the leader's deadline.
+    pub fn shorten(&mut self, id: i64, renewed_at: u64, ends: Duration) {
+        self.deadlines.shorten(id, renewed_at, ends);
+    }
+
+    /// The index of the renewal that [`remaining`](Self::remaining) is measured from.
+    #[must_use]
+    pub fn renewed_at(&self, id: i64) -> Option<u64> {
+        self.deadlines.renewed_at(id)
+    }
+
     /// The command to propose, if leases have ended and this server leads. Clients that could not
     /// renew while nobody led, or while this server stood still, have two election timeouts to do so.
     pub fn look(

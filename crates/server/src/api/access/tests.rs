@@ -124,7 +124,7 @@ async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Res
     let share = Arc::new(service.budget.share());
     let message = Call::Messages(vec![Bytes::new()]);
     let Some(rpc) = StreamingRpc::from_path(path) else {
-        let answer = routes::unary((service, caller), &share, path, message);
+        let answer = routes::unary(service, caller, &share, path, message);
         // `Lock` waits for who campaigned: both are for the empty name here.
         let patience = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
         return time::timeout(patience, answer).await.ok().map(|answer| answer.map(drop));
@@ -141,14 +141,16 @@ async fn add_user(server: &RunningServer, name: &str, roles: &[&str]) -> Caller 
     let service = &server.service;
     let password = hash(service, "secret".to_owned(), "").await.unwrap();
     let roles: Vec<String> = roles.iter().map(|&role| role.to_owned()).collect();
-    change(service, |saved| {
+    let permit =
+        admit(service, &Caller::default(), &pb::AuthUserAddRequest::default()).await.unwrap();
+    change(service, &permit, |table| {
         let (name, password, roles) = (name.to_owned().into(), password.clone(), roles.clone());
-        saved.users.push(User { name, password, roles, options: None });
+        table.users.push(User { name, password, roles, options: None });
         Ok(())
     })
     .await
     .unwrap();
-    Caller { common_name: Some(name.to_owned()), ..Caller::default() }
+    Caller { common_name: Some(name.into()), ..Caller::default() }
 }
 
 /// A server that asks for users: root, and ann, who has no role.
@@ -239,7 +241,8 @@ async fn each_path_of_the_json_api_asks_for_the_same() {
     let mut tokens = Vec::new();
     for (name, who) in [("", Everybody), ("ann", Users), ("root", Root)] {
         let state = server.service.auth.state();
-        let token = (who != Everybody).then(|| server.service.auth.tokens.issue(&state, name));
+        let token = (who != Everybody)
+            .then(|| server.service.auth.tokens.issue(&server.service.env, &state, name));
         tokens.push((token.transpose().unwrap().unwrap_or_default(), who));
     }
     for (path, method) in gateway::PATHS.iter().filter(|(path, _)| *path != "/auth/disable") {
@@ -273,14 +276,14 @@ fn all_that_a_transaction_touches_is_asked_for() {
     let compare = pb::Compare { key: "c".into(), range_end: "d".into(), ..Default::default() };
     let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(nested)) };
     let txn = pb::TxnRequest { compare: vec![compare], success: vec![nested], failure: vec![] };
-    let needs = format!("{:?}", txn.needs());
+    let needs = txn.needs().all;
+    let [b, c, d, single] = ["b", "c", "d", ""].map(Bytes::from);
     for need in
-        [r#"Read(b"c", b"d")"#, r#"Write(b"b", b"")"#, r#"Read(b"b", b"")"#, "WriteLease(7)"]
+        [Need::read(&c, &d), Need::write(&b, &single), Need::read(&b, &single), Need::WriteLease(7)]
     {
-        assert!(needs.contains(need), "{need}: {needs}");
+        assert!(needs.contains(&need), "{need:?}: {needs:?}");
     }
     let all = pb::WatchCreateRequest { range_end: "\0".into(), ..Default::default() };
-    let mut spans = Spans::default();
-    spans.add(&"a".into(), &"z".into());
+    let spans = Spans::new([(&"a".into(), &"z".into())].into_iter());
     assert!(!spans.cover(&all.key, &all.range_end));
 }

@@ -118,7 +118,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     gauge(out, "etcd_debugging_mvcc_current_revision", what, revision)?;
     let what = "The revision of the last compaction in store.";
     gauge(out, "etcd_debugging_mvcc_compact_revision", what, store.compact_revision())?;
-    let keys = store.key_count().saturating_sub(usize::from(service.auth.is_stored()));
+    let keys = store.key_count().saturating_sub(usize::from(service.auth.has_legacy_key()));
     gauge(out, "etcd_debugging_mvcc_keys_total", "Total number of keys.", keys)?;
     let times = store.write_times();
     let name = "etcd_disk_backend_commit_duration_seconds";

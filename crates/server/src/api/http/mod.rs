@@ -17,7 +17,7 @@ use http::{
     header::{ALLOW, CONTENT_TYPE, HOST},
 };
 use kontiki_store::RangeRequest;
-use tokio::time;
+use tokio::time::{self, Instant};
 
 use crate::{
     net::grpc::{self, Body, Response},
@@ -33,8 +33,8 @@ const JSON: &str = "application/json";
 const PAGE_HEADERS: &str = "accept, content-type, authorization";
 const PAGE_METHODS: &str = "POST, GET, OPTIONS, PUT, DELETE";
 
-/// How long one read of a health check may take: load balancers and kubelets do not wait for long.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long all checks of one probe may take together. The kubelet waits one second by default.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Answers one request.
 pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Response {
@@ -137,7 +137,8 @@ impl Query<'_> {
 /// not, unlike in etcd, for it serves on; nor does a conflict about the state, which all have.
 async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     let is_local = query.all("serializable").any(|value| value == "true");
-    let own = Alarms { conflict: false, ..service.registry.own_alarms() };
+    let mut own = Alarms { conflict: false, ..service.registry.own_alarms() };
+    own.corrupt &= !is_local; // used as a liveness probe, which must not interrupt a repair
     let mut alarms = own.kinds().map(|kind| kind.as_str_name());
     let alarm = alarms.find(|name| query.all("exclude").all(|excluded| excluded != *name));
     let reason = if let Some(name) = alarm {
@@ -145,7 +146,10 @@ async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     } else if !is_local && service.soft_state().leader.is_none() {
         Some("RAFT NO LEADER".to_owned())
     } else {
-        read(service, is_local).await.err().map(|why| format!("RANGE ERROR:{why}"))
+        read(service, is_local, Instant::now() + PROBE_TIMEOUT)
+            .await
+            .err()
+            .map(|why| format!("RANGE ERROR:{why}"))
     };
     service.telemetry.meters.health(reason.is_none());
     match reason {
@@ -158,20 +162,19 @@ async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
 }
 
 /// Whether a key can be read: any key. Whoever probes waits for an answer, and not for a leader.
-async fn read(service: &Arc<Service>, is_local: bool) -> Result<(), String> {
+async fn read(service: &Arc<Service>, is_local: bool, deadline: Instant) -> Result<(), String> {
     if !is_local && service.soft_state().leader.is_none() {
         return Err(Refusal::NoLeader.message().to_owned());
     }
-    let answer = time::timeout(PROBE_TIMEOUT, read_now(service, is_local)).await;
+    let answer = time::timeout_at(deadline, read_now(service, is_local)).await;
     answer.unwrap_or_else(|_| Err(Refusal::TimedOut.message().to_owned()))
 }
 
 async fn read_now(service: &Arc<Service>, is_local: bool) -> Result<(), String> {
     let told = |Failure(status)| status.message().to_owned();
     if !is_local {
+        service.readiness.check().map_err(told)?;
         service.read_barrier().await.map_err(told)?;
-    } else {
-        service.check_local().map_err(told)?;
     }
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     if let Some(answer) = service.store.try_get(&request) {
@@ -196,14 +199,28 @@ const READY: &[Check] = &[
 ];
 
 impl Check {
-    async fn run(self, service: &Arc<Service>) -> Result<(), String> {
+    async fn run(
+        self,
+        service: &Arc<Service>,
+        is_liveness: bool,
+        deadline: Instant,
+    ) -> Result<(), String> {
         match self.0 {
-            "serializable_read" => read(service, true).await,
-            "linearizable_read" => read(service, false).await,
+            "serializable_read" => {
+                // A joining or repairing member is alive, but not ready.
+                if !is_liveness {
+                    service
+                        .readiness
+                        .check()
+                        .map_err(|Failure(status)| status.message().to_owned())?;
+                }
+                read(service, true, deadline).await
+            }
+            "linearizable_read" => read(service, false, deadline).await,
             "non_learner" if service.registry.is_learner() => {
                 Err("this server is a learner".into())
             }
-            "data_corruption" if service.registry.own_alarms().corrupt => {
+            "data_corruption" if service.readiness.is_repairing() => {
                 Err("the store was damaged and is being fetched from the others".into())
             }
             "data_corruption" => service.store.check().map_err(|fatal| fatal.to_string()),
@@ -221,11 +238,12 @@ async fn checks(service: &Arc<Service>, path: &str, query: &Query<'_>) -> Respon
     let all = if name == "livez" { LIVE } else { READY };
     let mut report = String::new();
     let mut is_ok = true;
+    let deadline = Instant::now() + PROBE_TIMEOUT;
     for check in all {
         if one.is_some_and(|one| one != check.0) || query.all("exclude").any(|out| out == check.0) {
             continue;
         }
-        let line = match check.run(service).await {
+        let line = match check.run(service, name == "livez", deadline).await {
             Ok(()) => format!("[+]{} ok\n", check.0),
             Err(why) => {
                 is_ok = false;

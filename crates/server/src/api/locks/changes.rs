@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kontiki_store::{StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId};
-use tokio::{sync::Notify, time};
+use tokio::sync::Notify;
 
-use crate::{state::service::Service, status::Failure};
+use crate::{api::access::queue_range, state::service::Service, status::Failure};
 
 /// How many bytes of events are taken at a time.
 const BATCH_BYTES: usize = 1 << 20;
@@ -38,7 +38,7 @@ impl Changes {
         let woken = Arc::clone(&notify);
         let wakeups = Arc::clone(&service.wakeups);
         let stream = service.store.open_watch_stream(Arc::new(move || wakeups.add(0, &woken)));
-        let (key, range_end) = super::below(name);
+        let (key, range_end) = queue_range(name);
         let request = WatchRequest { key, range_end, ..WatchRequest::default() };
         let add = move |service: &Service, _: &dyn Fn() -> bool| {
             service.store.watch(&stream, &request)?;
@@ -53,7 +53,13 @@ impl Changes {
             match self.stream.take(BATCH_BYTES) {
                 Some(Told::Events(_, events)) => return Ok(Change::Events(events)),
                 Some(Told::Behind(watcher)) => return self.catch_up(watcher).await,
-                None if time::timeout(QUIET_INTERVAL, self.notify.notified()).await.is_err() => {
+                None if self
+                    .service
+                    .env
+                    .timeout(QUIET_INTERVAL, self.notify.notified())
+                    .await
+                    .is_none() =>
+                {
                     return Ok(Change::Quiet);
                 }
                 None => {}

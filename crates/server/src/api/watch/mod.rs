@@ -8,7 +8,7 @@ mod outbox;
 use std::{
     collections::{BTreeMap, VecDeque},
     mem,
-    pin::Pin,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -17,14 +17,12 @@ use bytes::Bytes;
 use kontiki_store::{
     MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
-use tokio::{
-    sync::Notify,
-    time::{self, Instant},
-};
+use tokio::sync::Notify;
 use tonic::Code;
 
 use crate::{
-    api::access::{self, Caller},
+    api::access::{self, Caller, Permit},
+    environment::BoxFuture,
     net::{
         budget::Share,
         grpc::{Requests, ResponseSender},
@@ -67,6 +65,7 @@ pub(crate) async fn watch(
     let wake = move || wakeups.add(connection, &woken);
     let stream = service.store.open_watch_stream(Arc::new(wake));
     let session = Session {
+        auth_version: service.auth.state().version,
         service,
         caller,
         share,
@@ -95,6 +94,8 @@ struct Session {
     /// The watchers by the ids that the client knows.
     ids: BTreeMap<i64, WatcherId>,
     next_id: i64,
+    /// All watchers were authorized against this version of the auth table, or a later one.
+    auth_version: i64,
     /// To be sent.
     outbox: Outbox,
     /// Watchers that wait for their history to be read.
@@ -109,8 +110,8 @@ struct Session {
 struct Watcher {
     /// As the client knows it.
     id: i64,
-    /// What was asked for, to be asked again when permissions change.
-    asked: Box<pb::WatchCreateRequest>,
+    /// Checked again when the auth table changes.
+    permit: Box<Permit>,
     /// It wants to hear of nothing before this revision.
     start: i64,
     wanted: Wanted,
@@ -142,19 +143,19 @@ impl Session {
         needs_leader: bool,
     ) {
         let service = Arc::clone(&self.service);
-        let mut reading: Option<Pin<Box<dyn Future<Output = Read> + Send>>> = None;
+        let mut reading: Option<BoxFuture<'_, Read>> = None;
         let mut has_requests = true;
-        let mut starved_until = None;
+        let mut memory_backoff = None;
         let interval = service.settings.timing.watch_progress_interval;
-        let mut progress = time::interval_at(Instant::now() + interval, interval);
+        let mut progress = service.env.sleep(interval);
+        let mut shutdown = pin!(service.shutdown.wait());
         let mut permissions = service.auth.changes();
-        let leaderless = leaderless(&service);
-        tokio::pin!(leaderless);
+        let mut leaderless = pin!(leaderless(&service));
         let end = loop {
             let mut is_idle = !self.collect();
             // As a rule the client has taken all before: then nothing else is looked at first.
             if !is_idle
-                && starved_until.is_none()
+                && memory_backoff.is_none()
                 && let Ok(permit) = answers.try_reserve()
                 && let Some(frame) = self.next_frame()
             {
@@ -169,34 +170,36 @@ impl Session {
             }
             tokio::select! {
                 biased;
-                () = service.shutdown.wait() => break Refusal::Stopped.into(),
+                () = &mut shutdown => break Refusal::Stopped.into(),
                 () = answers.closed() => return,
                 () = &mut leaderless, if needs_leader => break Refusal::NoLeader.into(),
                 request = requests.next(), if has_requests => match request {
-                    Ok(Some(request)) => if let Err(failure) = self.hear(request).await {
+                    Ok(Some(request)) => if let Err(failure) = self.on_request(request).await {
                         break failure;
                     },
                     Ok(None) => has_requests = false, // it may go on listening
                     Err(failure) => break failure,
                 },
-                (watcher, read) = async { reading.as_mut().expect("see below").await },
-                    if reading.is_some() => {
+                Some((watcher, read)) = maybe(&mut reading) => {
                     reading = None;
-                    if let Err(failure) = read.and_then(|read| self.tell_missed(watcher, read)) {
+                    if let Err(failure) = read.and_then(|read| self.send_missed(watcher, read)) {
                         break failure;
                     }
                 }
-                permit = answers.reserve(), if !is_idle && starved_until.is_none() => {
+                permit = answers.reserve(), if !is_idle && memory_backoff.is_none() => {
                     let Ok(permit) = permit else { return };
                     match self.next_frame() {
                         Some(frame) => permit.send(Ok(frame)),
-                        None => starved_until = Some(Instant::now() + MEMORY_INTERVAL),
+                        None => memory_backoff = Some(service.env.sleep(MEMORY_INTERVAL)),
                     }
                 }
-                Ok(()) = permissions.changed() => self.end_denied().await,
-                () = until(starved_until), if starved_until.is_some() => starved_until = None,
+                Ok(()) = permissions.changed() => self.cancel_unauthorized(),
+                Some(()) = maybe(&mut memory_backoff) => memory_backoff = None,
                 () = self.notify.notified(), if is_idle => {}
-                _ = progress.tick() => self.tell_progress(),
+                () = &mut progress => {
+                    progress = service.env.sleep(interval);
+                    self.send_progress();
+                }
             }
         };
         // Whoever does not take it has gone.
@@ -209,7 +212,7 @@ impl Session {
         self.may_read_history |= self.outbox.has_room();
         while self.outbox.has_room() {
             match self.stream.take(ANSWER_BYTES) {
-                Some(Told::Events(watchers, events)) => self.tell(&watchers, &events),
+                Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
                 None => break,
             }
@@ -219,7 +222,7 @@ impl Session {
             && let Some(revision) = self.synced()
         {
             self.wants_progress = false;
-            self.answer(&pb::WatchResponse { watch_id: NO_WATCHER, ..self.response(revision) });
+            self.send(&pb::WatchResponse { watch_id: NO_WATCHER, ..self.response(revision) });
         }
         !self.outbox.is_empty()
     }
@@ -236,7 +239,7 @@ impl Session {
 
     // ------------------------------------------------------------------------ requests
 
-    async fn hear(&mut self, request: pb::WatchRequest) -> Result<(), Failure> {
+    async fn on_request(&mut self, request: pb::WatchRequest) -> Result<(), Failure> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => return self.create(create).await,
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
@@ -252,27 +255,33 @@ impl Session {
     fn cancel(&mut self, watch_id: i64) {
         if self.remove(watch_id) {
             let response = self.response(self.revision());
-            self.answer(&pb::WatchResponse { watch_id, canceled: true, ..response });
+            self.send(&pb::WatchResponse { watch_id, canceled: true, ..response });
         }
     }
 
-    /// Ends the watchers that may not go on.
-    async fn end_denied(&mut self) {
-        let asked: Vec<_> = self.watchers.values().map(|it| (it.id, it.asked.clone())).collect();
-        for (id, asked) in asked {
-            if let Err(failure) = access::check(&self.service, &self.caller, &*asked).await
-                && let Some(cancel_reason) = denial(&failure)
-                && self.remove(id)
-            {
-                let response = self.response(self.revision());
-                let ended = pb::WatchResponse { watch_id: id, canceled: true, ..response };
-                self.answer(&pb::WatchResponse { cancel_reason, ..ended });
-            }
+    /// Cancels the watchers that have lost their permission. This uses local state only, so it cannot
+    /// fail, and it runs between reading events and queueing them.
+    fn cancel_unauthorized(&mut self) {
+        let auth = self.service.auth.state();
+        if mem::replace(&mut self.auth_version, auth.version) == auth.version {
+            return;
+        }
+        let denied: Vec<_> = self
+            .watchers
+            .values()
+            .filter_map(|watcher| {
+                Some((watcher.id, watcher.permit.check(&self.service, &auth).err()?))
+            })
+            .collect();
+        for (watch_id, failure) in denied {
+            self.remove(watch_id);
+            let cancel_reason = denial(&failure).unwrap_or_default();
+            let response = self.response(self.revision());
+            self.send(&pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..response });
         }
     }
 
     async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Failure> {
-        let revision = self.revision();
         let refused = |reason: &str| pb::WatchResponse {
             watch_id: NO_WATCHER,
             created: true,
@@ -280,13 +289,18 @@ impl Session {
             cancel_reason: reason.to_owned(),
             ..pb::WatchResponse::default()
         };
-        if let Err(failure) = access::check(&self.service, &self.caller, &request).await {
-            let Some(reason) = denial(&failure) else { return Err(failure) };
-            let header = self.response(revision).header;
-            self.answer(&pb::WatchResponse { header, ..refused(&reason) });
-            return Ok(());
-        }
-        let asked = request.clone();
+        let admitted = access::admit(&self.service, &self.caller, &request).await;
+        let revision = self.revision();
+        let permit = match admitted {
+            Ok(permit) => Box::new(permit),
+            Err(failure) => {
+                let Some(reason) = denial(&failure) else { return Err(failure) };
+                let header = self.response(revision).header;
+                self.send(&pb::WatchResponse { header, ..refused(&reason) });
+                return Ok(());
+            }
+        };
+        let filter = Wanted::of(&request);
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         let is_open = request.range_end == [0][..];
         let reason = if !request.range_end.is_empty() && !is_open && request.range_end <= key {
@@ -296,12 +310,12 @@ impl Session {
         };
         if let Some(reason) = reason {
             let header = self.response(revision).header;
-            self.answer(&pb::WatchResponse { header, ..refused(reason) });
+            self.send(&pb::WatchResponse { header, ..refused(reason) });
             return Ok(());
         }
         let Some(id) = self.free_id(request.watch_id) else {
             let refused = refused("mvcc: duplicate watch ID provided on the WatchStream");
-            self.answer(&pb::WatchResponse { header: self.response(revision).header, ..refused });
+            self.send(&pb::WatchResponse { header: self.response(revision).header, ..refused });
             return Ok(());
         };
         let wanted = WatchRequest {
@@ -315,20 +329,20 @@ impl Session {
         let (store_id, revision) = match self.add(wanted).await? {
             Ok(added) => added,
             Err(StoreError::Compacted) => {
-                self.answer(&created(revision));
-                self.answer_compacted(id);
+                self.send(&created(revision));
+                self.send_compacted(id);
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
         };
-        self.answer(&created(revision));
+        self.send(&created(revision));
         self.ids.insert(id, store_id);
         self.watchers.insert(
             store_id,
             Watcher {
                 id,
-                wanted: Wanted::of(&asked),
-                asked: Box::new(asked),
+                wanted: filter,
+                permit,
                 start: request.start_revision,
                 wants_progress: request.progress_notify,
                 was_told: false,
@@ -373,7 +387,7 @@ impl Session {
     // ------------------------------------------------------------------------- answers
 
     /// What a watcher has missed, or that it is gone.
-    fn tell_missed(
+    fn send_missed(
         &mut self,
         watcher: WatcherId,
         read: Result<MissedEvents, StoreError>,
@@ -381,13 +395,13 @@ impl Session {
         let Some(&Watcher { id, .. }) = self.watchers.get(&watcher) else { return Ok(()) };
         match read {
             Ok(missed) => {
-                self.tell(&[watcher], &missed.events);
+                self.send_events(&[watcher], &missed.events);
                 self.stream.go_on(watcher, &missed);
                 self.may_read_history = false;
             }
             Err(StoreError::Compacted) => {
                 self.remove(id);
-                self.answer_compacted(id);
+                self.send_compacted(id);
             }
             // A store that has failed: the client goes on at another server.
             Err(error) => return Err(error.into()),
@@ -396,8 +410,9 @@ impl Session {
     }
 
     /// Tells watchers of events. What they want to hear is encoded once for all who want the same.
-    fn tell(&mut self, watchers: &[WatcherId], events: &[Arc<WatchEvent>]) {
+    fn send_events(&mut self, watchers: &[WatcherId], events: &[Arc<WatchEvent>]) {
         let Some(revision) = events.last().map(|event| event.kv.mod_revision) else { return };
+        self.cancel_unauthorized();
         let bytes_max = self.service.settings.limits.request_bytes_max;
         let header = self.service.header(revision);
         let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
@@ -426,7 +441,7 @@ impl Session {
 
     /// Says how far it is to each watcher that wants to know and has heard nothing for a while. One that
     /// waits for a revision that is still to come hears nothing until then.
-    fn tell_progress(&mut self) {
+    fn send_progress(&mut self) {
         let taken = self.taken();
         let mut quiet = Vec::new();
         for watcher in self.watchers.values_mut() {
@@ -436,7 +451,7 @@ impl Session {
         }
         for (watch_id, start) in quiet {
             if let Some(revision) = taken.filter(|revision| start <= revision + 1) {
-                self.answer(&pb::WatchResponse { watch_id, ..self.response(revision) });
+                self.send(&pb::WatchResponse { watch_id, ..self.response(revision) });
             }
         }
     }
@@ -462,10 +477,10 @@ impl Session {
     }
 
     /// History has ended before what a watcher wants.
-    fn answer_compacted(&mut self, watch_id: i64) {
+    fn send_compacted(&mut self, watch_id: i64) {
         let compact_revision = self.service.store.compact_revision();
         let response = self.response(self.revision());
-        self.answer(&pb::WatchResponse { watch_id, canceled: true, compact_revision, ..response });
+        self.send(&pb::WatchResponse { watch_id, canceled: true, compact_revision, ..response });
     }
 
     fn response(&self, revision: i64) -> pb::WatchResponse {
@@ -473,7 +488,7 @@ impl Session {
         pb::WatchResponse { header, ..pb::WatchResponse::default() }
     }
 
-    fn answer(&mut self, response: &pb::WatchResponse) {
+    fn send(&mut self, response: &pb::WatchResponse) {
         self.outbox.push(response);
     }
 }
@@ -485,21 +500,20 @@ async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
     (watcher, read.await)
 }
 
-async fn until(moment: Option<Instant>) {
-    if let Some(moment) = moment {
-        time::sleep_until(moment).await;
-    }
-}
-
 /// Waits until there was no leader for too long.
 async fn leaderless(service: &Service) {
     let patience = service.settings.timing.election_timeout * LEADERLESS_TIMEOUTS;
     let mut soft_state = service.watch_soft_state();
     loop {
         let lost = soft_state.wait_for(|state| state.leader.is_none()).await.is_ok();
-        let found = soft_state.wait_for(|state| state.leader.is_some());
-        if !lost || time::timeout(patience, found).await.is_err() {
+        let found = async { drop(soft_state.wait_for(|state| state.leader.is_some()).await) };
+        if !lost || service.env.timeout(patience, found).await.is_none() {
             return;
         }
     }
+}
+
+/// Awaits a future, if there is one.
+async fn maybe<T>(future: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
+    Some(future.as_mut()?.await)
 }

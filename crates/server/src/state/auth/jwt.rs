@@ -13,14 +13,15 @@ use std::{
     time::Duration,
 };
 
-use jsonwebtoken::{
-    Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation, get_current_timestamp,
-};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
+use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use super::{AuthState, jwt_signatures};
 use crate::{
     ConfigError, JwtOptions,
+    proto::authpb::User,
     status::{self, Failure, Refusal},
 };
 
@@ -30,13 +31,18 @@ const CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// Above this many cached tokens, those that have expired are removed.
 const CACHED_MIN: usize = 1_000;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Claims {
     username: String,
     /// Other programs that issue tokens may write it as a fraction, as Go does.
     #[serde(deserialize_with = "whole")]
     revision: u64,
     exp: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nbf: Option<f64>,
+    /// See [`credential`]. Tokens from other issuers do not have it.
+    #[serde(rename = "kontiki_credential", skip_serializing_if = "Option::is_none")]
+    credential: Option<String>,
 }
 
 fn whole<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
@@ -116,53 +122,67 @@ impl JwtTokens {
         if self.signs.is_none() {
             return Ok(());
         }
-        let token = self.sign(String::new(), 0);
+        let token = self.sign(&Claims::default());
         if token.is_some_and(|token| self.decode(&token).is_some()) {
             return Ok(());
         }
         Err(wrong("priv-key and pub-key do not belong together".to_owned()))
     }
 
-    fn sign(&self, username: String, revision: u64) -> Option<String> {
-        let exp = get_current_timestamp().saturating_add(self.ttl.as_secs());
-        let claims = Claims { username, revision, exp };
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, self.signs.as_ref()?).ok()
+    fn sign(&self, claims: &Claims) -> Option<String> {
+        jsonwebtoken::encode(&Header::new(self.algorithm), claims, self.signs.as_ref()?).ok()
     }
 
     fn decode(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
         validation.validate_aud = false; // whom else a token is for does not matter
-        validation.leeway = CLOCK_SKEW.as_secs();
+        validation.validate_exp = false; // checked on every use, together with `nbf`
         Some(jsonwebtoken::decode(token, &self.checks, &validation).ok()?.claims)
     }
 
-    /// A token for a user who exists.
-    pub(super) fn issue(&self, state: &AuthState, user: &str) -> Result<String, Failure> {
-        let token = self.sign(user.to_owned(), state.saved.told_revision());
-        token.ok_or_else(|| status::only_checks_tokens().into())
+    /// Issues a token for an existing user.
+    pub(super) fn issue(
+        &self,
+        state: &AuthState,
+        user: &str,
+        unix_time: Duration,
+    ) -> Result<String, Failure> {
+        let claims = Claims {
+            username: user.to_owned(),
+            revision: state.table.public_revision(),
+            exp: unix_time.saturating_add(self.ttl).as_secs(),
+            nbf: None,
+            credential: state.user(user).map(credential),
+        };
+        self.sign(&claims).ok_or_else(|| status::only_checks_tokens().into())
     }
 
-    /// Whose token it is.
-    pub(super) fn verify(&self, state: &AuthState, token: &str) -> Result<String, Failure> {
-        let Claims { username, revision, .. } =
-            self.claims(token).ok_or(Refusal::InvalidAuthToken)?;
-        if state.user(&username).is_none() {
-            return Err(Refusal::InvalidAuthToken.into());
-        }
-        if revision < state.saved.password_revision(&username) {
+    /// Returns the user that a token belongs to.
+    pub(super) fn verify(
+        &self,
+        state: &AuthState,
+        token: &str,
+        unix_time: Duration,
+    ) -> Result<String, Failure> {
+        let claims = self.claims(token, unix_time).ok_or(Refusal::InvalidAuthToken)?;
+        let user = state.user(&claims.username).ok_or(Refusal::InvalidAuthToken)?;
+        let is_current = claims.credential.is_none_or(|claimed| claimed == credential(user));
+        if !is_current || claims.revision < state.table.password_revision(&claims.username) {
             return Err(Refusal::AuthRevisionIsOld.into());
         }
-        Ok(username)
+        Ok(claims.username)
     }
 
-    fn claims(&self, token: &str) -> Option<Claims> {
-        let now = get_current_timestamp();
-        let is_valid = |claims: &Claims| now < claims.exp.saturating_add(CLOCK_SKEW.as_secs());
+    fn claims(&self, token: &str, now: Duration) -> Option<Claims> {
+        let is_valid = |claims: &Claims| {
+            now.as_secs() < claims.exp.saturating_add(CLOCK_SKEW.as_secs())
+                && claims.nbf.is_none_or(|nbf| nbf <= (now + CLOCK_SKEW).as_secs_f64())
+        };
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(claims) = checked.get(token) {
             return Some(claims.clone()).filter(is_valid);
         }
-        let claims = self.decode(token)?;
+        let claims = self.decode(token).filter(is_valid)?;
         if CACHED_MIN <= checked.len() && checked.len().is_power_of_two() {
             checked.retain(|_, claims| is_valid(claims));
         }
@@ -179,4 +199,10 @@ fn wrong(why: String) -> ConfigError {
 
 fn read(path: &Path, key: &str) -> Result<Vec<u8>, ConfigError> {
     fs::read(path).map_err(|error| wrong(format!("{key}: cannot read {}: {error}", path.display())))
+}
+
+/// A digest of the salted password hash. It ties a token to one password even after a restore has
+/// rolled the auth revision back.
+fn credential(user: &User) -> String {
+    URL_SAFE_NO_PAD.encode(&digest::digest(&digest::SHA256, &user.password).as_ref()[..12])
 }

@@ -27,12 +27,12 @@ fn is_before(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
 }
 
 impl Spans {
-    pub(crate) fn add(&mut self, key: &Bytes, range_end: &Bytes) {
-        let Some(added) = span(key, range_end) else { return };
-        self.0.push(added);
-        self.0.sort();
+    /// The union of ranges, each given as a key and a range end.
+    pub(crate) fn new<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
+        let mut spans: Vec<Span> = ranges.filter_map(|(key, end)| span(key, end)).collect();
+        spans.sort();
         let mut merged: Vec<Span> = Vec::new();
-        for (start, end) in self.0.drain(..) {
+        for (start, end) in spans {
             match merged.last_mut() {
                 Some((_, last)) if last.as_ref().is_none_or(|last| start <= *last) => {
                     if is_before(last.as_ref(), end.as_ref()) {
@@ -42,7 +42,7 @@ impl Spans {
                 _ => merged.push((start, end)),
             }
         }
-        self.0 = merged;
+        Self(merged)
     }
 
     /// Whether all of a range is in here.
@@ -64,17 +64,18 @@ mod tests {
 
     #[test]
     fn ranges_that_touch_are_one() {
-        let mut spans = Spans::default();
-        for (key, end) in [("m", "p"), ("a", "c"), ("c", "f"), ("x", ""), ("b", "d")] {
-            spans.add(&bytes(key), &bytes(end));
-        }
+        let mut ranges = [("m", "p"), ("a", "c"), ("c", "f"), ("x", ""), ("b", "d")]
+            .map(|(key, end)| (bytes(key), bytes(end)))
+            .to_vec();
+        let spans = Spans::new(ranges.iter().map(|(key, end)| (key, end)));
         let covers = |key, end| spans.cover(&bytes(key), &bytes(end));
         assert!(covers("a", "f") && covers("a", "") && covers("e", "f") && covers("x", ""));
         for (key, end) in [("a", "g"), ("f", ""), ("f", "m"), ("a", "\0"), ("x", "z"), ("c", "a")] {
             assert!(!covers(key, end), "{key:?} {end:?}");
         }
         assert_eq!(spans.0.len(), 3);
-        spans.add(&bytes("d"), &bytes("\0"));
+        ranges.push((bytes("d"), bytes("\0")));
+        let spans = Spans::new(ranges.iter().map(|(key, end)| (key, end)));
         assert!(spans.cover(&bytes("a"), &bytes("\0")) && spans.0.len() == 1);
         assert!(!spans.cover(&bytes("\0"), &bytes("\0")));
     }

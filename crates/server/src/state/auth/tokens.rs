@@ -7,15 +7,15 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, PoisonError},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use ring::{hmac, rand::SystemRandom};
-use tokio::time::Instant;
+use ring::hmac;
 
 use super::{AuthState, jwt::JwtTokens, text};
 use crate::{
     ConfigError, ServerOptions,
+    environment::Env,
     status::{Failure, Refusal},
 };
 
@@ -44,20 +44,30 @@ impl Tokens {
     }
 
     /// A token for a user who exists.
-    pub(crate) fn issue(&self, state: &AuthState, user: &str) -> Result<String, Failure> {
+    pub(crate) fn issue(
+        &self,
+        env: &Env,
+        state: &AuthState,
+        user: &str,
+    ) -> Result<String, Failure> {
         match self {
-            Self::Simple(_) => Ok(SimpleTokens::issue(state, user)),
-            Self::Jwt(tokens) => tokens.issue(state, user),
+            Self::Simple(_) => Ok(SimpleTokens::issue(state, user, env.unix_time())),
+            Self::Jwt(tokens) => tokens.issue(state, user, env.unix_time()),
         }
     }
 
     /// Whose token it is.
-    pub(crate) fn verify(&self, state: &AuthState, token: &str) -> Result<String, Failure> {
+    pub(crate) fn verify(
+        &self,
+        env: &Env,
+        state: &AuthState,
+        token: &str,
+    ) -> Result<String, Failure> {
         match self {
-            Self::Simple(tokens) => {
-                tokens.read(state, token).ok_or_else(|| Refusal::InvalidAuthToken.into())
-            }
-            Self::Jwt(tokens) => tokens.verify(state, token),
+            Self::Simple(tokens) => tokens
+                .read(state, token, env.unix_time(), env.now())
+                .ok_or_else(|| Refusal::InvalidAuthToken.into()),
+            Self::Jwt(tokens) => tokens.verify(state, token, env.unix_time()),
         }
     }
 }
@@ -66,7 +76,7 @@ impl Tokens {
 pub(crate) struct SimpleTokens {
     ttl: Duration,
     /// When each was used last.
-    used: Mutex<HashMap<String, Instant>>,
+    used: Mutex<HashMap<String, Duration>>,
 }
 
 impl SimpleTokens {
@@ -74,26 +84,31 @@ impl SimpleTokens {
         Self { ttl, used: Mutex::default() }
     }
 
-    fn issue(state: &AuthState, user: &str) -> String {
-        let now = seconds(SystemTime::now());
+    fn issue(state: &AuthState, user: &str, unix_time: Duration) -> String {
+        let now = unix_time.as_secs();
         format!("{}.{now:x}.{}", hex(user.as_bytes()), hex(sign(state, user, now).as_ref()))
     }
 
-    fn read(&self, state: &AuthState, token: &str) -> Option<String> {
+    fn read(
+        &self,
+        state: &AuthState,
+        token: &str,
+        unix_time: Duration,
+        now: Duration,
+    ) -> Option<String> {
         let mut parts = token.split('.');
         let (user, issued, signature) = (parts.next()?, parts.next()?, parts.next()?);
         let user = text(&unhex(user)?);
         let issued = u64::from_str_radix(issued, 16).ok()?;
         state.user(&user)?;
-        if state.saved.secret.is_empty() {
+        if state.table.secret.is_empty() {
             return None; // of a backup: whoever asks for a token first has one made
         }
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &state.saved.secret);
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &state.table.secret);
         hmac::verify(&key, &signed(state, &user, issued), &unhex(signature)?).ok()?;
 
         let end = Duration::from_secs(issued).checked_add(self.ttl)?;
-        let is_fresh = Duration::from_secs(seconds(SystemTime::now())) < end + CLOCK_SKEW;
-        let now = Instant::now();
+        let is_fresh = unix_time < end + CLOCK_SKEW;
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in_use = used.get(token).is_some_and(|&last| now < last + self.ttl);
         if !is_fresh && !is_in_use {
@@ -111,23 +126,13 @@ impl SimpleTokens {
     }
 }
 
-/// A new secret.
-pub(crate) fn secret() -> Result<[u8; 32], Failure> {
-    let random = ring::rand::generate(&SystemRandom::new());
-    random.map(ring::rand::Random::expose).map_err(|_| Refusal::Stopped.into())
-}
-
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 fn signed(state: &AuthState, user: &str, issued: u64) -> Vec<u8> {
     let password = state.user(user).map(|user| &user.password[..]).unwrap_or_default();
     [user.as_bytes(), &[0], &issued.to_be_bytes(), password].concat()
 }
 
 fn sign(state: &AuthState, user: &str, issued: u64) -> hmac::Tag {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &state.saved.secret);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &state.table.secret);
     hmac::sign(&key, &signed(state, user, issued))
 }
 
@@ -153,27 +158,21 @@ mod tests {
         AuthState::new(AuthTable { users: vec![user], secret, ..AuthTable::default() }, 1)
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_token_lives_while_it_is_used_and_ends_with_the_password() {
-        let (tokens, before) = (SimpleTokens::new(Duration::from_secs(300)), state("a"));
-        let token = SimpleTokens::issue(&before, "ann");
-        let is_good = |token: &str| tokens.read(&before, token).is_some();
-        assert!(is_good(&token));
-        assert!(tokens.read(&state("b"), &token).is_none(), "another password");
+    #[test]
+    fn a_token_lives_while_it_is_used_and_ends_with_the_password() {
+        let at = Duration::from_secs;
+        let (tokens, before) = (SimpleTokens::new(at(300)), state("a"));
+        let token = SimpleTokens::issue(&before, "ann", at(0));
+        let is_good = |token: &str, now| tokens.read(&before, token, at(now), at(now)).is_some();
+        assert!(!is_good(&token, 86_400), "never used");
+        assert!(is_good(&token, 0));
+        assert!(tokens.read(&state("b"), &token, at(0), at(0)).is_none(), "another password");
         for wrong in ["", ".", "616e6e.1.00", &token[1..], &format!("{token}0")] {
-            assert!(!is_good(wrong), "{wrong:?}");
+            assert!(!is_good(wrong, 0), "{wrong:?}");
         }
-        // Given a day ago, and in use since then.
-        let long_ago = seconds(SystemTime::now()) - 86_400;
-        let signature = hex(sign(&before, "ann", long_ago).as_ref());
-        let old = format!("616e6e.{long_ago:x}.{signature}");
-        assert!(!is_good(&old));
-        tokens.used.lock().unwrap().insert(old.clone(), Instant::now());
-        for _ in 0..3 {
-            tokio::time::advance(Duration::from_secs(299)).await;
-            assert!(is_good(&old));
+        for now in [299, 598, 897] {
+            assert!(is_good(&token, now));
         }
-        tokio::time::advance(Duration::from_secs(301)).await;
-        assert!(!is_good(&old));
+        assert!(!is_good(&token, 897 + 301));
     }
 }

@@ -172,7 +172,7 @@ async fn serve(
         return Err(Status::invalid_argument("there is more than one request in the body").into());
     }
     trace::begin(&service.telemetry, &path, None);
-    let answer = routes::unary((service, &caller), share, &path, message).await?;
+    let answer = routes::unary(service, &caller, share, &path, message).await?;
     let Body::Message(frame) = answer.into_body() else {
         return Err(Status::internal("an answer without a message").into());
     };

@@ -49,7 +49,7 @@ pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Respons
         return refuse(StatusCode::FORBIDDEN, text);
     }
     let caller = Caller::of(request.headers(), None, false);
-    let mut response = match access::check(service, &caller, &StatusRequest {}).await {
+    let mut response = match access::admit(service, &caller, &StatusRequest {}).await {
         Ok(_) => {
             let (lines, taken) = mpsc::channel(1);
             tokio::spawn(tell(Arc::clone(service), caller, lines));
@@ -109,7 +109,7 @@ async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>
         if !is_news && !is_due {
             continue;
         }
-        if let Err(Failure(status)) = access::check(&service, &caller, &StatusRequest {}).await {
+        if let Err(Failure(status)) = access::admit(&service, &caller, &StatusRequest {}).await {
             drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
             return;
         }

@@ -1,0 +1,245 @@
+//! The queue of a lock or an election.
+//!
+//! Each contender has a key under the name, attached to its lease. The key with the lowest create
+//! revision holds the lock. The keys are those of etcd's client libraries, so both share a queue:
+//!
+//! ```text
+//!   name/694d8b1e   created at 7, holds the lock
+//!   name/32a1c0ff   created at 9, waits for the key above
+//! ```
+//!
+//! A client that retries on another member reuses its key, while commands of the abandoned attempt
+//! may still be in flight. Every attempt therefore rewrites the key, and every deletion is
+//! conditional on the mod revision, which identifies the latest attempt.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kontiki_store::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest,
+    Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
+};
+use tokio::sync::oneshot;
+use tonic::{Code, Status};
+
+use super::changes::{Change, Changes};
+use crate::{
+    api::{
+        access::{Permit, queue_range},
+        kv, leases,
+    },
+    config::features,
+    state::service::Service,
+    status::{Failure, Refusal},
+};
+
+/// The TTL in seconds of the lease for a request that has none, as in etcd. It is never renewed.
+const LEASE_TTL: i64 = 60;
+
+/// The backoff between attempts to remove an abandoned key.
+const CLEANUP_BACKOFF: Duration = Duration::from_millis(500);
+
+/// One attempt's position in a queue. Dropping it before it is granted removes the key.
+struct Waiter {
+    service: Arc<Service>,
+    name: Bytes,
+    /// The key as this attempt wrote it.
+    entry: KeyValue,
+    is_granted: bool,
+}
+
+/// Joins the queue of `name` and returns the key once it is first. Without a `value`, an existing
+/// key keeps its own.
+pub(super) async fn acquire(
+    service: &Arc<Service>,
+    permit: &Arc<Permit>,
+    name: &Bytes,
+    lease: i64,
+    value: Option<Bytes>,
+) -> Result<KeyValue, Failure> {
+    let lease = match lease {
+        0 => leases::create(service, permit, 0, LEASE_TTL).await?.id,
+        lease => lease,
+    };
+    // In its own task, so that the key is also removed if the client cancels during the write.
+    let (sender, enqueued) = oneshot::channel();
+    let enqueue = enqueue(Arc::clone(service), Arc::clone(permit), name.clone(), lease, value);
+    service.env.spawn(Box::pin(async move { drop(sender.send(enqueue.await)) }));
+    let mut waiter = enqueued.await.map_err(|_| Refusal::Stopped)??;
+    waiter.wait_for_turn(permit).await?;
+    waiter.is_granted = true;
+    Ok(waiter.entry.clone())
+}
+
+async fn enqueue(
+    service: Arc<Service>,
+    permit: Arc<Permit>,
+    name: Bytes,
+    lease: i64,
+    value: Option<Bytes>,
+) -> Result<Waiter, Failure> {
+    let key = Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
+    let ignore_value = value.is_none();
+    let create = PutRequest {
+        key: key.clone(),
+        value: value.unwrap_or_default(),
+        lease,
+        ..PutRequest::default()
+    };
+    let take_over = PutRequest { ignore_value, ..create.clone() };
+    let read = RequestOp::Range(key_only(&key));
+    let request = TxnRequest {
+        compare: vec![equals(&key, CompareTarget::Create(0))],
+        success: vec![RequestOp::Put(create), read.clone()],
+        failure: vec![RequestOp::Put(take_over), read],
+    };
+    let mut response = txn(&service, Some(&permit), request).await.map_err(|Failure(status)| {
+        // etcd does not preserve the code of this error.
+        let is_lease = status.message() == Refusal::LeaseNotFound.message();
+        Failure(if is_lease { Status::unknown(status.message()) } else { status })
+    })?;
+    let Some(ResponseOp::Range(mut range)) = response.responses.pop() else {
+        unreachable!("both branches end with a range")
+    };
+    let entry = KeyValue { lease, ..range.kvs.pop().expect("the transaction has written the key") };
+    Ok(Waiter { service, name, entry, is_granted: false })
+}
+
+impl Waiter {
+    async fn wait_for_turn(&self, permit: &Permit) -> Result<(), Failure> {
+        let Self { service, name, entry, .. } = self;
+        let mut changes = Changes::below(service, name).await?;
+        while let Some(ahead) = find(service, name, Some(entry.create_revision)).await? {
+            permit.recheck(service)?;
+            // Watch only the predecessor, so that a release wakes one waiter rather than all.
+            while let Change::Events(events) = changes.next().await?
+                && events.iter().all(|event| event.kv.key != ahead.key)
+            {}
+        }
+        // The lease may have expired in the meantime.
+        match read(service, key_only(&entry.key)).await? {
+            Some(own) if own.create_revision == entry.create_revision => permit.recheck(service),
+            _ => Err(Status::unknown("mutex: session is expired").into()),
+        }
+    }
+
+    /// The transaction that removes the key, unless another attempt may have been granted it.
+    fn cleanup(&self) -> TxnRequest {
+        let KeyValue { create_revision, mod_revision, .. } = self.entry;
+        let delete = delete_if_unchanged(&self.entry);
+        // No attempt preceded the one that created the key, and any later one rewrites it.
+        if create_revision == mod_revision
+            && self.service.registry.has_level(features::LOCK_TAKEOVER)
+        {
+            return delete;
+        }
+        // Otherwise the key is known not to hold the lock only while another key is ahead of it.
+        let (key, range_end) = queue_range(&self.name);
+        let is_first = Compare {
+            result: CompareResult::Greater,
+            target: CompareTarget::Create(create_revision - 1),
+            key,
+            range_end,
+        };
+        TxnRequest {
+            compare: vec![is_first],
+            success: Vec::new(),
+            failure: vec![RequestOp::Txn(delete)],
+        }
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        if !self.is_granted {
+            self.service.env.spawn(Box::pin(clean_up(Arc::clone(&self.service), self.cleanup())));
+        }
+    }
+}
+
+/// Retries a cleanup through outages. If this member stops first, the key ends with its lease.
+async fn clean_up(service: Arc<Service>, request: TxnRequest) {
+    while let Err(Failure(status)) = txn(&service, None, request.clone()).await
+        && matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
+        && service.env.timeout(CLEANUP_BACKOFF, service.shutdown.wait()).await.is_none()
+    {}
+}
+
+/// Deletes a key, if it was `created` at the given revision. Returns the current revision.
+///
+/// A proposal can outlive its request. It must not release a lock that was acquired again since.
+pub(super) async fn release(
+    service: &Arc<Service>,
+    permit: &Permit,
+    key: &Bytes,
+    mut created: Option<i64>,
+) -> Result<i64, Failure> {
+    key_only(key).validate()?;
+    service.read_barrier().await?;
+    while let Some(entry) = read(service, key_only(key)).await?
+        && *created.get_or_insert(entry.create_revision) == entry.create_revision
+    {
+        let response = txn(service, Some(permit), delete_if_unchanged(&entry)).await?;
+        if response.succeeded {
+            return Ok(response.revision);
+        }
+    }
+    permit.recheck(service)?;
+    Ok(service.store.revision())
+}
+
+/// Linearizably reads the first key of a queue, or the last one created `before` a revision.
+pub(super) async fn find(
+    service: &Arc<Service>,
+    name: &Bytes,
+    before: Option<i64>,
+) -> Result<Option<KeyValue>, Failure> {
+    service.read_barrier().await?;
+    let (key, range_end) = queue_range(name);
+    let range = RangeRequest {
+        key,
+        range_end,
+        limit: 1,
+        sort_order: if before.is_some() { SortOrder::Descend } else { SortOrder::Ascend },
+        sort_target: SortTarget::Create,
+        max_create_revision: before.map_or(0, |before| before - 1),
+        ..RangeRequest::default()
+    };
+    read(service, range).await
+}
+
+async fn read(service: &Arc<Service>, range: RangeRequest) -> Result<Option<KeyValue>, Failure> {
+    service
+        .run_blocking(move |service, _| {
+            Ok(service.report_corruption(service.store.range(&range))?.kvs.pop())
+        })
+        .await
+}
+
+pub(super) async fn txn(
+    service: &Arc<Service>,
+    permit: Option<&Permit>,
+    request: TxnRequest,
+) -> Result<TxnResponse, Failure> {
+    match kv::write(service, permit, Request::Txn(request), 0).await? {
+        Response::Txn(response) => Ok(response),
+        other => unreachable!("a transaction returned {other:?}"),
+    }
+}
+
+pub(super) fn equals(key: &Bytes, target: CompareTarget) -> Compare {
+    Compare { result: CompareResult::Equal, target, key: key.clone(), range_end: Bytes::new() }
+}
+
+fn key_only(key: &Bytes) -> RangeRequest {
+    RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() }
+}
+
+fn delete_if_unchanged(entry: &KeyValue) -> TxnRequest {
+    let delete = DeleteRangeRequest { key: entry.key.clone(), ..DeleteRangeRequest::default() };
+    TxnRequest {
+        compare: vec![equals(&entry.key, CompareTarget::Mod(entry.mod_revision))],
+        success: vec![RequestOp::DeleteRange(delete)],
+        failure: Vec::new(),
+    }
+}

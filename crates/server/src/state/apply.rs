@@ -1,0 +1,137 @@
+//! Applies a batch of committed commands, and enforces their guards.
+//!
+//! Store commands are collected and applied together. The batch is split wherever a decision
+//! depends on earlier commands, so that results do not depend on how a member batches its log.
+
+use std::{io, sync::Arc, time::Instant};
+
+use kontiki::{Batch, EntryId};
+use kontiki_store::StoreCommand;
+
+use crate::state::{
+    auth::{AuthState, Guard, is_legacy_change},
+    command::LogCommand,
+    machine::{KvMachine, Reply},
+};
+
+pub(super) fn batch(
+    machine: &KvMachine,
+    batch: &Batch<'_>,
+    respond: &mut dyn FnMut(Reply),
+) -> io::Result<()> {
+    let count = batch.commands.len();
+    let mut applier = Applier {
+        machine,
+        auth: machine.auth.state(),
+        pending: Vec::with_capacity(count),
+        replies: Vec::with_capacity(count),
+        applied: None,
+        respond,
+    };
+    for command in batch.commands {
+        let decoded = LogCommand::decode(command.data).map_err(|error| {
+            let text = format!("cannot decode the command in entry {}: {error}", command.id);
+            io::Error::new(io::ErrorKind::InvalidData, text)
+        })?;
+        applier.push(command.id, decoded)?;
+    }
+    let upto = (batch.upto.index.get(), batch.upto.term.get());
+    if applier.applied == Some(upto) { Ok(()) } else { applier.flush_to(upto) }
+}
+
+struct Applier<'a> {
+    machine: &'a KvMachine,
+    auth: Arc<AuthState>,
+    /// Store commands that are not applied yet, with their index and term.
+    pending: Vec<(u64, u64, StoreCommand)>,
+    /// Unsent replies in log order. `None` stands for a pending command.
+    replies: Vec<Option<Reply>>,
+    /// The index and term of the last flush.
+    applied: Option<(u64, u64)>,
+    respond: &'a mut dyn FnMut(Reply),
+}
+
+impl Applier<'_> {
+    fn push(&mut self, at: EntryId, command: LogCommand) -> io::Result<()> {
+        let reply = match command {
+            LogCommand::Announce { content, is_question } => {
+                self.machine.on_announcement(at, is_question, content);
+                Reply::Done
+            }
+            LogCommand::Disarm(content) => {
+                self.machine.disarm(content);
+                Reply::Done
+            }
+            LogCommand::Deadline(deadline) => {
+                self.flush()?;
+                self.machine.leases.on_deadline(at.index, &deadline);
+                Reply::Done
+            }
+            LogCommand::Auth(change) if change.expected_version != self.auth.version => {
+                Reply::Stale
+            }
+            LogCommand::Auth(change) => return self.change_auth(at, change.into_store_command()),
+            LogCommand::Store { command, .. } if is_legacy_change(&command) => {
+                if !self.auth.has_records {
+                    return self.change_auth(at, command);
+                }
+                Reply::Stale // it was in flight while the table was migrated
+            }
+            LogCommand::Store { guards, command } => {
+                if self.guards_hold(&guards)? {
+                    self.enqueue(at, command);
+                    return Ok(());
+                }
+                Reply::Stale
+            }
+        };
+        self.replies.push(Some(reply));
+        Ok(())
+    }
+
+    fn guards_hold(&mut self, guards: &[Guard]) -> io::Result<bool> {
+        if guards.iter().any(Guard::reads_leases) {
+            self.flush()?;
+        }
+        Ok(guards.iter().all(|guard| self.auth.allows(&self.machine.store, guard)))
+    }
+
+    fn enqueue(&mut self, at: EntryId, command: StoreCommand) {
+        self.pending.push((at.index.get(), at.term.get(), command));
+        self.replies.push(None);
+    }
+
+    fn change_auth(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
+        self.enqueue(at, command);
+        self.flush()
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let Some(&(index, term, _)) = self.pending.last() else { return Ok(()) };
+        self.flush_to((index, term))
+    }
+
+    /// Applies the pending commands, updates the views, and then sends the replies.
+    fn flush_to(&mut self, upto: (u64, u64)) -> io::Result<()> {
+        let KvMachine { store, leases, auth, applied, .. } = self.machine;
+        let began = Instant::now();
+        let outcomes = store.apply_commands(&self.pending, upto).map_err(io::Error::other)?;
+        applied.note(&self.pending, &outcomes, began.elapsed());
+        for (_, _, command) in self.pending.drain(..) {
+            if let StoreCommand::Lease(command) = &command {
+                leases.on_applied(store, command);
+            } else if matches!(command, StoreCommand::Metadata(_)) || is_legacy_change(&command) {
+                auth.reload();
+                self.auth = auth.state();
+            }
+        }
+        let mut outcomes = outcomes.into_iter().map(Reply::Store);
+        for reply in self.replies.drain(..) {
+            (self.respond)(
+                reply.or_else(|| outcomes.next()).expect("every command has an outcome"),
+            );
+        }
+        self.applied = Some(upto);
+        Ok(())
+    }
+}

@@ -1,0 +1,184 @@
+//! The table of users and roles, and its three stored forms.
+//!
+//! - Below feature level 4 it is one value under the empty key, which clients cannot name.
+//! - From the first change at level 4 it is one metadata record per user and role, plus a header.
+//!   A change then writes only the affected records and does not advance the key-value revision.
+//! - Backups use etcd's buckets.
+
+use std::{collections::BTreeMap, io};
+
+use bytes::Bytes;
+use prost::{DecodeError, Message as _};
+
+use super::{ROOT, text};
+use crate::{
+    proto::authpb::{Role, User},
+    status::Refusal,
+};
+
+/// The key of the single-value form.
+pub(crate) const LEGACY_KEY: Bytes = Bytes::new();
+
+/// The common prefix of the metadata keys below.
+pub(super) const PREFIX: &[u8] = b"auth/";
+const HEADER_KEY: &[u8] = b"auth/header";
+const USER_PREFIX: &[u8] = b"auth/user/";
+const ROLE_PREFIX: &[u8] = b"auth/role/";
+
+/// All users and roles. Its encoding is the single-value form.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AuthTable {
+    #[prost(bool, tag = "1")]
+    pub(crate) is_enabled: bool,
+    /// Counts changes to users and roles.
+    #[prost(uint64, tag = "2")]
+    pub(crate) revision: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) users: Vec<User>,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) roles: Vec<Role>,
+    /// The signing key for simple tokens.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub(crate) secret: Bytes,
+    /// The public revision at which each user's password was set. Older tokens are rejected.
+    #[prost(btree_map = "string, uint64", tag = "6")]
+    pub(crate) passwords: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HeaderRecord {
+    #[prost(bool, tag = "1")]
+    is_enabled: bool,
+    #[prost(uint64, tag = "2")]
+    revision: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    secret: Bytes,
+    #[prost(int64, tag = "4")]
+    version: i64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct UserRecord {
+    #[prost(message, required, tag = "1")]
+    user: User,
+    #[prost(uint64, tag = "2")]
+    password_revision: u64,
+}
+
+impl AuthTable {
+    /// The revision that clients see. etcd's starts at 1.
+    pub(crate) fn public_revision(&self) -> u64 {
+        self.revision + 1
+    }
+
+    /// Records that the change being prepared sets this user's password.
+    pub(crate) fn note_password(&mut self, name: &str) {
+        self.passwords.insert(name.to_owned(), self.public_revision() + 1);
+    }
+
+    pub(crate) fn password_revision(&self, name: &str) -> u64 {
+        self.passwords.get(name).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn user(&mut self, name: &str) -> Result<&mut User, Refusal> {
+        self.users.iter_mut().find(|user| user.name == name).ok_or(Refusal::UserNotFound)
+    }
+
+    pub(crate) fn role(&mut self, name: &str) -> Result<&mut Role, Refusal> {
+        self.roles.iter_mut().find(|role| role.name == name).ok_or(Refusal::RoleNotFound)
+    }
+
+    /// Rejects a change to `root` that would lock out all administrators.
+    pub(crate) fn keep_root(&self, name: &str) -> Result<(), Refusal> {
+        let is_needed = self.is_enabled && name == ROOT;
+        if is_needed { Err(Refusal::InvalidAuthManagement) } else { Ok(()) }
+    }
+
+    /// The number of users, roles, role assignments and permissions.
+    pub(super) fn entry_count(&self) -> usize {
+        let users = self.users.iter().map(|user| 1 + user.roles.len());
+        users.chain(self.roles.iter().map(|role| 1 + role.key_permission.len())).sum()
+    }
+
+    /// Encodes the table as metadata records.
+    pub(super) fn to_records(&self, version: i64) -> BTreeMap<Bytes, Bytes> {
+        let Self { is_enabled, revision, .. } = *self;
+        let header = HeaderRecord { is_enabled, revision, secret: self.secret.clone(), version };
+        let users = self.users.iter().map(|user| {
+            let password_revision = self.password_revision(&text(&user.name));
+            let record = UserRecord { user: user.clone(), password_revision };
+            ([USER_PREFIX, &user.name].concat(), record.encode_to_vec())
+        });
+        let roles = self
+            .roles
+            .iter()
+            .map(|role| ([ROLE_PREFIX, &role.name].concat(), role.encode_to_vec()));
+        let records = users.chain(roles).chain([(HEADER_KEY.to_vec(), header.encode_to_vec())]);
+        records.map(|(key, value)| (key.into(), value.into())).collect()
+    }
+
+    /// Decodes sorted metadata records into the table and its version. Returns `None` if the
+    /// table is not stored in that form.
+    pub(crate) fn from_records(
+        records: Vec<(Bytes, Bytes)>,
+    ) -> Result<Option<(Self, i64)>, DecodeError> {
+        let (mut table, mut header) = (Self::default(), None);
+        for (key, value) in records {
+            if key == HEADER_KEY {
+                header = Some(HeaderRecord::decode(value)?);
+            } else if key.starts_with(USER_PREFIX) {
+                let UserRecord { user, password_revision } = UserRecord::decode(value)?;
+                table.passwords.insert(text(&user.name), password_revision);
+                table.users.push(user);
+            } else if key.starts_with(ROLE_PREFIX) {
+                table.roles.push(Role::decode(value)?);
+            }
+        }
+        Ok(header.map(|HeaderRecord { is_enabled, revision, secret, version }| {
+            (Self { is_enabled, revision, secret, ..table }, version)
+        }))
+    }
+
+    /// Writes one of etcd's auth buckets.
+    pub(crate) fn write(
+        &self,
+        put: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>,
+        bucket: &str,
+    ) -> io::Result<()> {
+        match bucket {
+            "authUsers" => {
+                self.users.iter().try_for_each(|it| put(it.name.to_vec(), it.encode_to_vec()))
+            }
+            "authRoles" => {
+                self.roles.iter().try_for_each(|it| put(it.name.to_vec(), it.encode_to_vec()))
+            }
+            _ => {
+                put(b"authEnabled".to_vec(), vec![u8::from(self.is_enabled)])?;
+                put(b"authRevision".to_vec(), self.public_revision().to_be_bytes().to_vec())
+            }
+        }
+    }
+
+    /// Reads one pair from one of etcd's auth buckets.
+    ///
+    /// The buckets do not say when a password was set. Assume the latest possible revision, so that
+    /// a restore does not revive a token that a password change had invalidated.
+    pub(crate) fn read(&mut self, bucket: &str, key: &[u8], value: &[u8]) -> io::Result<()> {
+        match (bucket, key) {
+            ("authUsers", _) => {
+                let user = User::decode(value)?;
+                self.passwords.insert(text(&user.name), self.public_revision());
+                self.users.push(user);
+            }
+            ("authRoles", _) => self.roles.push(Role::decode(value)?),
+            (_, b"authEnabled") => self.is_enabled = value == [1],
+            (_, b"authRevision") => {
+                let revision = value.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+                self.revision = revision.saturating_sub(1);
+                self.passwords.values_mut().for_each(|set_at| *set_at = revision);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! The commands in the Raft log. The first byte selects the kind.
+//!
+//! | byte | content | feature level |
+//! | --- | --- | --- |
+//! | `0xa0` | an [`Announcement`] | 1 |
+//! | `0xa1` | an announcement that also asks the other members for theirs | 1 |
+//! | `0xa2` | an `AlarmMember` to disarm | 1 |
+//! | `0xa3` | a store command with the anonymous guard | 4 |
+//! | `0xa4` | length-delimited [`Guards`], then a store command | 4 |
+//! | `0xa5` | an [`AuthChange`] | 4 |
+//! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
+//! | other | a store command; the byte is the version of its encoding | |
+
+use std::error::Error;
+
+use bytes::Bytes;
+use kontiki_store::StoreCommand;
+use prost::Message;
+
+use crate::{
+    proto::etcdserverpb as pb,
+    state::{
+        auth::{AuthChange, Guard},
+        leases::LeaseDeadline,
+        members::{Heard, MemberRegistry},
+    },
+};
+
+const ANNOUNCE: u8 = 0xa0;
+const ANNOUNCE_AND_ASK: u8 = 0xa1;
+const DISARM: u8 = 0xa2;
+const ANONYMOUS: u8 = 0xa3;
+const GUARDED: u8 = 0xa4;
+const AUTH_CHANGE: u8 = 0xa5;
+const LEASE_DEADLINE: u8 = 0xa6;
+
+/// A decoded log entry.
+pub(super) enum LogCommand {
+    Announce {
+        content: Bytes,
+        is_question: bool,
+    },
+    Disarm(Bytes),
+    /// Takes effect if all guards hold.
+    Store {
+        guards: Vec<Guard>,
+        command: StoreCommand,
+    },
+    Auth(AuthChange),
+    Deadline(LeaseDeadline),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Guards {
+    #[prost(message, repeated, tag = "1")]
+    all: Vec<Guard>,
+}
+
+/// A member's client URLs, alarms and feature level. Fields are only ever added.
+///
+/// Announcements are not part of snapshots. A member that starts or installs a snapshot asks the
+/// others to repeat theirs.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Announcement {
+    #[prost(uint64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(string, tag = "2")]
+    pub(super) name: String,
+    #[prost(string, repeated, tag = "4")]
+    pub(super) client_urls: Vec<String>,
+    /// Numbers of etcd's `AlarmType`.
+    #[prost(int32, repeated, tag = "16")]
+    pub(super) alarms: Vec<i32>,
+    /// See [`kontiki::LevelStatement`].
+    #[prost(uint64, tag = "17")]
+    pub(super) feature_level: u64,
+    #[prost(uint64, tag = "18")]
+    pub(super) answers: u64,
+}
+
+impl LogCommand {
+    pub(super) fn decode(data: &Bytes) -> Result<Self, Box<dyn Error>> {
+        let mut content = data.slice(data.len().min(1)..);
+        Ok(match data.first().copied() {
+            Some(ANNOUNCE) => Self::Announce { content, is_question: false },
+            Some(ANNOUNCE_AND_ASK) => Self::Announce { content, is_question: true },
+            Some(DISARM) => Self::Disarm(content),
+            Some(ANONYMOUS) => Self::Store {
+                guards: vec![Guard::default()],
+                command: StoreCommand::decode(&content)?,
+            },
+            Some(GUARDED) => {
+                let guards = Guards::decode_length_delimited(&mut content)?.all;
+                Self::Store { guards, command: StoreCommand::decode(&content)? }
+            }
+            Some(AUTH_CHANGE) => Self::Auth(AuthChange::decode(content)?),
+            Some(LEASE_DEADLINE) => Self::Deadline(LeaseDeadline::decode(content)?),
+            _ => Self::Store { guards: Vec::new(), command: StoreCommand::decode(data)? },
+        })
+    }
+
+    /// Whether the command is rejected when the disk is full or the quota is reached.
+    pub(super) fn needs_space(&self) -> bool {
+        match self {
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => false,
+            Self::Store { command, .. } => command.needs_space(),
+            Self::Auth(change) => change.needs_space,
+        }
+    }
+}
+
+fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
+    let mut command = vec![kind];
+    content.encode(&mut command).expect("a vector grows as needed");
+    command
+}
+
+/// The command with which this server announces itself.
+pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<u8> {
+    let kind = if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE };
+    let level = registry.level_statement(is_question);
+    let Heard { name, client_urls, alarms } = registry.own();
+    let announced = Announcement {
+        id: registry.me().id,
+        name,
+        client_urls,
+        alarms: alarms.numbers(),
+        feature_level: level.level,
+        answers: level.answers.get(),
+    };
+    encode(kind, &announced)
+}
+
+/// Clears an alarm on all members. Its member raises it again if the condition persists.
+pub(crate) fn disarm(alarm: &pb::AlarmMember) -> Vec<u8> {
+    encode(DISARM, alarm)
+}
+
+/// Makes an encoded store command conditional on `guards`.
+pub(super) fn guarded(guards: &[Guard], command: &[u8]) -> Vec<u8> {
+    if matches!(guards, [guard] if guard.is_anonymous()) {
+        return [&[ANONYMOUS], command].concat();
+    }
+    let guards = Guards { all: guards.to_vec() }.encode_length_delimited_to_vec();
+    [&[GUARDED], &guards[..], command].concat()
+}
+
+pub(crate) fn auth_change(change: &AuthChange) -> Vec<u8> {
+    encode(AUTH_CHANGE, change)
+}
+
+pub(crate) fn lease_deadline(deadline: &LeaseDeadline) -> Vec<u8> {
+    encode(LEASE_DEADLINE, deadline)
+}

@@ -1,0 +1,118 @@
+//! Whether this member has a state that it may answer from. All RPCs and probes ask here.
+//!
+//! A store that starts empty replays the cluster's history, including the time before
+//! authentication was enabled. It must not be served until it has caught up. A marker file keeps
+//! that true if the member restarts halfway.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use kontiki::{Disk, MemberRole, Membership, NodeId, Promotion};
+use kontiki_store::Store;
+use tokio::sync::watch;
+
+use crate::status::{self, Failure};
+
+/// Exists from when the store is found empty until its caught-up state is durable.
+const MARKER: &str = "catching-up";
+
+/// Raft promotes no learner beyond this number of voters.
+const VOTERS_MAX: usize = 7;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The store has never caught up, or the member is waiting for its vote.
+    Joining,
+    /// The store was lost or corrupted, and is being resynchronized.
+    Repairing,
+    /// The store is complete but possibly stale: no quorum was reached since the start.
+    Restarted,
+    /// The member has caught up since it started.
+    Ready,
+}
+
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    phase: watch::Sender<Phase>,
+    disk: Arc<dyn Disk>,
+    /// The directory of the marker.
+    dir: PathBuf,
+}
+
+impl Readiness {
+    /// Determines the initial phase. Call it before anything is applied to `store`.
+    pub(crate) fn open(disk: Arc<dyn Disk>, dir: PathBuf, store: &Store) -> io::Result<Self> {
+        let marker = dir.join(MARKER);
+        let is_empty = store.applied().0 == 0;
+        let is_marked = match disk.open(&marker) {
+            Ok(_) => true,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(error) => return Err(error),
+        };
+        if is_empty {
+            if !is_marked {
+                disk.create(&marker)?;
+            }
+            disk.sync_dir(&dir)?;
+        }
+        let phase = if is_empty || is_marked { Phase::Joining } else { Phase::Restarted };
+        Ok(Self { phase: watch::Sender::new(phase), disk, dir })
+    }
+
+    /// Fails unless requests may be answered from the local state.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        match *self.phase.borrow() {
+            Phase::Joining => Err(status::joining().into()),
+            Phase::Repairing => Err(status::refetching().into()),
+            Phase::Restarted | Phase::Ready => Ok(()),
+        }
+    }
+
+    pub(crate) fn has_state(&self) -> bool {
+        self.check().is_ok()
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        *self.phase.borrow() == Phase::Ready
+    }
+
+    pub(crate) fn is_repairing(&self) -> bool {
+        *self.phase.borrow() == Phase::Repairing
+    }
+
+    pub(crate) async fn wait_until_ready(&self) {
+        drop(self.phase.subscribe().wait_for(|phase| *phase == Phase::Ready).await);
+    }
+
+    pub(crate) fn begin_repair(&self) {
+        self.phase.send_replace(Phase::Repairing);
+    }
+
+    pub(crate) fn set_ready(&self) {
+        self.phase.send_replace(Phase::Ready);
+    }
+
+    /// Makes the caught-up store durable and removes the marker. Blocks.
+    pub(crate) fn persist(&self, store: &Store) -> io::Result<()> {
+        let (applied, _) = store.applied();
+        store.flush().map_err(io::Error::other)?;
+        if store.durable_applied() < applied {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        match self.disk.remove(&self.dir.join(MARKER)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => self.disk.sync_dir(&self.dir),
+        }
+    }
+}
+
+/// Whether a member that was added as a voter does not fully count towards the quorum yet.
+/// Operators stop the next member as soon as this one looks ready.
+pub(crate) fn awaits_promotion(membership: &Membership, node: NodeId) -> bool {
+    match membership.member(node).map(|member| member.role) {
+        Some(MemberRole::Learner { promotion: Promotion::ByHand }) => false,
+        Some(MemberRole::Learner { promotion: Promotion::Replacing(_) }) | None => true,
+        Some(MemberRole::Learner { .. }) => membership.voters().count() < VOTERS_MAX,
+        // A joint configuration still needs a majority of the previous voters.
+        Some(_) => membership.is_joint() && !membership.outgoing.contains(&node),
+    }
+}

@@ -1,0 +1,121 @@
+//! Proposes lease renewals, expirations and deadline reports.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use kontiki::Role;
+use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
+
+use crate::{
+    config::features,
+    state::{
+        command,
+        renewals::{Renewal, RenewalResult},
+        service::Service,
+    },
+    status::Failure,
+};
+
+/// How long a batch of renewals may hold back the next one. A lost or stalled proposal must not
+/// keep later renewals out of the log.
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Keeps the lease clock informed of whether the cluster makes progress.
+pub(super) async fn track_availability(service: Arc<Service>) {
+    loop {
+        if let Ok(status) = service.raft.status().await {
+            service.leases.sample(&status);
+        }
+        service.env.sleep(LeaseExpiry::INTERVAL).await;
+    }
+}
+
+/// Expires overdue leases while this member is the leader.
+pub(super) async fn expire(service: Arc<Service>) {
+    loop {
+        let next_check = service.env.sleep(LeaseExpiry::INTERVAL);
+        if let Some(command) = service.leases.expired(service.soft_state().role == Role::Leader) {
+            match service.propose(command.encode()).await {
+                Ok(_) => service.telemetry.meters.leases_expired(command.ids().count()),
+                Err(Failure(status)) => {
+                    tracing::debug!(error = status.message(), "cannot expire leases; retrying");
+                }
+            }
+        }
+        next_check.await;
+    }
+}
+
+/// Answers requests for lease deadlines while this member is the leader.
+pub(super) async fn report_deadlines(service: Arc<Service>) {
+    loop {
+        let reports = service.leases.next_reports().await;
+        if service.soft_state().role != Role::Leader {
+            continue;
+        }
+        for report in reports {
+            let (raft, command) = (Arc::clone(&service.raft), command::lease_deadline(&report));
+            // Without a report, the requester falls back to its own deadline.
+            service.env.spawn(Box::pin(async move { drop(raft.propose(command.into()).await) }));
+        }
+    }
+}
+
+/// Proposes queued renewals. The next batch accumulates while one is in flight.
+pub(super) async fn renew(service: Arc<Service>) {
+    loop {
+        let batch = service.renewals.next_batch().await;
+        let mut renewing = Box::pin(renew_batch(Arc::clone(&service), batch));
+        if service.env.timeout(BATCH_WAIT_MAX, &mut renewing).await.is_none() {
+            service.env.spawn(renewing);
+        }
+    }
+}
+
+async fn renew_batch(service: Arc<Service>, batch: Vec<Renewal>) {
+    let proposed_at = service.env.now();
+    match propose_renewals(&service, &batch).await {
+        Ok(Some(Outcome::Lease(LeaseResponse::Renewed { revision, ttls }))) => {
+            let renewed = batch.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_some());
+            service.renewals.record(proposed_at, renewed.map(|(renewal, _)| renewal.id));
+            for (renewal, ttl) in batch.into_iter().zip(ttls) {
+                renewal.finish(RenewalResult::Renewed { ttl: ttl.unwrap_or(0), revision });
+            }
+        }
+        Ok(Some(other)) => unreachable!("a renewal returned {other:?}"),
+        // One failed guard rejects the whole command. Retry the renewals that are still authorized.
+        Ok(None) => {
+            let auth = service.auth.state();
+            for renewal in batch {
+                if auth.allows(&service.store, &renewal.guard) {
+                    service.renewals.push(renewal);
+                } else {
+                    renewal.finish(RenewalResult::Stale);
+                }
+            }
+        }
+        Err(Failure(status)) => {
+            for renewal in batch {
+                renewal.finish(RenewalResult::Failed(status.clone()));
+            }
+        }
+    }
+}
+
+async fn propose_renewals(
+    service: &Service,
+    batch: &[Renewal],
+) -> Result<Option<Outcome>, Failure> {
+    let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
+    if !service.registry.has_level(features::LEASES) {
+        // Report a lease as missing only on current state: its client would give it up.
+        service.read_barrier().await?;
+        if !service.auth.is_enabled() && ids.iter().all(|id| service.store.lease(*id).is_none()) {
+            let (revision, ttls) = (service.store.revision(), vec![None; ids.len()]);
+            return Ok(Some(Outcome::Lease(LeaseResponse::Renewed { revision, ttls })));
+        }
+        service.wait_for_level(features::LEASES).await?;
+    }
+    let guards: BTreeSet<_> = batch.iter().map(|renewal| &renewal.guard).collect();
+    let guards: Vec<_> = guards.into_iter().cloned().collect();
+    service.propose_guarded(&guards, &LeaseCommand::Renew { ids }.encode()).await
+}

@@ -1,0 +1,164 @@
+//! Publishes this member's name, URLs and feature level to the cluster.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use kontiki::with_causes;
+
+use super::RETRY_INTERVAL;
+use crate::{
+    api::cluster,
+    config::features,
+    state::{command::announcement, members::MemberRegistry, service::Service},
+    status::{Failure, Refusal},
+    storage::data_dir::Card,
+};
+
+/// Tells the others where clients reach this server: at the start and after a snapshot, when it
+/// asks the same of them, and whenever one of them asks.
+pub(super) async fn announce(service: Arc<Service>) {
+    let (signals, mut is_question) = (Arc::clone(&service.signals), true);
+    loop {
+        match service.raft.propose(announcement(&service.registry, is_question).into()).await {
+            Ok(_) => {
+                is_question = tokio::select! {
+                    biased;
+                    () = signals.restored.notified() => true,
+                    () = signals.announce.notified() => false,
+                };
+            }
+            Err(kontiki::ProposeError::Stopped(_)) => return,
+            Err(_) => service.env.sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Sees to it that the log knows who this server is, and all others, and at which feature level
+/// they are.
+pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Card)>) {
+    service.readiness.wait_until_ready().await;
+    let mut news = LevelNews::default();
+    loop {
+        match cluster::publish(&service).await {
+            Ok(()) => {
+                remember_address(&service, &mut card).await;
+                let now = service.env.now();
+                let due = tell_level(&service.registry, &mut news, now);
+                tokio::select! {
+                    biased;
+                    () = service.signals.unpublished.notified() => {}
+                    () = service.env.sleep(due.unwrap_or(now) - now), if due.is_some() => {}
+                }
+            }
+            Err(Failure(status)) => {
+                let is_stopped = status.message() == Refusal::Stopped.message();
+                if service.registry.is_removed() || is_stopped {
+                    return;
+                }
+                let error = status.message();
+                tracing::debug!(error, "cannot write down who the members are yet");
+                service.env.sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Once the cluster knows the address of this server, that is written down: from then on only
+/// another one is told.
+async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>) {
+    if let Some(urls) = service.registry.settle() {
+        tracing::warn!(?urls, "another member has this peer URL, so the cluster is not told of it");
+        return;
+    }
+    let Some((data_dir, card)) = card.take() else { return };
+    let written = service.env.run_blocking(move || card.write(&data_dir)).await;
+    if let Some(Err(error)) = written {
+        let error = with_causes(&error);
+        tracing::warn!(error, "cannot write down the address that the cluster knows");
+    }
+}
+
+/// Says which feature level the cluster has when it has changed, and who keeps it low when that lasts.
+/// Returns when to look again, if nothing else happens.
+fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) -> Option<Duration> {
+    let (level, members) = registry.levels();
+    let held_back = registry.require(features::LEVEL).err();
+    let held_back = held_back.map(|Failure(status)| status.message().to_owned());
+    if let Some(held_back) = news.take(level, held_back, now) {
+        tracing::info!(level, held_back, "feature level of the cluster");
+    }
+    for (member, known) in members {
+        if let Some(known) = known.filter(|known| *known < level) {
+            let name = registry.name_of(member.node);
+            tracing::error!(name, known, level, "this member runs too old a version: stop it");
+        }
+    }
+    news.due(now)
+}
+
+/// Members keep the feature level low for so long before the log says so. All do for a moment: at the first
+/// start of a cluster, and while a server is started again.
+const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
+
+/// What the log has to say of the feature level.
+#[derive(Debug, Default)]
+struct LevelNews {
+    level: u64,
+    /// Since when it is lower than this server's own.
+    low_since: Option<Duration>,
+    /// Who keeps it low, as the log has said last.
+    told: Option<String>,
+}
+
+impl LevelNews {
+    /// `None` if there is no news, otherwise who keeps the level low if that has lasted.
+    fn take(
+        &mut self,
+        level: u64,
+        held_back: Option<String>,
+        now: Duration,
+    ) -> Option<Option<String>> {
+        let is_new = std::mem::replace(&mut self.level, level) != level;
+        let Some(held_back) = held_back else {
+            (self.low_since, self.told) = (None, None);
+            return is_new.then_some(None);
+        };
+        let since = *self.low_since.get_or_insert(now);
+        let lasts = LEVEL_PATIENCE <= now - since && self.told.as_ref() != Some(&held_back);
+        if lasts {
+            self.told = Some(held_back);
+        }
+        (is_new || lasts).then(|| self.told.clone())
+    }
+
+    /// When it will have lasted.
+    fn due(&self, now: Duration) -> Option<Duration> {
+        self.low_since.map(|since| since + LEVEL_PATIENCE).filter(|due| now < *due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_keeps_the_feature_level_low_is_told_when_it_lasts() {
+        let mut news = LevelNews::default();
+        let start = Duration::ZERO;
+        let mut take = |level, held_back: Option<&str>, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            let told = news.take(level, held_back.map(str::to_owned), now);
+            (told, news.due(now).map(|due| (due - start).as_secs()))
+        };
+        // A new cluster: all are silent for a moment.
+        assert_eq!(take(0, Some("n2, n3"), 0), (None, Some(60)));
+        assert_eq!(take(0, Some("n3"), 1), (None, Some(60)));
+        assert_eq!(take(5, None, 2), (Some(None), None));
+        assert_eq!(take(5, None, 3), (None, None));
+        // An older member joins, and stays.
+        assert_eq!(take(5, Some("n4"), 100), (None, Some(160)));
+        assert_eq!(take(5, Some("n4"), 160), (Some(Some("n4".to_owned())), None));
+        assert_eq!(take(5, Some("n4"), 161), (None, None));
+        assert_eq!(take(5, Some("n4, n5"), 162), (Some(Some("n4, n5".to_owned())), None));
+        assert_eq!(take(6, None, 200), (Some(None), None));
+    }
+}
