@@ -98,7 +98,7 @@ fn walk(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
 /// The sources of all crates, tests included.
 #[must_use]
 pub fn sources() -> Vec<File> {
-    [files("crates", "rs"), files("tools/mutants", "rs")].concat()
+    [files("crates", "rs"), files("tools", "rs")].concat()
 }
 
 /// What stands between single backticks in a page, outside of fenced blocks, without repetition.

@@ -13,10 +13,21 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("kontiki", &["kontiki-raft", "kontiki-log", "kontiki-disk", "kontiki-tls"]),
     ("store", &["kontiki-disk"]),
     ("server", &["kontiki", "kontiki-store", "kontiki-tls"]),
-    ("sim", &["kontiki-raft", "kontiki-disk", "kontiki-log", "kontiki", "kontiki-store"]),
+    (
+        "sim",
+        &[
+            "kontiki-raft",
+            "kontiki-disk",
+            "kontiki-log",
+            "kontiki",
+            "kontiki-store",
+            "kontiki-server",
+        ],
+    ),
     ("cli", &["kontiki-server", "kontiki-sim"]),
     ("test-support", &[]),
     ("tidy", &[]),
+    ("golden", &[]),
     ("mutants", &["kontiki-server", "kontiki-sim"]),
 ];
 
@@ -33,6 +44,17 @@ fn arrows_point_downwards() {
             assert!(allowed.contains(&name.as_str()), "{dir} must not depend on {name}");
         }
     }
+}
+
+/// Users who simulate only their own application must not have to build the server.
+#[test]
+fn the_server_is_an_optional_dependency_of_the_simulator() {
+    let sim = manifests().into_iter().find(|manifest| manifest.dir == "crates/sim");
+    let sim = sim.expect("kontiki-sim is a member");
+    for line in sim.section("dependencies").filter(|line| line.starts_with("kontiki-server")) {
+        assert!(line.contains("optional = true"), "{line}");
+    }
+    assert!(!sim.section("features").any(|line| line.starts_with("default")));
 }
 
 #[test]
@@ -135,7 +157,8 @@ fn only_the_disk_crate_touches_files() {
                     assert!(!line.contains(word), "{place} uses {word}, not the disk");
                 }
             }
-            let is_test = file.path.contains("/tests/") || file.path.contains("/examples/");
+            let is_test =
+                ["/tests/", "/examples/", "/benches/"].iter().any(|dir| file.path.contains(dir));
             if !is_test && !syncs.iter().any(|dir| file.path.starts_with(dir)) {
                 for call in [".sync_data(", ".sync_all(", "fdatasync(", "fsync("] {
                     assert!(!line.contains(call), "{place} calls {call}");
