@@ -4,6 +4,7 @@
 //   (nothing)  all is well
 //   eio        every fsync and fdatasync below a data directory fails, and keeps failing
 //   slow       every fdatasync of the Raft log takes 400 ms longer
+//   stall      every fdatasync of the Raft log blocks until the word changes
 //   full       files of the Raft log can be overwritten and do not grow
 // "Below a data directory" is what the path given in KONTIKI_DATA begins with.
 
@@ -53,6 +54,7 @@ static int fails(int fd, const char *word, const char *part, int error) {
 int fdatasync(int fd) {
     if (fails(fd, "eio", "/", EIO)) return -1;
     if (commanded("slow") && is_ours(fd, "/raft/")) usleep(400 * 1000);
+    while (commanded("stall") && is_ours(fd, "/raft/")) usleep(10 * 1000);
     return ((int (*)(int))dlsym(RTLD_NEXT, "fdatasync"))(fd);
 }
 

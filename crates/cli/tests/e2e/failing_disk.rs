@@ -39,6 +39,11 @@ impl FailingDisk {
         fs::write(&self.control, "slow").unwrap();
     }
 
+    /// Blocks every sync of the log until [`mend`](Self::mend).
+    pub(crate) fn stall(&self) {
+        fs::write(&self.control, "stall").unwrap();
+    }
+
     /// From now on no file of the log grows.
     pub(crate) fn fill(&self) {
         fs::write(&self.control, "full").unwrap();

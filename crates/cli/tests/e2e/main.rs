@@ -29,6 +29,7 @@ mod proxy;
 mod raw;
 mod rebuild;
 mod released;
+mod safety;
 mod servers;
 mod slow_watchers;
 mod tls;

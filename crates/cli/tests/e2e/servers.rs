@@ -162,6 +162,13 @@ impl Servers {
 
     /// Starts three servers that reach each other through proxies.
     pub(crate) async fn behind(links: &Links) -> Self {
+        let mut servers = Self::unstarted_behind(links).await;
+        servers.start_all().await;
+        servers
+    }
+
+    /// Like [`behind`](Self::behind), without starting the servers.
+    pub(crate) async fn unstarted_behind(links: &Links) -> Self {
         let mut servers = Self::unstarted();
         let ports = free_ports(3);
         for (index, (&port, node)) in ports.iter().zip(&mut servers.nodes).enumerate() {
@@ -169,7 +176,6 @@ impl Servers {
             links.add(index, port, node.peer_port).await;
         }
         servers.links = Some(links.clone());
-        servers.start_all().await;
         servers
     }
 

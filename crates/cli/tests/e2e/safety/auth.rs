@@ -1,0 +1,194 @@
+//! Authorization is decided on current state.
+
+use kontiki_server::proto::{etcdserverpb as pb, v3electionpb};
+
+use super::{
+    client::{Api, next},
+    cluster, enable_auth, isolate, metric, proxied_cluster, start,
+};
+use crate::{
+    failing_disk::FailingDisk,
+    servers::{Servers, run, shared, until},
+};
+
+/// Sends a read, a write, a backup and a role grant at once, and asserts that none succeeds.
+async fn assert_locked_out(api: &Api) {
+    let grant = pb::AuthUserGrantRoleRequest { user: "app".into(), role: "root".into() };
+    let results = tokio::join!(
+        api.count("secret", false),
+        api.put("intruder", "x"),
+        api.call::<()>("Maintenance/Snapshot", ()),
+        api.call::<()>("Auth/UserGrantRole", grant)
+    );
+    assert!(matches!(results, (Err(_), Err(_), Err(_), Err(_))), "{results:?}");
+}
+
+#[test]
+fn a_member_that_missed_auth_enable_rejects_anonymous_requests() {
+    let _shared = shared();
+    run(async {
+        for level in ["--feature-level-max=3", "--feature-level-max=4"] {
+            let (servers, links) = proxied_cluster(&[level]).await;
+            let leader = servers.leader().await;
+            let follower = (leader + 1) % 3;
+            let stale = Api::at(&servers, follower);
+            isolate(&links, follower);
+            let root = enable_auth(&Api::at(&servers, leader)).await;
+            root.put("secret", "x").await.unwrap();
+            let mut watch = stale.watch("secret").await.unwrap();
+            let heal = async {
+                // This round trip follows the requests on the same connection.
+                assert_eq!(stale.count("secret", true).await, Ok(0));
+                links.mend();
+            };
+            tokio::join!(assert_locked_out(&stale), heal);
+            assert!(next(&mut watch).await.unwrap().canceled);
+            assert_eq!(stale.put("intruder", "x").await.unwrap_err(), "user name is empty");
+            assert_eq!(root.count("intruder", false).await, Ok(0));
+        }
+    });
+}
+
+#[test]
+fn a_joining_member_rejects_anonymous_requests() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster(&[]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        for _ in 0..10 {
+            root.put("secret", &"x".repeat(500_000)).await.unwrap();
+        }
+        let new = servers.make_joiner();
+        root.call::<()>(
+            "Cluster/MemberAdd",
+            pb::MemberAddRequest { peer_ur_ls: vec![servers.peer_url(new)], is_learner: false },
+        )
+        .await
+        .unwrap();
+        servers.start(new);
+        let anonymous = Api::at(&servers, new);
+        until("the member has joined", async || {
+            let ((), local) =
+                tokio::join!(assert_locked_out(&anonymous), anonymous.count("secret", true));
+            (local.unwrap_err() == "user name is empty").then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_write_behind_a_revocation_in_the_log_is_rejected() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        let disks: Option<Vec<_>> =
+            (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
+        let Some(disks) = disks else { return };
+        start(&mut servers, &[]).await;
+        let leader = servers.leader().await;
+        let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
+        let root = enable_auth(&Api::at(&servers, leader)).await;
+        let app = root.login("app", "app").await.unwrap();
+        let pending = async |count| {
+            until("pending proposals", async || {
+                (count <= metric(&servers, leader, "etcd_server_proposals_pending").await?)
+                    .then_some(())
+            })
+            .await
+        };
+        followers.iter().for_each(|disk| disk.stall());
+        let put = async {
+            pending(1).await;
+            app.put("app/k", "x").await
+        };
+        let resume = async {
+            pending(2).await;
+            followers.iter().for_each(|disk| disk.mend());
+        };
+        let (revoked, put, ()) = tokio::join!(root.revoke_app(), put, resume);
+        revoked.unwrap();
+        assert_eq!(put.unwrap_err(), "permission denied");
+        assert_eq!(root.count("app/", false).await, Ok(0));
+    });
+}
+
+#[test]
+fn a_watch_ends_when_its_member_applies_a_revocation() {
+    let _shared = shared();
+    run(async {
+        let (servers, links) = proxied_cluster(&[]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let root = enable_auth(&Api::at(&servers, leader)).await;
+        let app = Api::at(&servers, follower).login("app", "app").await.unwrap();
+        let mut watch = app.watch("app/k").await.unwrap();
+        // The follower still receives entries, but its read barriers fail.
+        links.cut(follower, leader);
+        root.revoke_app().await.unwrap();
+        root.put("app/k", "secret").await.unwrap();
+        let response = next(&mut watch).await.unwrap();
+        assert!(response.canceled && response.events.is_empty(), "{response:?}");
+    });
+}
+
+#[test]
+fn an_observer_ends_with_its_permission() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&[]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        let app = root.login("app", "app").await.unwrap();
+        root.put("app/boss/1", "first").await.unwrap();
+        let request = v3electionpb::LeaderRequest { name: "app/boss".into() };
+        let mut leaders = app.stream::<()>("v3electionpb.Election/Observe", request).await.unwrap();
+        next(&mut leaders).await.unwrap();
+        root.revoke_app().await.unwrap();
+        root.put("app/boss/1", "secret").await.unwrap();
+        assert_eq!(next(&mut leaders).await.unwrap_err(), "permission denied");
+    });
+}
+
+#[test]
+fn access_can_be_revoked_at_the_quota() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&["--quota-backend-bytes=1000000"]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        until("the quota", async || root.put("k", &"x".repeat(300_000)).await.err()).await;
+        until("all members are full", async || {
+            (metric(&servers, 0, "kontiki_alarms").await? == 3).then_some(())
+        })
+        .await;
+        root.revoke_app().await.unwrap();
+        root.set_password("app", "new").await.unwrap();
+        assert_eq!(root.add_role("more").await.unwrap_err(), "mvcc: database space exceeded");
+    });
+}
+
+#[test]
+fn auth_changes_are_small_and_keep_the_revision() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&[]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        for number in 0..100 {
+            root.add_role(&format!("{number:0200}")).await.unwrap();
+        }
+        let status: pb::StatusResponse = root.call("Maintenance/Status", ()).await.unwrap();
+        assert!(status.db_size < 200_000, "{status:?}");
+        assert_eq!(status.header.unwrap().revision, 1);
+    });
+}
+
+#[test]
+fn auth_requests_obey_the_size_limit() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&[]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        assert_eq!(
+            root.add_role(&"r".repeat(1_800_000)).await.unwrap_err(),
+            "request is too large"
+        );
+    });
+}
