@@ -103,7 +103,8 @@ fn a_member_can_stop_as_soon_as_a_readded_one_serves() {
 fn probes_respond_within_a_second_after_quorum_loss() {
     let _alone = alone();
     run(async {
-        let (servers, links) = proxied_cluster(&[]).await;
+        // The follower must still believe in its leader for the whole probe.
+        let (servers, links) = proxied_cluster(&["--election-timeout=2500"]).await;
         let leader = servers.leader().await;
         let follower = (leader + 1) % 3;
         isolate(&links, follower);
