@@ -117,12 +117,12 @@ pub enum StartError {
     Outgrown(Outgrown),
 }
 
-/// What to do about a log that the server cannot start from.
+/// Recovery advice for a log error that prevents startup.
 fn advice(error: &kontiki::StartError) -> &'static str {
     use kontiki::RestoreError::{AppliedBeyondLog, CommitBeyondLog, DamagedAlone};
     let why = match error {
         kontiki::StartError::Restore(why) => why,
-        // What can be done without was set aside: this is all of the log, or whose it is.
+        // Recoverable corruption was already quarantined, so the whole log or its identity is lost.
         kontiki::StartError::Log(why)
             if why.downcast_ref().is_some_and(kontiki::LogError::is_damage) =>
         {

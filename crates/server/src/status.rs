@@ -1,8 +1,7 @@
-//! What etcd's clients hear when something is refused: the only file that knows etcd's texts.
+//! gRPC errors, including etcd's error codes and messages.
 //!
-//! Clients match the *message* and then take the code from a table of their own, so both have to
-//! be etcd's, byte for byte. A kind that this server does not raise yet is here all the same:
-//! the table is a fact about the API, not about this server.
+//! Clients match the *message* and look up the code in their own table, so both must match etcd
+//! exactly. The table describes the API, and includes errors that this server never returns.
 
 use kontiki::{ChangeError, ProposeError, ReadError, Rejection, TransferError};
 use kontiki_store::{RequestError, StoreError};
@@ -96,7 +95,7 @@ refusals! {
     DowngradeInProgress = FailedPrecondition "cluster has a downgrade job in progress";
     NoDowngrade = FailedPrecondition "no inflight downgrade job";
 
-    // The table of clients says FAILED_PRECONDITION; a real etcd sends UNKNOWN.
+    // The client library lists FAILED_PRECONDITION, but etcd sends UNKNOWN.
     NotEnoughStartedMembers = Unknown
         "re-configuration failed due to not enough started members";
 
@@ -121,7 +120,7 @@ refusals! {
     DeadlineExceeded = DeadlineExceeded "context deadline exceeded";
 }
 
-/// Why a call has no answer, whatever said so.
+/// The error type of request handlers.
 #[derive(Debug)]
 pub(crate) struct Failure(pub(crate) Status);
 
@@ -160,11 +159,11 @@ impl From<StoreError> for Failure {
             StoreError::KeyNotFound => Refusal::KeyNotFound,
             StoreError::LeaseNotFound => Refusal::LeaseNotFound,
             StoreError::LeaseExists => Refusal::LeaseExists,
-            // etcd has no such bound and so no text; the code keeps clients from trying again.
+            // etcd has no such limit or message. This code stops clients from retrying.
             StoreError::TooLarge | StoreError::WriteTooLarge => {
                 return Self(Status::resource_exhausted(format!("etcdserver: {error}")));
             }
-            // The node stops, or has stopped: another server may well answer.
+            // This node is stopping or has stopped, so the client should try another.
             StoreError::Fatal(_) => Refusal::Stopped,
             other => return Self(Status::unknown(other.to_string())),
         })
@@ -175,10 +174,12 @@ impl From<ProposeError> for Failure {
     fn from(error: ProposeError) -> Self {
         Self::from(match error {
             ProposeError::Rejected(rejection) => of_rejection(&rejection),
-            // Certainly lost. etcd has no text for that; this one lets clients try again.
+            // The write was definitely not applied. etcd has no equivalent; this error is
+            // retryable.
             ProposeError::Superseded { .. } => Refusal::LeaderChanged,
             ProposeError::Stopped(_) => Refusal::Stopped,
-            // The leader that had the write is gone or silent: it may be done, now or later.
+            // The leader failed or is unreachable. The write may have committed, or may commit
+            // later.
             ProposeError::Unknown { .. } => Refusal::TimedOutLeaderFailed,
             _ => Refusal::TimedOut,
         })
@@ -195,8 +196,8 @@ impl From<ReadError> for Failure {
     }
 }
 
-/// Requests wait for a leader until their time is over, so most rejections are those of a
-/// request whose time is over.
+/// Maps a Raft rejection. Requests wait for a leader until their deadline, so most rejections are
+/// reported as timeouts.
 fn of_rejection(rejection: &Rejection) -> Refusal {
     match rejection {
         Rejection::Busy => Refusal::TooManyRequests,
@@ -215,7 +216,7 @@ fn of_rejection(rejection: &Rejection) -> Refusal {
     }
 }
 
-/// Why the members are as they were.
+/// Maps the error of a membership change.
 pub(crate) fn of_change(error: ProposeError) -> Failure {
     let refusal = match error {
         ProposeError::Rejected(Rejection::InvalidChange(why)) => match why {
@@ -224,19 +225,19 @@ pub(crate) fn of_change(error: ProposeError) -> Failure {
             ChangeError::NotCaughtUp(_) => Refusal::LearnerNotReady,
             ChangeError::NoVoters => Refusal::NotEnoughStartedMembers,
             ChangeError::AddressInUse(_) => Refusal::PeerUrlsExist,
-            // etcd has no words for these.
+            // etcd has no equivalent errors.
             other @ (ChangeError::Empty | ChangeError::TooManyVoters { .. }) => {
                 return Failure(Status::failed_precondition(format!("etcdserver: {other}")));
             }
         },
-        // The voters that would remain cannot be reached: the cluster would stand still.
+        // The remaining voters are unreachable, so the cluster would lose its quorum.
         ProposeError::Rejected(Rejection::NoQuorum) => Refusal::Unhealthy,
         other => return other.into(),
     };
     refusal.into()
 }
 
-/// Why the leader leads on.
+/// Maps the error of a leadership transfer.
 pub(crate) fn of_transfer(error: &TransferError) -> Failure {
     match error {
         TransferError::NotLeader { .. } => Refusal::NotLeader,
@@ -246,7 +247,7 @@ pub(crate) fn of_transfer(error: &TransferError) -> Failure {
     .into()
 }
 
-/// Says that a member cannot take over the leadership for lack of space.
+/// The target of a leadership transfer is out of space.
 pub(crate) fn transferee_is_full(id: u64) -> Status {
     Status::failed_precondition(format!(
         "{}: {id:x} has a full disk; make room there, or choose another member",
@@ -254,13 +255,13 @@ pub(crate) fn transferee_is_full(id: u64) -> Status {
     ))
 }
 
-/// Says that a member can have one peer URL only. etcd takes several.
+/// Unlike in etcd, a member can have only one peer URL.
 pub(crate) fn one_peer_url() -> Status {
     let text = "more than one for a member is not supported yet";
     Status::invalid_argument(format!("{}: {text}", Refusal::InvalidMemberUrls.message()))
 }
 
-/// Says that a member has somebody to take its place.
+/// The member already has a pending replacement.
 pub(crate) fn replaced_already(id: u64, by: u64, peer_urls: &[String]) -> Status {
     Status::failed_precondition(format!(
         "etcdserver: {id:x} is being replaced by {by:x} at {}, which has not caught up yet: start that \
@@ -269,13 +270,13 @@ pub(crate) fn replaced_already(id: u64, by: u64, peer_urls: &[String]) -> Status
     ))
 }
 
-/// Says that not all members know what was asked for.
+/// The request needs a feature level that the cluster has not reached.
 pub(crate) fn level_too_low(needed: u64, level: u64, lagging: &[String]) -> Status {
     Status::failed_precondition(format!(
         "{}: it needs feature level {needed}, and the cluster has {level} until {}",
         Refusal::NotCapable.message(),
         match lagging {
-            // They know it, and are asked whether that is still so.
+            // All members support the level, but it is not confirmed yet.
             [] =>
                 "all members have confirmed what they know, or a downgrade is cancelled".to_owned(),
             lagging => format!("all members are upgraded: {}", lagging.join(", ")),
@@ -283,7 +284,7 @@ pub(crate) fn level_too_low(needed: u64, level: u64, lagging: &[String]) -> Stat
     ))
 }
 
-/// Says that the version before does not know what the cluster uses.
+/// The previous version does not support the cluster's feature level, so a downgrade is impossible.
 pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
     Status::failed_precondition(format!(
         "{}: the cluster uses feature level {level}, and servers of the version before know {known}: \
@@ -293,14 +294,14 @@ pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
     ))
 }
 
-/// Says that alarms follow from what is.
+/// Alarms cannot be raised manually.
 pub(crate) fn no_alarm_by_hand() -> Status {
     Status::unimplemented(
         "etcdserver: an alarm cannot be raised by hand: it says what is wrong with a member",
     )
 }
 
-/// Refuses to ask for users if nobody could log in as root any more.
+/// Enabling authentication would lock root out.
 pub(crate) fn root_cannot_log_in() -> Status {
     Status::failed_precondition(
         "etcdserver: root has no password, and this server asks clients for no certificate, so nobody \
@@ -309,29 +310,29 @@ pub(crate) fn root_cannot_log_in() -> Status {
     )
 }
 
-/// Says that this server has no private key to sign tokens with. In etcd's words.
+/// This server has no private key to sign tokens with. The message is etcd's.
 pub(crate) fn only_checks_tokens() -> Status {
     Status::unknown("auth: token signing attempted with verify-only key")
 }
 
-/// Says that the rest of a password would not count.
+/// The password is too long for bcrypt, which would truncate it.
 pub(crate) fn password_too_long() -> Status {
     Status::invalid_argument("etcdserver: a password has 72 bytes at most")
 }
 
-/// Says that a backup cannot be made here.
+/// Writing the backup failed.
 pub(crate) fn no_backup(error: &std::io::Error) -> Status {
     Status::unknown(format!("etcdserver: cannot make a backup: {error}"))
 }
 
-/// Says that there is no state here that ever was one of the cluster's.
+/// The store is being repaired and has no valid state to serve.
 pub(crate) fn refetching() -> Status {
     Status::unavailable(
         "etcdserver: the store of this server was damaged and is being fetched from the others",
     )
 }
 
-/// Refuses a range in pieces that would need all of it at once.
+/// The range option needs the complete result, so it cannot be streamed.
 pub(crate) fn not_streamed(what: &str) -> Status {
     Status::unimplemented(format!("RangeStream does not support {what}"))
 }
@@ -346,7 +347,7 @@ pub(crate) fn joining() -> Status {
 mod tests {
     use super::*;
 
-    /// The table of etcd's design page, retyped from it and not from the code above.
+    /// etcd's errors, transcribed independently of the table above.
     const TABLE: &str = include_str!("../tests/data/refusals.txt");
 
     #[test]

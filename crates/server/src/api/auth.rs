@@ -1,4 +1,4 @@
-//! The service `Auth`.
+//! The `Auth` service.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;

@@ -1,10 +1,11 @@
-//! The service `Cluster`: who the members are, and changes of them.
+//! The `Cluster` service: listing and changing members.
 //!
-//! A server that is added is a learner first, whatever was asked for, and becomes a voter by
-//! itself once it has caught up: one that cannot be reached never counts, so adding it costs
-//! the cluster nothing. A change may be asked of any member. While another one is under way it
-//! waits; it is planned on the membership in force, and planned anew when that has changed
-//! meanwhile. Whether the voters that remain are there is for the leader to find out.
+//! Every new member starts as a learner, so adding an unreachable server does not affect the
+//! quorum. Unless it was explicitly added as a learner, it is promoted automatically once it has
+//! caught up.
+//!
+//! Any member accepts changes. A change waits for the one in progress, and is replanned if the
+//! membership changes concurrently. The leader checks that the remaining voters are reachable.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ use crate::{
     status::{self, Failure, Refusal},
 };
 
-/// As many learners may wait to be promoted by hand: etcd's `--max-learners`.
+/// The maximum number of learners awaiting manual promotion, like etcd's `--max-learners`.
 const LEARNERS_MAX: usize = 1;
 
 /// `Cluster.MemberList`. The revision of its header is unset, as in etcd.
@@ -42,7 +43,7 @@ pub(crate) async fn member_add(
     let peer_urls = checked_urls(&peer_ur_ls)?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
-        refuse_used(members, &newcomer.peer_urls, None)?;
+        reject_used_urls(members, &newcomer.peer_urls, None)?;
         if is_learner && LEARNERS_MAX <= members.iter().filter(|member| member.waits).count() {
             return Err(Refusal::TooManyLearners.into());
         }
@@ -58,8 +59,8 @@ pub(crate) async fn member_add(
     Ok(added(service, &newcomer, &members))
 }
 
-/// `Cluster.MemberReplace` of our own service: a new server takes the place of a member, in one
-/// step, once it has caught up.
+/// `kontikipb.Cluster.MemberReplace`: adds a server that atomically replaces a member once it has
+/// caught up.
 pub(crate) async fn member_replace(
     service: &Service,
     call: Admitted<kontikipb::MemberReplaceRequest>,
@@ -72,11 +73,11 @@ pub(crate) async fn member_replace(
     };
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
-        let old = found(members, id)?;
+        let old = find_member(members, id)?;
         if let Some(other) = members.iter().find(|member| member.replaces == Some(old.node)) {
             return Err(status::replaced_already(id, other.id, &other.peer_urls).into());
         }
-        refuse_used(members, &newcomer.peer_urls, Some(id))?;
+        reject_used_urls(members, &newcomer.peer_urls, Some(id))?;
         Ok(Change::Replace {
             old: old.node,
             address: members::address(&newcomer.peer_urls),
@@ -105,14 +106,14 @@ pub(crate) async fn member_remove(
 ) -> Result<pb::MemberRemoveResponse, Failure> {
     let id = call.message.id;
     let members =
-        change(service, &call.permit, |members| Ok(Change::Remove(found(members, id)?.node)))
+        change(service, &call.permit, |members| Ok(Change::Remove(find_member(members, id)?.node)))
             .await?;
     tracing::info!(id = %format_args!("{id:x}"), "removed a member");
     let header = Some(service.header(0));
     Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
 }
 
-/// `Cluster.MemberUpdate`: where the others find a member.
+/// `Cluster.MemberUpdate`: changes a member's peer URL.
 pub(crate) async fn member_update(
     service: &Service,
     call: Admitted<pb::MemberUpdateRequest>,
@@ -120,8 +121,8 @@ pub(crate) async fn member_update(
     let pb::MemberUpdateRequest { id, peer_ur_ls } = call.message;
     let peer_urls = checked_urls(&peer_ur_ls)?;
     let members = change(service, &call.permit, |members| {
-        let member = found(members, id)?;
-        refuse_used(members, &peer_urls, Some(id))?;
+        let member = find_member(members, id)?;
+        reject_used_urls(members, &peer_urls, Some(id))?;
         Ok(service.registry.update(&Member { peer_urls: peer_urls.clone(), ..member.clone() }))
     })
     .await?;
@@ -136,7 +137,7 @@ pub(crate) async fn member_promote(
 ) -> Result<pb::MemberPromoteResponse, Failure> {
     let id = call.message.id;
     let members = change(service, &call.permit, |members| {
-        let member = found(members, id)?;
+        let member = find_member(members, id)?;
         if !member.is_learner {
             return Err(Refusal::MemberNotLearner.into());
         }
@@ -147,8 +148,8 @@ pub(crate) async fn member_promote(
     Ok(pb::MemberPromoteResponse { header, members: service.registry.shown(&members) })
 }
 
-/// Has a member write down who it is, and what the log does not say of the others: from then on
-/// the log knows everyone. Raises the feature level of the cluster if that is due.
+/// Publishes this member's record and any missing peer records to the log. Also raises the
+/// cluster's feature level if possible.
 pub(crate) async fn publish(service: &Service) -> Result<(), Failure> {
     let plan = |members: &[Member]| Ok(service.registry.unpublished(members));
     change_all(service, plan).await.map(drop)
@@ -167,15 +168,15 @@ async fn change(
     .await
 }
 
-/// Carries out what `plan` makes of the members, together with the records that are missing.
-/// Returns who they are then.
+/// Commits the changes returned by `plan`, together with any missing member records. Returns the
+/// resulting members.
 pub(crate) async fn change_all(
     service: &Service,
     plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
 ) -> Result<Vec<Member>, Failure> {
     let began = service.env.now();
     loop {
-        // Behind it this server knows every change that was decided before.
+        // The barrier makes all previously committed changes visible.
         service.raft.read_barrier().await?;
         let status = service.raft.status().await?;
         let members = service.registry.read(&status.membership);
@@ -190,7 +191,7 @@ pub(crate) async fn change_all(
                 service.registry.follow_change(&status.membership, &membership);
                 return Ok(service.registry.read(&membership));
             }
-            // Another change came in between: see what is left to do.
+            // The membership changed concurrently, so replan.
             Err(ProposeError::Rejected(Rejection::MembershipChanged { .. }))
                 if service.env.now() - began < service.settings.timing.request_timeout => {}
             Err(error) => return Err(status::of_change(error)),
@@ -198,12 +199,12 @@ pub(crate) async fn change_all(
     }
 }
 
-fn found(members: &[Member], id: u64) -> Result<&Member, Failure> {
+fn find_member(members: &[Member], id: u64) -> Result<&Member, Failure> {
     let member = members.iter().find(|member| member.id == id);
     member.ok_or_else(|| Refusal::MemberNotFound.into())
 }
 
-/// Peer URLs that a member can be reached at. The first error is etcd's, whatever is wrong.
+/// Validates and canonicalizes peer URLs. As in etcd, all malformed lists get the same error.
 fn checked_urls(urls: &[String]) -> Result<Vec<String>, Failure> {
     let are_urls = urls.iter().all(|url| config::host_and_port(url).is_ok());
     let distinct: BTreeSet<&String> = urls.iter().collect();
@@ -216,10 +217,14 @@ fn checked_urls(urls: &[String]) -> Result<Vec<String>, Failure> {
     Ok(members::canonical(urls))
 }
 
-/// Refuses URLs at which another member than `except` is.
-fn refuse_used(members: &[Member], urls: &[String], except: Option<u64>) -> Result<(), Failure> {
+/// Rejects URLs used by any member other than `except`.
+fn reject_used_urls(
+    members: &[Member],
+    urls: &[String],
+    except: Option<u64>,
+) -> Result<(), Failure> {
     let others = members.iter().filter(|member| Some(member.id) != except);
-    // A host is the same in capitals.
+    // Host names are case-insensitive.
     let is_taken = |used: &String| urls.iter().any(|url| url.eq_ignore_ascii_case(used));
     if others.flat_map(|member| &member.peer_urls).any(is_taken) {
         return Err(Refusal::PeerUrlsExist.into());
@@ -231,7 +236,7 @@ fn refuse_used(members: &[Member], urls: &[String], except: Option<u64>) -> Resu
 mod tests {
     use super::*;
 
-    /// The cases that were tried on an etcd.
+    /// These cases were verified against etcd.
     #[test]
     fn peer_urls_are_checked_as_in_etcd() {
         let bad: [&[&str]; 8] = [

@@ -1,7 +1,7 @@
-//! etcd's messages as requests of the store.
+//! Converts etcd protobuf requests to store requests.
 //!
-//! Nothing is refused here: what the protocol does not define becomes `Unknown`, and the store's
-//! `validate` judges it. Keys and values stay slices of the buffer they came in.
+//! Conversion never fails: undefined enum values become `Unknown` and are left to the store's
+//! `validate`. Keys and values remain slices of the receive buffer.
 
 use kontiki_store::{
     CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
@@ -60,7 +60,7 @@ pub(crate) fn delete_range(wire: pb::DeleteRangeRequest) -> DeleteRangeRequest {
     DeleteRangeRequest { key: wire.key, range_end: wire.range_end, prev_kv: wire.prev_kv }
 }
 
-/// Recursive, and as deep as the decoder of the wire lets a message nest: 50 transactions.
+/// The protobuf decoder's nesting limit bounds the recursion to 50 transactions.
 pub(crate) fn txn(wire: pb::TxnRequest) -> TxnRequest {
     TxnRequest {
         compare: wire.compare.into_iter().map(compare).collect(),
@@ -98,7 +98,7 @@ fn compare(wire: pb::Compare) -> Compare {
     }
 }
 
-/// The target decides. An operand of another kind, or none, counts as zero or empty, as in etcd.
+/// As in etcd, an operand that is missing or does not match the target is treated as zero or empty.
 fn target(target: i32, operand: Option<TargetUnion>) -> CompareTarget {
     match (WireTarget::try_from(target), operand) {
         (Ok(WireTarget::Version), Some(TargetUnion::Version(n))) => CompareTarget::Version(n),

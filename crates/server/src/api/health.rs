@@ -1,9 +1,9 @@
-//! The service `grpc.health.v1.Health`: whether calls may be sent to this server.
+//! The `grpc.health.v1.Health` service.
 //!
-//! They may from its start until it stops. As in etcd, a lost quorum changes nothing: supervisors
-//! restart a server that is not healthy, and that brings no quorum back. Whether keys can be read
-//! and written is what `/readyz` tells. Only the server as a whole has a health, under the empty
-//! name.
+//! The status is `SERVING` from startup until shutdown. As in etcd, quorum loss does not change it,
+//! because supervisors restart unhealthy servers and a restart does not restore the quorum. Use
+//! `/readyz` to check availability. Only the empty service name, meaning the whole server, is
+//! supported.
 
 use std::{collections::BTreeMap, pin::Pin};
 
@@ -18,13 +18,13 @@ use tower_service::Service as _;
 
 use crate::net::grpc;
 
-/// Answers the health checks of one server.
+/// The health service of one server.
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
     is_stopping: watch::Receiver<bool>,
 }
 
-/// The answer to `List`, which the protocol has since 2025.
+/// The response to `List`, which was added to the protocol in 2025.
 #[derive(Clone, PartialEq, Message)]
 struct HealthListResponse {
     #[prost(btree_map = "string, message", tag = "1")]
@@ -36,7 +36,7 @@ impl Health {
         Self { is_stopping }
     }
 
-    /// Answers a call of any method of the service.
+    /// Dispatches a request to the service.
     pub(crate) async fn answer(&self, call: grpc::Request) -> grpc::Response {
         if call.uri().path().ends_with("/List") {
             let own = (String::new(), response(*self.is_stopping.borrow()));
@@ -69,7 +69,8 @@ impl health_server::Health for Health {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
-    /// An unknown service may yet come to be, says the protocol, so its stream does not end.
+    /// The protocol requires the stream to stay open for an unknown service, which may appear
+    /// later.
     async fn watch(
         &self,
         request: tonic::Request<HealthCheckRequest>,

@@ -1,9 +1,8 @@
-//! The service `KV`: ranges, puts, deletions, transactions and compaction.
+//! The `KV` service: ranges, puts, deletions, transactions and compaction.
 //!
-//! A request is checked for what is wrong with it whatever the state, in etcd's order. A write
-//! is then proposed, on whichever server it arrived, and answered when it is applied here; a read
-//! waits until this server has applied all that was committed when it asked, and is answered from
-//! the store without a log entry.
+//! Stateless validation runs in the same order as in etcd. The receiving member proposes a write
+//! and responds once it has applied it. Reads are served from the local store without a log entry;
+//! a linearizable read has already passed its read barrier during admission.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +22,7 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-/// How often it is asked whether a compaction is done.
+/// The interval between checks for a finished compaction.
 const COMPACTION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `KV.Range`.
@@ -38,14 +37,14 @@ pub(crate) async fn range(
         let header = service.header(answer.revision);
         to_wire::range(answer, header)
     };
-    // To take up another thread and come back costs about 50 µs, more than most reads.
+    // Try inline first: a thread handoff costs about 50 µs, more than most reads.
     if let Some(answer) = service.store.try_get(&request) {
         let answer = answered(service, service.report_corruption(answer)?);
         if let Some(response) = grpc::try_reply(&answer, &call.share) {
             return Ok(response);
         }
     }
-    drop(call.charge); // whoever waits for memory holds none
+    drop(call.charge); // release memory before waiting for more
     let request = Arc::new(request);
     let read = move |service: &Service, bounds: ReadBounds<'_>| {
         service.store.range_within(&request, bounds).map(|answer| answered(service, answer))
@@ -92,7 +91,7 @@ pub(crate) async fn txn(
     if request.is_read_only() {
         request.validate(service.settings.limits.txn_ops_max)?;
         service.telemetry.meters.ranges(request.success.len());
-        drop(call.charge); // whoever waits for memory holds none
+        drop(call.charge); // release memory before waiting for more
         let request = Arc::new(request);
         let read = move |service: &Service, bounds: ReadBounds<'_>| {
             let answer = service.store.txn_read_within(&request, bounds)?;
@@ -110,8 +109,7 @@ pub(crate) async fn txn(
     }
 }
 
-/// `KV.Compact`. With `physical` the answer waits until the space is free, for as long as the client
-/// does.
+/// `KV.Compact`. With `physical`, waits without a server-side timeout until the space is reclaimed.
 pub(crate) async fn compact(
     service: &Arc<Service>,
     call: Admitted<pb::CompactionRequest>,
@@ -129,7 +127,7 @@ pub(crate) async fn compact(
     Ok(pb::CompactionResponse { header: Some(service.header(answer.revision)) })
 }
 
-/// Returns when the space is free that the history before a revision has taken.
+/// Waits until the space used by history before `revision` is reclaimed.
 pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
     let is_done = move |service: &Service, _: &dyn Fn() -> bool| {
         service.store.check().map_err(StoreError::from)?;
@@ -141,7 +139,7 @@ pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Re
     Ok(())
 }
 
-/// Forgets the history before a revision, on behalf of nobody.
+/// Compacts to `revision` on the server's own behalf, without authorization.
 pub(crate) async fn compact_to(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
     let request = CompactRequest { revision, physical: false };
     write(service, None, Request::Compact(request), 0).await.map(drop)
@@ -172,7 +170,7 @@ pub(crate) async fn write(
     };
     match outcome {
         Outcome::Response(response) => Ok(response),
-        // Beside the thread that applies, for which others wait.
+        // Read the results off the apply thread, to avoid delaying other writes.
         Outcome::Unread(unread) => {
             let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
                 let bounds = ReadBounds { is_wanted, ..ReadBounds::NONE };

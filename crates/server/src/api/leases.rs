@@ -23,10 +23,10 @@ use crate::{
 /// The longest TTL, in seconds, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// Renewals of one stream that wait for their answers.
+/// The maximum number of in-flight renewals per stream.
 const WAITING_MAX: usize = 4_096;
 
-/// Does something to a lease. Returns the current revision.
+/// Replicates a lease command and returns the current revision.
 async fn change(service: &Service, permit: &Permit, command: LeaseCommand) -> Result<i64, Failure> {
     service.wait_for_level(features::LEASES).await?;
     match permit.propose(service, &command.encode()).await? {
@@ -35,7 +35,7 @@ async fn change(service: &Service, permit: &Permit, command: LeaseCommand) -> Re
     }
 }
 
-/// A lease of at least this TTL, in seconds, with this id, or one that is chosen.
+/// Grants a lease of at least `ttl` seconds. If `id` is 0, a random ID is chosen.
 pub(crate) async fn create(
     service: &Service,
     permit: &Permit,
@@ -45,7 +45,7 @@ pub(crate) async fn create(
     if TTL_MAX < ttl {
         return Err(Refusal::LeaseTtlTooLarge.into());
     }
-    // A client must be able to renew it after a change of the leader.
+    // The TTL must be long enough for the client to renew after a leader change.
     let least = (service.settings.timing.election_timeout * 3 / 2).as_millis().div_ceil(1_000);
     let ttl = ttl.max(i64::try_from(least).unwrap_or(TTL_MAX)).max(1);
     loop {

@@ -1,4 +1,4 @@
-//! The service `Maintenance`: what one server tells about itself.
+//! The `Maintenance` service: status, hashes, alarms and leadership transfer.
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub(crate) async fn status(
     Ok(pb::StatusResponse {
         header: Some(service.header(service.store.revision())),
         version: API_VERSION.to_owned(),
-        // What is not on the disk yet is in use, too.
+        // The size in use includes unflushed data, and must not exceed the total.
         db_size: signed(service.store.size_bytes().max(service.store.size_in_use_bytes())),
         db_size_in_use: signed(service.store.size_in_use_bytes()),
         leader,
@@ -67,14 +67,14 @@ pub(crate) async fn status(
     })
 }
 
-/// How large the store can become: its quota, or what its disk has room for. Dashboards and alerts for etcd divide
-/// by it, and never see a 0 there.
+/// The effective quota: the lower of the configured quota and the size that fits on the disk. etcd
+/// dashboards and alerts divide by it, so an unset quota is not reported as 0.
 pub(crate) fn quota_bytes(service: &Service) -> u64 {
     let room = service.store.size_bytes().saturating_add(service.telemetry.meters.free_bytes());
     room.min(service.settings.limits.quota_bytes.unwrap_or(u64::MAX))
 }
 
-/// `Maintenance.HashKV`. Equal on all members with equal data, and on no server of another kind.
+/// `Maintenance.HashKV`. Hashes are comparable between Kontiki members, but not with etcd's.
 pub(crate) async fn hash_kv(
     service: &Arc<Service>,
     call: Admitted<pb::HashKvRequest>,
@@ -93,8 +93,8 @@ pub(crate) async fn hash_kv(
         .await
 }
 
-/// `Maintenance.Defragment`: the store gives space back by itself, so all there is to do is to wait until
-/// the last compaction has. Its answer has no header, as in etcd.
+/// `Maintenance.Defragment`. The store reclaims space automatically, so this only waits for the
+/// last compaction. As in etcd, the response has no header.
 pub(crate) async fn defragment(
     service: &Arc<Service>,
     _: Admitted<pb::DefragmentRequest>,
@@ -103,7 +103,7 @@ pub(crate) async fn defragment(
     Ok(pb::DefragmentResponse { header: None })
 }
 
-/// `Maintenance.Hash`: of all that the store holds now.
+/// `Maintenance.Hash`: the same as `HashKV` at the current revision.
 pub(crate) async fn hash(
     service: &Arc<Service>,
     call: Admitted<pb::HashRequest>,
@@ -115,7 +115,7 @@ pub(crate) async fn hash(
     Ok(pb::HashResponse { header, hash })
 }
 
-/// `Maintenance.MoveLeader`. Its answer has no header, as in etcd.
+/// `Maintenance.MoveLeader`. As in etcd, the response has no header.
 pub(crate) async fn move_leader(
     service: &Service,
     call: Admitted<pb::MoveLeaderRequest>,
@@ -127,7 +127,7 @@ pub(crate) async fn move_leader(
     if target != service.registry.me().id {
         let member = service.registry.member(target).filter(|member| !member.is_learner);
         let member = member.ok_or(Refusal::BadLeaderTransferee)?;
-        // Raft hands over to no full server: the call would only time out.
+        // Raft never transfers leadership to a full server, so the request would time out.
         let full = pb::AlarmMember { member_id: target, alarm: pb::AlarmType::Nospace.into() };
         if service.registry.alarms().contains(&full) {
             return Err(status::transferee_is_full(target).into());
@@ -138,8 +138,8 @@ pub(crate) async fn move_leader(
     Ok(pb::MoveLeaderResponse { header: None })
 }
 
-/// `Maintenance.Alarm`. An alarm says what is, so none is raised by hand, and one that is
-/// disarmed while it is true comes back.
+/// `Maintenance.Alarm`. Alarms reflect current conditions: they cannot be raised manually, and a
+/// disarmed alarm is raised again if its condition persists.
 pub(crate) async fn alarm(
     service: &Service,
     call: Admitted<pb::AlarmRequest>,
@@ -149,7 +149,7 @@ pub(crate) async fn alarm(
     let is_meant = |alarm: &pb::AlarmMember| is_of_kind(alarm) && alarm.member_id == member_id;
     let mut alarms = service.registry.alarms();
     if action == i32::from(AlarmAction::Get) {
-        alarms.retain(is_of_kind); // of whichever member, as in etcd
+        alarms.retain(is_of_kind); // for all members, as in etcd
     } else {
         alarms.retain(is_meant);
         if action == i32::from(AlarmAction::Activate) && alarms.is_empty() {

@@ -1,4 +1,4 @@
-//! Which call is answered where.
+//! Routes client requests to their handlers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,10 +24,10 @@ use crate::{
     telemetry::{metrics::Method, trace},
 };
 
-/// What a message may have beside the request in it, as in etcd.
+/// The allowance for message overhead above `--max-request-bytes`, as in etcd.
 const OVERHEAD_BYTES_MAX: usize = 512 * 1024;
 
-/// Answers one call.
+/// Serves one gRPC or HTTP request.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     if !is_grpc(&call) {
         if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
@@ -67,7 +67,7 @@ pub(crate) fn is_grpc(call: &Request) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// How long the client waits, if it says so: up to eight digits and a unit.
+/// Parses the `grpc-timeout` header: up to eight digits and a unit.
 fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -84,7 +84,7 @@ fn timeout(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(count)
 }
 
-/// What etcd's clients can ask for beside the request itself.
+/// Handles etcd's `client-api-version` and `hasleader` metadata.
 fn check_metadata(service: &Service, path: &str, headers: &HeaderMap) -> Result<(), Failure> {
     let version = headers.get("client-api-version");
     let version = version.map(|version| str::from_utf8(version.as_bytes())).transpose();
@@ -122,7 +122,7 @@ async fn dispatch(
     Ok(response)
 }
 
-/// Whoever has opened a stream.
+/// The client of a streaming RPC.
 pub(crate) struct Client {
     pub(crate) service: Arc<Service>,
     pub(crate) caller: Caller,
@@ -131,7 +131,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Serves a streaming RPC to its end.
+    /// Serves a streaming RPC until it ends.
     pub(crate) async fn stream(
         self,
         rpc: StreamingRpc,
@@ -177,7 +177,7 @@ fn requests<M: Message + Default>(
     requests.counted(method)
 }
 
-/// Answers a call of the method at `path` that has one message and one answer.
+/// Serves the unary RPC at `path`.
 pub(crate) async fn unary(
     service: &Arc<Service>,
     caller: &Caller,
@@ -248,7 +248,7 @@ pub(crate) async fn unary(
     }
 }
 
-/// The message of a call, if whoever makes it may do so.
+/// Receives, decodes and authorizes a unary request.
 async fn receive<M: Message + Default + Guarded>(
     service: &Service,
     caller: &Caller,
@@ -267,7 +267,7 @@ pub(crate) fn request_bytes_max(service: &Service) -> usize {
     service.settings.limits.request_bytes_max + OVERHEAD_BYTES_MAX
 }
 
-/// The answer to a method that does not exist, in grpc-go's words.
+/// The error for an unknown method, with grpc-go's messages.
 fn not_there(path: &str) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
     else {

@@ -1,8 +1,8 @@
-//! Answers of the store as etcd's messages.
+//! Converts store responses to etcd protobuf responses.
 //!
-//! The header of an answer is handed in, because the store knows only its revision. Inside of a
-//! transaction etcd gives each answer a header with nothing but the revision, and a nested
-//! transaction one with nothing at all.
+//! The caller supplies the header, because the store knows only the revision. As in etcd, the
+//! header of an operation in a transaction contains only the revision, and that of a nested
+//! transaction is empty.
 
 use kontiki_store::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, TxnResponse,

@@ -1,4 +1,4 @@
-//! Troubles that a server has on purpose: `kontiki dev` shows with them what a cluster does.
+//! Fault injection, which `kontiki dev` uses to demonstrate failure handling.
 
 use std::sync::{
     Arc,

@@ -1,31 +1,31 @@
-//! How much memory this process may count on.
+//! Memory budgets derived from physical memory and cgroup limits.
 
 use std::fs;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// Newest values are kept in a quarter of the memory …
+/// The value cache defaults to a quarter of the memory limit.
 const CACHE_DIVISOR: u64 = 4;
 
-/// … and never in more than this: beyond it, more memory serves other things better.
+/// The cap on the default cache size. Further memory is better used elsewhere.
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 
-/// Clients may make a server hold an eighth …
+/// Client requests and responses may use an eighth of the memory limit.
 const CLIENT_DIVISOR: u64 = 8;
 
-/// … between these: what a few large requests take, and what is plenty.
+/// The minimum client budget, which fits a few large requests.
 const CLIENT_BYTES_MIN: u64 = 64 << 20;
 const CLIENT_BYTES_MAX: u64 = 512 << 20;
 
-/// Where nothing is known of the memory.
+/// The cache size when the memory limit is unknown.
 const CACHE_BYTES_UNKNOWN: u64 = 256 << 20;
 
-/// For how many bytes of values there is room, if nobody says otherwise.
+/// The default size of the value cache.
 pub(crate) fn default_cache_bytes() -> usize {
     cache_bytes(memory(|path| fs::read_to_string(path).ok()))
 }
 
-/// How many bytes of requests and answers there may be at a time.
+/// The memory budget for in-flight requests and responses.
 pub(crate) fn client_bytes_max() -> usize {
     let bytes = memory(|path| fs::read_to_string(path).ok())
         .map_or(CLIENT_BYTES_MIN, |bytes| bytes / CLIENT_DIVISOR);
@@ -37,17 +37,16 @@ fn cache_bytes(memory: Option<u64>) -> usize {
     usize::try_from(bytes.min(CACHE_BYTES_MAX)).unwrap_or(usize::MAX)
 }
 
-/// The memory of the machine, or what the groups of this process leave of it. Nothing, where
-/// there is no `/proc`.
+/// The minimum of physical memory and this process's cgroup limits, or `None` if all are unknown.
 fn memory(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     let machine = read("/proc/meminfo").and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib * 1024)
     });
-    // In a container its own group is the root, whatever it is called outside.
-    let mut limits = limits_of("", "");
-    limits.extend(limits_of("memory", ""));
+    // In a container, the process's cgroup is mounted as the root, regardless of its host path.
+    let mut limits = limit_paths("", "");
+    limits.extend(limit_paths("memory", ""));
     for line in read("/proc/self/cgroup").unwrap_or_default().lines() {
         // `0::/path` in version 2, `9:cpu,memory:/path` in version 1.
         let mut fields = line.splitn(3, ':').skip(1);
@@ -57,21 +56,20 @@ fn memory(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
             controllers if controllers.split(',').any(|name| name == "memory") => "memory",
             _ => continue,
         };
-        // Each group above has a limit of its own.
+        // The limits of all ancestor cgroups apply too.
         let mut path = group.trim_matches('/');
         while !path.is_empty() {
-            limits.extend(limits_of(hierarchy, path));
-            path = path.rsplit_once('/').map_or("", |(above, _)| above);
+            limits.extend(limit_paths(hierarchy, path));
+            path = path.rsplit_once('/').map_or("", |(parent, _)| parent);
         }
     }
-    // A group without a limit says `max`, or a number larger than any machine.
+    // An unlimited cgroup reports `max` or a very large number.
     let limits = limits.iter().filter_map(|path| read(path)?.trim().parse().ok());
     machine.into_iter().chain(limits).min()
 }
 
-/// Where a group says how much memory it may have: beyond `high` it is slowed down until it gives some
-/// back.
-fn limits_of(hierarchy: &str, group: &str) -> Vec<String> {
+/// The paths of a cgroup's memory limit files. Includes `memory.high`, above which it is throttled.
+fn limit_paths(hierarchy: &str, group: &str) -> Vec<String> {
     let names: &[&str] = match hierarchy {
         "" => &["memory.max", "memory.high"],
         _ => &["memory.limit_in_bytes"],
@@ -102,13 +100,13 @@ mod tests {
         assert_eq!(with(&[machine, unlimited]), Some(16_384_000_000));
         let container = ("/sys/fs/cgroup/memory.max", "536870912\n");
         assert_eq!(with(&[machine, container]), Some(512 << 20));
-        let of_old = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(with(&[machine, of_old]), Some(16_384_000_000));
+        let cgroup_v1 = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
+        assert_eq!(with(&[machine, cgroup_v1]), Some(16_384_000_000));
         let group = ("/proc/self/cgroup", "0::/system.slice/kontiki.service\n");
-        let above = ("/sys/fs/cgroup/system.slice/memory.max", "1073741824\n");
-        assert_eq!(with(&[machine, group, above]), Some(1 << 30));
-        let slowed = ("/sys/fs/cgroup/system.slice/kontiki.service/memory.high", "268435456\n");
-        assert_eq!(with(&[machine, group, above, slowed]), Some(256 << 20));
+        let parent = ("/sys/fs/cgroup/system.slice/memory.max", "1073741824\n");
+        assert_eq!(with(&[machine, group, parent]), Some(1 << 30));
+        let throttled = ("/sys/fs/cgroup/system.slice/kontiki.service/memory.high", "268435456\n");
+        assert_eq!(with(&[machine, group, parent, throttled]), Some(256 << 20));
         let group = ("/proc/self/cgroup", "8:cpu:/x\n9:hugetlb,memory:/docker/a\n0::/y\n");
         let limit = ("/sys/fs/cgroup/memory/docker/a/memory.limit_in_bytes", "536870912\n");
         assert_eq!(with(&[machine, group, limit]), Some(512 << 20));

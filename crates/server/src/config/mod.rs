@@ -1,7 +1,6 @@
-//! What a server is told at its start. Names and defaults are those of etcd's flags.
+//! Server configuration. Names and defaults follow etcd's flags.
 //!
-//! A setting is checked before anything is opened, and what is wrong with it is said in the words
-//! of the flag that set it.
+//! Settings are validated before the log and the store are opened. Errors name the offending flag.
 
 pub(crate) mod faults;
 pub(crate) mod features;
@@ -13,11 +12,11 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 const MIB: usize = 1 << 20;
 
-/// The largest `--max-request-bytes`. Guides for etcd go no further.
+/// The upper bound of `--max-request-bytes`. Tuning guides for etcd do not exceed it.
 const REQUEST_BYTES_MAX: usize = 32 * MIB;
 
-/// The largest entry of the log: such a request with what surrounds it, whatever the settings of the
-/// server that leads. A leader of version 0.1.0 refuses more than 8 MiB.
+/// The maximum log entry size: the largest request plus overhead, regardless of the leader's
+/// settings. A 0.1.0 leader rejects entries over 8 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 2 * MIB;
 
 /// The settings of one server. Start from [`ServerConfig::default`] and change what you must.
@@ -116,7 +115,7 @@ impl ConfigError {
         Self { flag, why: why.to_string() }
     }
 
-    /// This server has one address in `--initial-cluster`, and another one beside it.
+    /// `--initial-cluster` and `--initial-advertise-peer-urls` disagree on this server's address.
     pub(crate) fn other_address(config: &ServerConfig) -> Self {
         let members = config.members().unwrap_or_default();
         let listed = members.into_iter().find(|(name, _)| *name == config.name);
@@ -134,32 +133,32 @@ impl ConfigError {
     }
 }
 
-/// What remains of the settings when they have been checked.
+/// The validated addresses and bootstrap settings.
 #[derive(Debug)]
 pub(crate) struct Checked {
     /// Names and peer URLs from `--initial-cluster`.
     pub(crate) members: Vec<(String, Vec<String>)>,
-    /// `host:port` each.
+    /// Plaintext client listen addresses, as `host:port`.
     pub(crate) listen_clients: Vec<String>,
-    /// Those where clients speak TLS.
+    /// TLS client listen addresses.
     pub(crate) listen_clients_tls: Vec<String>,
-    /// `host:port`.
+    /// The peer listen address, as `host:port`.
     pub(crate) listen_peers: String,
-    /// `host:port` under which the others find this server.
+    /// The `host:port` advertised to peers.
     pub(crate) advertised: String,
-    /// The same as `--initial-cluster` has it, if it names this server.
+    /// This server's address in `--initial-cluster`, if listed. Only set on the first start.
     pub(crate) listed: Option<String>,
     pub(crate) birth: Birth,
 }
 
-/// How the server comes to its cluster.
+/// The bootstrap mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Birth {
-    /// It is one of the founders: number and `host:port` of each, and which one it is.
+    /// Bootstraps a new cluster. `voters` holds each initial member's node ID and `host:port`.
     Founder { me: u64, voters: Vec<(u64, String)> },
-    /// It was added, and asks these who it is: `host:port` each.
+    /// Joins an existing cluster and requests its identity from `others` (`host:port` each).
     Joiner { others: Vec<String> },
-    /// It has run before: its data directory knows. The others may be here by now.
+    /// Restarts with the identity in its data directory. `others` are peer address hints.
     Known { others: Vec<String> },
 }
 
@@ -171,8 +170,8 @@ impl ServerConfig {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// As [`validate`](Self::validate). How the cluster was founded does not matter to a server
-    /// that `is_known`.
+    /// Like [`validate`](Self::validate). Skips the bootstrap checks if the data directory already
+    /// has an identity (`is_known`).
     pub(crate) fn check(&self, is_known: bool) -> Result<Checked, ConfigError> {
         self.check_times()?;
         self.check_limits()?;
@@ -261,7 +260,7 @@ impl ServerConfig {
             );
             return Err(ConfigError::new("election-timeout", why));
         }
-        // etcd's bound as well.
+        // etcd has the same limit.
         if Duration::from_secs(50) < election {
             let why = format!("{} ms is more than 50000 ms", election.as_millis());
             return Err(ConfigError::new("election-timeout", why));
@@ -306,8 +305,7 @@ impl ServerConfig {
         }
     }
 
-    /// The members that `--initial-cluster` names, sorted by name; this server alone if it is
-    /// empty.
+    /// Parses `--initial-cluster`, sorted by name. Returns only this server if the flag is empty.
     pub(crate) fn members(&self) -> Result<Vec<(String, Vec<String>)>, ConfigError> {
         let wrong = |why: String| Err(ConfigError::new("initial-cluster", why));
         if self.name.is_empty() {
@@ -336,7 +334,7 @@ impl ServerConfig {
     }
 }
 
-/// What stands before an error of the replication that a flag of the server is to blame for.
+/// The message prefix that names the flag responsible for a Raft startup error, if any.
 pub(crate) const fn flag_at_fault(error: &kontiki::StartError) -> &'static str {
     match error {
         kontiki::StartError::Listen { .. } => "--listen-peer-urls: ",
@@ -344,7 +342,7 @@ pub(crate) const fn flag_at_fault(error: &kontiki::StartError) -> &'static str {
     }
 }
 
-/// The one address of a flag that could name several.
+/// Parses a URL list that must contain exactly one address.
 fn single(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
     let mut addresses = addresses(flag, urls)?;
     match (addresses.pop(), addresses.is_empty()) {
@@ -353,7 +351,7 @@ fn single(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
     }
 }
 
-/// The addresses of a flag that must name at least one.
+/// Parses a URL list that must not be empty.
 fn addresses(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
     if urls.is_empty() {
         return Err(ConfigError::new(flag, "must not be empty"));
@@ -365,21 +363,21 @@ fn addresses_or_none(flag: &'static str, urls: &[String]) -> Result<Vec<String>,
     let address = |url: &String| {
         host_and_port(url).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")))
     };
-    // A comma too many names nothing.
+    // Ignore empty items left by extra commas.
     urls.iter().filter(|url| !url.trim().is_empty()).map(address).collect()
 }
 
-/// Where else the figures are to be, if anywhere.
+/// Parses `--listen-metrics-urls`, which may be empty.
 pub(crate) fn metrics_addresses(urls: &[String]) -> Result<Vec<String>, ConfigError> {
     addresses_or_none("listen-metrics-urls", urls)
 }
 
-/// Where HTTP alone is to be answered, if anywhere.
+/// Parses `--listen-client-http-urls`, which may be empty.
 pub(crate) fn http_addresses(urls: &[String]) -> Result<Vec<String>, ConfigError> {
     addresses_or_none("listen-client-http-urls", urls)
 }
 
-/// Whether a URL asks for TLS.
+/// Whether a URL requires TLS.
 pub(crate) fn is_https(url: &str) -> bool {
     url.trim().starts_with("https://")
 }
@@ -442,7 +440,7 @@ mod tests {
         assert_eq!(MemberRegistry::from_config(&three(), &checked).me().node.get(), 2);
     }
 
-    /// It is who its data directory says, and these flags are of the time when it was made.
+    /// The identity comes from the data directory. These flags only apply to the first start.
     #[test]
     fn how_a_cluster_was_founded_does_not_matter_to_a_server_that_is_known() {
         let changes: [Change; 5] = [
@@ -468,7 +466,7 @@ mod tests {
         config.initial_cluster_state = "existing".to_owned();
         let others = vec!["h1:2380".to_owned(), "h3:2380".to_owned()];
         assert_eq!(config.check(false).unwrap().birth, Birth::Joiner { others });
-        // It may leave itself out.
+        // A joining server may omit itself from the list.
         config.name = "d".to_owned();
         config.initial_advertise_peer_urls = vec!["http://h4:2380".to_owned()];
         let Birth::Joiner { others } = config.check(false).unwrap().birth else {
@@ -481,7 +479,7 @@ mod tests {
         assert_eq!(error, format!("--initial-cluster: {why}"));
     }
 
-    /// As they stand in YAML files and unit files with several lines.
+    /// Multi-line values in YAML and systemd unit files look like this.
     #[test]
     fn blanks_around_urls_and_commas_too_many_are_not_seen() {
         let mut config = three();

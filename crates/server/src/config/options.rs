@@ -1,4 +1,4 @@
-//! What a server can be told beside the settings that [`ServerConfig`](crate::ServerConfig) has.
+//! Optional server settings that extend [`ServerConfig`](crate::ServerConfig).
 
 use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 

@@ -1,4 +1,4 @@
-//! A whole server: its store, its replication, its sockets, and how it comes and goes.
+//! The server lifecycle: starts, recovers and stops the store, the Raft node and the listeners.
 
 mod bootstrap;
 mod http_port;
@@ -38,7 +38,7 @@ use crate::{
     tasks,
 };
 
-/// How often the store is asked whether its own thread has failed.
+/// The interval between checks for a failure of the store's background thread.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts servers.
@@ -81,11 +81,12 @@ impl Server {
         config: ServerConfig,
         options: ServerOptions,
     ) -> Result<RunningServer, StartError> {
-        Self::start_anew(config, options, false).await
+        Self::start_inner(config, options, false).await
     }
 
-    /// As [`start_with`](Self::start_with); `is_repaired` if the store was damaged and is empty now.
-    async fn start_anew(
+    /// Like [`start_with`](Self::start_with). `is_repaired` means that the store was just
+    /// quarantined.
+    async fn start_inner(
         config: ServerConfig,
         options: ServerOptions,
         is_repaired: bool,
@@ -137,7 +138,7 @@ impl Server {
             machine.on_node_started(raft.identity().id, raft.identity().cluster, &status);
         }
         if let Some(outgrown) = machine.registry.outgrown() {
-            drop(raft.shutdown().await); // what it has applied is whole
+            drop(raft.shutdown().await); // the applied state is intact
             return Err(StartError::Outgrown(outgrown));
         }
 
@@ -155,14 +156,14 @@ impl Server {
             server.serve_metrics(protection.clients).await
         };
         if let Err(error) = others.await {
-            drop(server.shutdown().await); // what was asked for cannot be had: that is told
+            drop(server.shutdown().await); // report the listen error instead
             return Err(error);
         }
         Ok(server)
     }
 }
 
-/// Where clients come, with TLS or without.
+/// A client socket and its TLS configuration, if any.
 type Listener = (TcpListener, Option<Tls>);
 
 async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, StartError> {
@@ -177,7 +178,7 @@ async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, S
     Ok(listeners)
 }
 
-/// The node of the server, as the settings want it.
+/// Configures the Raft node.
 fn node(config: &ServerConfig, machine: KvMachine, birth: Birth) -> Builder<KvMachine> {
     let log_bytes_max = reserve::log_bytes_max(config);
     let builder = match birth {
@@ -203,8 +204,8 @@ fn node(config: &ServerConfig, machine: KvMachine, birth: Birth) -> Builder<KvMa
         })
 }
 
-/// Opens the store beside the runtime: it reads all keys, and that takes as long as it takes. One
-/// that is damaged is moved aside; says whether that was so.
+/// Opens the store on a blocking thread, because it scans all keys. Also returns whether a corrupt
+/// store was quarantined.
 async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartError> {
     let data_dir = config.data_dir.clone();
     let path = store_dir(&data_dir);
@@ -248,7 +249,7 @@ async fn open_readiness(
     .await
 }
 
-/// Moves a damaged store aside, and says so.
+/// Quarantines a corrupt store and logs its new location.
 fn move_aside(data_dir: &Path, damage: &str) -> Result<(), RepairError> {
     tracing::error!(damage, "the store is damaged");
     let moved_to = repair::move_aside(data_dir)?;
@@ -260,7 +261,7 @@ fn move_aside(data_dir: &Path, damage: &str) -> Result<(), RepairError> {
     Ok(())
 }
 
-/// Runs what may block beside the runtime.
+/// Runs `run` on the blocking thread pool and propagates panics.
 async fn run_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(run).await {
         Ok(done) => done,
@@ -269,7 +270,7 @@ async fn run_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
 }
 
 impl RunningServer {
-    /// Sets everything going.
+    /// Builds the service and spawns the listeners and background tasks.
     fn assemble(
         (config, options): (ServerConfig, ServerOptions),
         advertised: &str,
@@ -346,7 +347,7 @@ impl RunningServer {
     pub async fn recover(self, fault: ServerFault) -> Result<Self, RecoverError> {
         let Some(damage) = repair::damage_of(&fault) else {
             if matches!(fault, ServerFault::Removed) {
-                // It may lead still, and answer whoever has asked for its removal.
+                // Stop gracefully: it may still be the leader, or be serving the removal request.
                 drop(self.shutdown().await);
             }
             return Err(RecoverError::Fault(fault));
@@ -364,18 +365,17 @@ impl RunningServer {
             })
         });
         moved.await.map_err(RecoverError::Start)?;
-        Server::start_anew(config, options, true).await.map_err(RecoverError::Start)
+        Server::start_inner(config, options, true).await.map_err(RecoverError::Start)
     }
 
-    /// Tells the others that this server is about to fetch its store anew. If they cannot be told
-    /// now, they are when it is back.
+    /// Announces the CORRUPT alarm before a repair. On failure, it is announced after the restart.
     async fn raise_corrupt(&self) {
         let service = &self.service;
         service.readiness.begin_repair();
         service.registry.change_own_alarms(|alarms| alarms.corrupt = true);
         let proposed = self.raft.propose(announcement(&service.registry, false));
-        let patience = service.settings.timing.election_timeout;
-        if !matches!(time::timeout(patience, proposed).await, Ok(Ok(_))) {
+        let timeout = service.settings.timing.election_timeout;
+        if !matches!(time::timeout(timeout, proposed).await, Ok(Ok(_))) {
             tracing::warn!("the others are told of the damage later");
         }
     }
@@ -408,17 +408,17 @@ impl RunningServer {
         self.companions.shutdown().await;
         let store = Arc::clone(&self.service.store);
         store.wait_no_more();
-        // It hands the leadership over by itself.
+        // This also transfers leadership.
         let stopped = self.raft.clone().shutdown().await;
-        // What is intact of the store is closed in any case: the next start is quicker then.
+        // Close the store even if Raft failed, to speed up the next start.
         let closed = run_blocking(move || store.finish()).await;
         stopped.map_err(ShutdownError::Raft)?;
         closed.map_err(ShutdownError::Store)
     }
 }
 
-/// Waits until the store has failed. Its thread writes to the disk and compacts by itself, and
-/// without a write of a client nothing else would hear of its errors.
+/// Polls until the store fails. Background flush and compaction errors would otherwise go unnoticed
+/// until the next write.
 async fn store_failed(store: &Store) -> kontiki_store::Fatal {
     let mut ticks = time::interval(STORE_CHECK_INTERVAL);
     loop {
@@ -429,7 +429,7 @@ async fn store_failed(store: &Store) -> kontiki_store::Fatal {
     }
 }
 
-/// Waits until a read has met damage.
+/// Waits until a read reports corruption.
 async fn store_damaged(signals: &Signals) -> kontiki_store::Fatal {
     let mut faults = signals.store_fault.subscribe();
     loop {
@@ -442,7 +442,7 @@ async fn store_damaged(signals: &Signals) -> kontiki_store::Fatal {
     }
 }
 
-/// Waits until this server is a member no more.
+/// Waits until this server is removed from the cluster.
 async fn removed(service: &Service) {
     while !service.registry.is_removed() {
         service.signals.removed.notified().await;
@@ -456,7 +456,7 @@ mod tests {
 
     use super::*;
 
-    /// Replaces `from` wherever it lies in the file.
+    /// Flips a bit in every occurrence of `from` in the file.
     fn damage(path: &Path, from: &[u8]) {
         let mut content = std::fs::read(path).unwrap();
         let places: Vec<usize> =
@@ -470,7 +470,7 @@ mod tests {
         kontiki_store::Fatal::Corrupt { file: "1.seg".into(), offset: 7, what: "a test".to_owned() }
     }
 
-    /// What a read has met is served to nobody, and heard of though nothing is written.
+    /// Corrupt data is never served, and is reported even without writes.
     #[tokio::test]
     async fn damage_that_a_read_meets_ends_the_server() {
         let dir = tempfile::tempdir().unwrap();
@@ -488,7 +488,7 @@ mod tests {
         server.shutdown().await.unwrap();
     }
 
-    /// A leader that cannot send what it has must not try for ever.
+    /// A leader must not retry a corrupt snapshot forever.
     #[tokio::test]
     async fn damage_that_a_snapshot_meets_is_heard_of() {
         let dir = tempfile::tempdir().unwrap();
@@ -514,7 +514,7 @@ mod tests {
         assert!(matches!(fault, Some(kontiki_store::Fatal::Corrupt { .. })), "{fault:?}");
     }
 
-    /// Pitfall D4: a server whose store has failed must not go on because nobody writes.
+    /// An idle server must also stop when its store fails.
     #[tokio::test]
     async fn a_failed_store_is_heard_of_without_a_write() {
         let dir = tempfile::tempdir().unwrap();

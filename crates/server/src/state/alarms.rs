@@ -1,25 +1,25 @@
-//! What is wrong with members, as etcd's clients are told: NOSPACE and CORRUPT.
+//! Member alarms, reported as etcd's NOSPACE and CORRUPT.
 //!
-//! An alarm says what is, and ends with it: nobody has to disarm it. Each server knows its own,
-//! and tells the others with its announcement (see `machine`). Nothing is refused because of
-//! another member's alarm: a full disk costs the leadership, a damaged store is fetched anew, and
-//! the others go on. So do all when they differ and nobody knows who is right.
+//! An alarm clears automatically when its condition ends. Each member tracks its own alarms and
+//! includes them in its [announcement](super::command::announcement). Another member's alarm never
+//! causes requests to be rejected: a full member gives up leadership, and a corrupt one
+//! resynchronizes. If states diverge and no quorum agrees, all members keep serving.
 
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The alarms of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms {
-    /// A disk under it is full.
+    /// A disk is full, or the quota is reached.
     pub(crate) no_space: bool,
-    /// Its store was damaged, and is not whole again yet.
+    /// The store was corrupt and is still being repaired.
     pub(crate) corrupt: bool,
-    /// Its store differs from that of others, and no quorum agrees. Clients are told CORRUPT.
+    /// The store diverges from its peers, and no quorum agrees. Reported as CORRUPT.
     pub(crate) conflict: bool,
 }
 
 impl Alarms {
-    /// Those that are numbered so. Of numbers of a later version nothing is known.
+    /// Decodes `AlarmType` values, ignoring unknown ones from later versions.
     pub(crate) fn from_numbers(numbers: &[i32]) -> Self {
         let has = |kind: AlarmType| numbers.contains(&i32::from(kind));
         let (no_space, corrupt) = (has(AlarmType::Nospace), has(AlarmType::Corrupt));
@@ -37,7 +37,7 @@ impl Alarms {
             .filter_map(|(is_raised, kind)| is_raised.then_some(kind))
     }
 
-    /// These without that one.
+    /// Returns a copy with the alarm `kind` cleared.
     pub(crate) fn without(self, kind: i32) -> Self {
         let mut numbers = self.numbers();
         numbers.retain(|number| *number != kind);
@@ -45,7 +45,7 @@ impl Alarms {
     }
 }
 
-/// An alarm as `Maintenance.Status` and `alarm list` write it.
+/// Formats an alarm as in `Maintenance.Status` and `alarm list`.
 pub(crate) fn text(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
 }

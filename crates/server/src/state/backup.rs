@@ -23,7 +23,7 @@ use crate::{
 /// Length of the checksum at the end.
 pub(crate) const SUM_BYTES: u64 = 32;
 
-/// A lease, as etcd keeps it.
+/// etcd's stored lease record.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct KeptLease {
     #[prost(int64, tag = "1")]
@@ -34,7 +34,7 @@ pub(crate) struct KeptLease {
     pub(crate) remaining_ttl: i64,
 }
 
-/// Writes a snapshot as etcd keeps its state, to a file without a name: it is gone when it is closed.
+/// Writes a snapshot in etcd's backend format to an unlinked temporary file.
 pub(crate) fn write(taken: &StoreSnapshot, dir: &Path) -> io::Result<(File, u64)> {
     let path = dir.join("backup.tmp");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -82,7 +82,7 @@ pub(crate) fn write(taken: &StoreSnapshot, dir: &Path) -> io::Result<(File, u64)
     out.finish()
 }
 
-/// A revision as etcd has it for a key.
+/// Encodes a main and sub revision as a key of etcd's `key` bucket.
 fn revision_key(main: i64, place: u32) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &i64::from(place).to_be_bytes()].concat()
 }
@@ -98,7 +98,7 @@ fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
     }
 }
 
-/// The SHA-256 of the first bytes of a file.
+/// The SHA-256 of the next `length` bytes of a file.
 pub(crate) fn sum_of(file: &File, length: u64) -> io::Result<Vec<u8>> {
     let mut sum = Context::new(&SHA256);
     let mut rest = io::Read::take(file, length);

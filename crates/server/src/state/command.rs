@@ -68,7 +68,7 @@ pub(super) struct Announcement {
     pub(super) name: String,
     #[prost(string, repeated, tag = "4")]
     pub(super) client_urls: Vec<String>,
-    /// Numbers of etcd's `AlarmType`.
+    /// Values of etcd's `AlarmType`.
     #[prost(int32, repeated, tag = "16")]
     pub(super) alarms: Vec<i32>,
     /// See [`kontiki::LevelStatement`].

@@ -1,4 +1,4 @@
-//! The state machine of a server: the store, and the views that follow it.
+//! The replicated state machine: the store and the views derived from it.
 
 use std::{
     fmt, io,
@@ -49,7 +49,7 @@ pub(crate) enum Reply {
     Stale,
 }
 
-/// The state machine of a server: the store, and who the members say they are.
+/// Applies committed entries to the store, the member registry, leases and auth state.
 #[derive(Clone)]
 pub(crate) struct KvMachine {
     pub(crate) store: Arc<Store>,
@@ -62,21 +62,20 @@ pub(crate) struct KvMachine {
     pub(crate) readiness: Arc<Readiness>,
 }
 
-/// What the state machine has for the rest of the server to do.
+/// Notifications from the state machine to the rest of the server.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
-    /// Another member asks for announcements.
+    /// This member must send its announcement.
     pub(crate) announce: Notify,
-    /// A snapshot was taken, and what was announced before it was missed.
+    /// A snapshot was installed, so earlier announcements were missed.
     pub(crate) restored: Notify,
-    /// The log may not say of the members what it should.
+    /// The member records or feature level in the log may be out of date.
     pub(crate) unpublished: Notify,
-    /// This server is a member no more.
+    /// This member was removed from the cluster.
     pub(crate) removed: Notify,
-    /// The alarm CORRUPT of this server was disarmed.
+    /// This member's CORRUPT alarm was disarmed.
     pub(crate) is_disarmed: AtomicBool,
-    /// The store has given back something that is damaged, at a place where nobody else would
-    /// hear of it.
+    /// A store failure detected outside the apply path, where Raft would not see it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
 }
 
@@ -86,7 +85,7 @@ impl fmt::Debug for KvMachine {
     }
 }
 
-/// The store at one moment. Who the members are is not in it: Raft keeps that beside.
+/// A point-in-time snapshot of the store. Raft stores the membership separately.
 #[derive(Debug)]
 pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Signals>);
 
@@ -171,8 +170,8 @@ impl StateMachine for KvMachine {
     }
 }
 
-/// What the store says of a snapshot, as Raft wants to hear it: a full disk by its kind, and
-/// what the store itself has met without more around it.
+/// Converts a restore error for Raft. Preserves the error kind so that a full disk is recognized,
+/// and wraps [`Fatal`] directly so that it can be downcast.
 fn restore_failed(error: RestoreError) -> io::Error {
     let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
     let kind = match &fatal {
@@ -208,7 +207,7 @@ impl KvMachine {
         }
     }
 
-    /// Takes over what the Raft node has recovered. Call it before serving requests.
+    /// Adopts the state that the Raft node has recovered. Call it before serving requests.
     pub(crate) fn on_node_started(&self, node: NodeId, cluster: u64, status: &Status) {
         self.registry.set_node(node);
         self.registry.know_rebuilt(cluster, &status.membership);
@@ -220,8 +219,8 @@ impl KvMachine {
         self.registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
     }
 
-    /// Takes note of an announcement. One that cannot be read is of a later version, and is
-    /// ignored: it carries nothing that the store depends on.
+    /// Applies an announcement. An undecodable one comes from a later version and is safe to
+    /// ignore, because the store does not depend on it.
     pub(super) fn on_announcement(&self, at: EntryId, is_question: bool, content: Bytes) {
         let Ok(said) = Announcement::decode(content) else { return };
         let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
@@ -248,7 +247,7 @@ impl KvMachine {
                 self.signals.is_disarmed.store(true, Ordering::Relaxed);
                 self.registry.change_own_alarms(|alarms| alarms.conflict = false);
             }
-            self.signals.announce.notify_one(); // what is true is said again
+            self.signals.announce.notify_one(); // re-announce alarms that persist
         }
     }
 }

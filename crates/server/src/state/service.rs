@@ -37,17 +37,17 @@ use crate::{
 /// How often a request that waits for a feature level checks it.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Large reads that run at once, each on a thread of its own. Two cores are kept busy by as
-/// many; the rest cover reads that wait for the disk.
+/// The maximum number of concurrent blocking reads. It exceeds a small machine's core count,
+/// because some reads wait for the disk.
 const LARGE_READS_MAX: usize = 8;
 
-/// etcd's, too: then it asks again.
+/// The threshold for a slow read barrier. It matches etcd's read index retry interval.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
-/// An answer is in memory twice for a moment: as it was read, and as it is sent.
+/// A response is briefly in memory twice: as read, and encoded.
 const ANSWER_COPIES: usize = 2;
 
-/// One server, as its services see it.
+/// The shared state of one member.
 pub(crate) struct Service {
     pub(crate) raft: Arc<dyn Replication<Reply>>,
     soft_state: watch::Receiver<SoftState>,
@@ -67,7 +67,7 @@ pub(crate) struct Service {
     pub(crate) renewals: Renewals,
     pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) in_flight: InFlightBytes,
-    /// A read that waits for a place costs no more than its request.
+    /// Limits blocking reads. A queued read does not occupy a thread.
     large_reads: Arc<Semaphore>,
     bcrypt_slots: Arc<Semaphore>,
 }
@@ -169,7 +169,7 @@ impl Service {
         }
     }
 
-    /// Returns when what is read from the store is linearizable.
+    /// Waits until a read from the local store is linearizable.
     pub(crate) async fn read_barrier(&self) -> Result<(), Failure> {
         let barrier = self.raft.read_barrier_with(self.settings.read_mode);
         let (barrier, took) = trace::waiting(false, barrier, |index| *index).await;
@@ -209,7 +209,7 @@ impl Service {
         Ok(trace::working(self.env.run_blocking(work)).await.ok_or(Refusal::Stopped)?)
     }
 
-    /// Takes note of a read that met damage: nobody else hears of it.
+    /// Signals a fatal store error from a read, which Raft would not see, and returns the result.
     pub(crate) fn report_corruption<T>(
         &self,
         answer: Result<T, StoreError>,
@@ -220,25 +220,25 @@ impl Service {
         answer
     }
 
-    /// Role, term and leader, as this server knows them.
+    /// This member's view of its role, the term and the leader.
     pub(crate) fn soft_state(&self) -> SoftState {
         *self.soft_state.borrow()
     }
 
-    /// As [`soft_state`](Self::soft_state), with each change.
+    /// Subscribes to changes of the [`soft_state`](Self::soft_state).
     pub(crate) fn watch_soft_state(&self) -> watch::Receiver<SoftState> {
         self.soft_state.clone()
     }
 
-    /// The header of an answer.
+    /// Builds a response header.
     pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
         let (cluster_id, member_id) = self.registry.ids();
         let raft_term = self.soft_state().term.get();
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
     }
 
-    /// Answers a read that may be large or take its time. How much memory it needs is found out from
-    /// the index, if it is much; then it waits until there is so much.
+    /// Serves a read that may be large or slow. A large response is sized from the index, and the
+    /// read waits until that much memory is available.
     pub(crate) async fn read<M: Message>(
         self: &Arc<Self>,
         share: &Share,
@@ -249,7 +249,7 @@ impl Service {
         Ok(grpc::message(frame))
     }
 
-    /// As [`read`](Self::read), for one message of several, and with something that it does not say.
+    /// Like [`read`](Self::read), but returns one encoded message and an additional value.
     pub(crate) async fn read_frame<M: Message, T: Send + 'static>(
         self: &Arc<Self>,
         share: &Share,
@@ -272,14 +272,14 @@ impl Service {
                 Err(bytes) if share.answer_bytes_max() < bytes => {
                     return Err(StoreError::TooLarge.into());
                 }
-                // More may be written meanwhile.
+                // Leave headroom for concurrent writes.
                 Err(bytes) => bytes_max = bytes.saturating_add(bytes / 8),
             }
         }
     }
 
-    /// Runs what takes its time beside the network thread, which has heartbeats to send. `work` can
-    /// ask whether somebody still waits for it.
+    /// Runs slow work off the network thread, so that heartbeats are not delayed. `work` receives a
+    /// callback that returns `false` once the request is cancelled.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &dyn Fn() -> bool) -> Result<T, Failure> + Send + 'static,
@@ -292,7 +292,7 @@ impl Service {
             let wanted = Arc::downgrade(&waiting);
             let answer = self.env.run_blocking(move || {
                 let answer = work(&service, &|| 0 < wanted.strong_count());
-                drop(place); // not before: a client that has gone frees no thread
+                drop(place); // held until the work ends, even if the client cancels
                 answer
             });
             let answer = answer.await.unwrap_or_else(|| Err(Refusal::Stopped.into()));

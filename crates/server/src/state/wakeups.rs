@@ -1,4 +1,4 @@
-//! Who hears of changes goes on when something was written, and after whoever has written it.
+//! Batches watch stream wakeups and schedules them after the write response.
 
 use std::{
     collections::BTreeMap,
@@ -10,15 +10,15 @@ use tokio::sync::Notify;
 
 use crate::{environment::Env, net::budget::ConnectionId};
 
-/// Connections go on in so many groups. More would make those wait that come last.
+/// The number of groups in which connections are woken. More would delay the last group.
 const GROUPS: usize = 4;
 
-/// Streams for which there is something.
+/// Watch streams with pending events.
 ///
-/// Writes are applied on another thread, for which it is a call to the system to wake up a task: here
-/// that is one for all streams. They go on in groups, with everything else in between: a writer that
-/// waits for its answer can do nothing until then, and neither can the leader without those of its
-/// followers. The streams of a connection go on together, and so send together.
+/// Waking a task from the apply thread costs a system call, so one wakeup covers all streams. They
+/// are then woken in groups, yielding in between so that write responses and follower
+/// acknowledgments are not delayed. The streams of a connection are woken together, which coalesces
+/// their writes.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeups {
     streams: Mutex<BTreeMap<ConnectionId, Vec<Arc<Notify>>>>,
@@ -35,14 +35,14 @@ impl Wakeups {
         }
     }
 
-    /// Passes them on, for as long as the server runs.
+    /// Dispatches wakeups until the server stops.
     pub(crate) async fn dispatch(self: Arc<Self>, env: Env) {
         loop {
             self.are_there.notified().await;
             let streams =
                 mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner));
             let streams: Vec<_> = streams.into_values().collect();
-            // They are called before the node hears that it is done. What that brings about comes next.
+            // Wakeups are queued before the node learns that the apply finished. Let it run first.
             env.yield_now().await;
             for group in streams.chunks(streams.len().div_ceil(GROUPS).max(1)) {
                 env.yield_now().await;
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
     use crate::environment::System;
 
-    /// A connection whose stream says when it goes on.
+    /// Spawns a fake stream that records each wakeup.
     fn stream(name: &'static str, said: &Arc<Mutex<Vec<&'static str>>>) -> Arc<Notify> {
         let (notify, said) = (Arc::new(Notify::new()), Arc::clone(said));
         let woken = Arc::clone(&notify);
@@ -79,7 +79,7 @@ mod tests {
         let streams = ["first", "second"].map(|name| stream(name, &said));
         task::yield_now().await;
         streams.iter().zip(1..).for_each(|(stream, connection)| wakeups.add(connection, stream));
-        // The answer takes some tasks on its way to the client, one after the other.
+        // The response passes through several tasks before it reaches the client.
         let answers = Arc::clone(&said);
         tokio::spawn(async move {
             for _ in 0..3 {

@@ -1,11 +1,11 @@
-//! Files of bbolt, as far as backups of etcd need them: written in one go, and read from front to back.
+//! The subset of the bbolt format that etcd backups need: single-pass writes and ordered scans.
 //!
 //! ```text
 //!   │ meta │ meta │ free list │ leaves and branches of each bucket … │ leaf with all buckets │   pages of 4 KiB
 //! ```
 //!
-//! A page begins with its id, kind, number of elements and how many pages follow it for one that does
-//! not fit. All integers are little-endian. What is read comes from anywhere, so every place is checked.
+//! A page header holds the page ID, type, element count and overflow page count. All integers are
+//! little-endian. Input is untrusted, so every offset is bounds-checked.
 
 use std::{
     fs::File,
@@ -26,25 +26,25 @@ const FREE_LIST: u16 = 16;
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-/// A value that is a bucket.
+/// The element flag that marks a value as a bucket.
 const BUCKET: u32 = 1;
 
-/// Pages at the front: two for the metadata, one for the free list.
+/// The first data page, after two meta pages and the free list.
 const FIRST_PAGE: u64 = 3;
 
-/// No tree is deeper: each level has at least two pages below each one.
+/// Bounds recursion. With a fan-out of at least two, no valid tree is deeper.
 const DEPTH_MAX: usize = 40;
 
-/// Writes a file.
+/// Writes a bbolt file in a single pass.
 #[derive(Debug)]
 pub(crate) struct BoltWriter {
     out: BufWriter<File>,
     next_page: u64,
-    /// Finished buckets, and the page where each begins.
+    /// The name and root page of each finished bucket.
     buckets: Vec<(Vec<u8>, u64)>,
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     pairs_bytes: usize,
-    /// Leaves of the bucket that is being written, by their first keys.
+    /// The first key and page ID of each leaf in the current bucket.
     leaves: Vec<(Vec<u8>, u64)>,
 }
 
@@ -61,7 +61,7 @@ impl BoltWriter {
         })
     }
 
-    /// Adds a pair to the bucket that is being written. Keys ascend.
+    /// Appends a pair to the current bucket. Keys must be in ascending order.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
         let bytes = ELEMENT_BYTES + key.len() + value.len();
         if PAGE_BYTES < self.pairs_bytes + bytes && !self.pairs.is_empty() {
@@ -72,14 +72,14 @@ impl BoltWriter {
         Ok(())
     }
 
-    /// Ends a bucket.
+    /// Finishes the current bucket.
     pub(crate) fn end_bucket(&mut self, name: &str) -> io::Result<()> {
         let root = self.end_tree(0)?;
         self.buckets.push((name.as_bytes().to_vec(), root));
         Ok(())
     }
 
-    /// Ends the file, and returns it with its length.
+    /// Finishes the file and returns it with its length.
     pub(crate) fn finish(mut self) -> io::Result<(File, u64)> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
@@ -99,7 +99,7 @@ impl BoltWriter {
         Ok((file, end * PAGE_BYTES as u64))
     }
 
-    /// Writes what is left, and the branches above. Returns the page at the top.
+    /// Writes the last leaf and the branch pages. Returns the root page.
     fn end_tree(&mut self, flags: u32) -> io::Result<u64> {
         if !self.pairs.is_empty() || self.leaves.is_empty() {
             self.end_leaf(flags)?;
@@ -118,11 +118,11 @@ impl BoltWriter {
                 let children = std::mem::replace(&mut level, rest);
                 let first = children[0].0.clone();
                 let elements = children.iter().map(|(key, id)| {
-                    let mut rest = short(key.len())?.to_le_bytes().to_vec();
+                    let mut rest = to_u32(key.len())?.to_le_bytes().to_vec();
                     rest.extend_from_slice(&id.to_le_bytes());
                     Ok((rest, key.clone()))
                 });
-                let content = laid_out(&elements.collect::<io::Result<Vec<_>>>()?, None)?;
+                let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, None)?;
                 above.push((first, self.write_page(BRANCH, count, &content)?));
             }
             level = above;
@@ -136,11 +136,11 @@ impl BoltWriter {
         let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
         let count = pairs.len();
         let elements = pairs.into_iter().map(|(mut key, value)| {
-            let sizes = [short(key.len())?.to_le_bytes(), short(value.len())?.to_le_bytes()];
+            let sizes = [to_u32(key.len())?.to_le_bytes(), to_u32(value.len())?.to_le_bytes()];
             key.extend_from_slice(&value);
             Ok((sizes.concat(), key))
         });
-        let content = laid_out(&elements.collect::<io::Result<Vec<_>>>()?, Some(flags))?;
+        let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, Some(flags))?;
         let id = self.write_page(LEAF, count, &content)?;
         self.leaves.push((first, id));
         Ok(())
@@ -155,18 +155,18 @@ impl BoltWriter {
     }
 }
 
-fn short(length: usize) -> io::Result<u32> {
+fn to_u32(length: usize) -> io::Result<u32> {
     u32::try_from(length).map_err(io::Error::other)
 }
 
-/// Elements and then their data. An element begins with `flags`, if there are any, and then says where its
-/// data lies, seen from itself.
-fn laid_out(elements: &[(Vec<u8>, Vec<u8>)], flags: Option<u32>) -> io::Result<Vec<u8>> {
+/// Encodes the element headers followed by their data. A header starts with `flags`, if any, and
+/// the offset of its data relative to the header.
+fn encode_elements(elements: &[(Vec<u8>, Vec<u8>)], flags: Option<u32>) -> io::Result<Vec<u8>> {
     let (mut heads, mut all) = (Vec::new(), Vec::new());
     for (at, (rest, data)) in elements.iter().enumerate() {
         let place = (elements.len() - at) * ELEMENT_BYTES + all.len();
         heads.extend(flags.into_iter().flat_map(u32::to_le_bytes));
-        heads.extend_from_slice(&short(place)?.to_le_bytes());
+        heads.extend_from_slice(&to_u32(place)?.to_le_bytes());
         heads.extend_from_slice(rest);
         all.extend_from_slice(data);
     }
@@ -174,7 +174,7 @@ fn laid_out(elements: &[(Vec<u8>, Vec<u8>)], flags: Option<u32>) -> io::Result<V
     Ok(heads)
 }
 
-/// A page, with as many behind it as its content needs.
+/// Encodes a page and its overflow pages.
 fn page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
     let length = (HEADER_BYTES + content.len()).next_multiple_of(PAGE_BYTES);
     let overflow = u32::try_from(length / PAGE_BYTES - 1).unwrap_or(u32::MAX);
@@ -193,7 +193,7 @@ fn meta(number: u64, root: u64, end: u64) -> Vec<u8> {
     for field in [MAGIC, VERSION, PAGE_SIZE, 0] {
         content.extend_from_slice(&field.to_le_bytes());
     }
-    // The buckets and how often one was numbered, the free list, the end, the transaction.
+    // Root page, bucket sequence, free list page, high-water mark, transaction ID.
     for field in [root, 0, 2, end, number] {
         content.extend_from_slice(&field.to_le_bytes());
     }
@@ -209,7 +209,7 @@ fn fnv(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Reads a file.
+/// Reads a bbolt file.
 #[derive(Debug)]
 pub(crate) struct BoltReader {
     file: File,
@@ -218,16 +218,16 @@ pub(crate) struct BoltReader {
     root: u64,
 }
 
-/// Pairs as they come, until one is refused.
-type Each<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
+/// A callback for each key-value pair. An error stops the iteration.
+type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
-fn damaged(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("it is no backup of an etcd: {what}"))
 }
 
 fn number<const N: usize>(bytes: &[u8], at: usize) -> io::Result<[u8; N]> {
     let found = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
-    found.copied().ok_or_else(|| damaged("a page ends in the middle of a number"))
+    found.copied().ok_or_else(|| invalid_data("a page ends in the middle of a number"))
 }
 
 fn size(bytes: &[u8], at: usize) -> io::Result<usize> {
@@ -235,10 +235,10 @@ fn size(bytes: &[u8], at: usize) -> io::Result<usize> {
 }
 
 impl BoltReader {
-    /// `length`: of the pages, for a checksum may follow them.
+    /// `length` excludes any checksum that follows the pages.
     pub(crate) fn new(file: File, length: u64) -> io::Result<Self> {
         let mut newest: Option<(u64, usize, u64)> = None;
-        // The second stands one page on, and pages are as large as they are on the machine that wrote.
+        // The offset of the second meta page depends on the writer's page size.
         for at in [0, 4096, 8192, 16_384, 65_536] {
             let mut bytes = [0; HEADER_BYTES + 64];
             if file.read_exact_at(&mut bytes, at).is_err() {
@@ -253,15 +253,16 @@ impl BoltReader {
                 newest = Some((txid, size(meta, 8)?, u64::from_le_bytes(number(meta, 16)?)));
             }
         }
-        let (_, page_bytes, root) = newest.ok_or_else(|| damaged("it does not begin as one"))?;
+        let (_, page_bytes, root) =
+            newest.ok_or_else(|| invalid_data("it does not begin as one"))?;
         if !(512..=1 << 20).contains(&page_bytes) {
-            return Err(damaged("its pages have an impossible size"));
+            return Err(invalid_data("its pages have an impossible size"));
         }
         Ok(Self { file, page_bytes, pages: length / page_bytes as u64, root })
     }
 
-    /// Hands over all pairs of a bucket, in order. There are none if there is no such bucket.
-    pub(crate) fn bucket(&self, name: &str, each: &mut Each<'_>) -> io::Result<()> {
+    /// Visits a bucket's pairs in key order. A missing bucket is treated as empty.
+    pub(crate) fn bucket(&self, name: &str, visit: &mut Visitor<'_>) -> io::Result<()> {
         let mut found = None;
         self.buckets(&mut |bucket, value| {
             if bucket == name.as_bytes() {
@@ -269,59 +270,59 @@ impl BoltReader {
             }
             Ok(())
         })?;
-        found.map_or(Ok(()), |bucket| self.pairs(&bucket, each))
+        found.map_or(Ok(()), |bucket| self.pairs(&bucket, visit))
     }
 
-    /// Names and places of all buckets.
-    pub(crate) fn buckets(&self, each: &mut Each<'_>) -> io::Result<()> {
-        self.walk(self.root, 0, each)
+    /// Visits the name and descriptor of each bucket.
+    pub(crate) fn buckets(&self, visit: &mut Visitor<'_>) -> io::Result<()> {
+        self.walk(self.root, 0, visit)
     }
 
-    /// All pairs of the bucket at a place.
-    pub(crate) fn pairs(&self, place: &[u8], each: &mut Each<'_>) -> io::Result<()> {
+    /// Visits the pairs of the bucket with the given descriptor.
+    pub(crate) fn pairs(&self, place: &[u8], visit: &mut Visitor<'_>) -> io::Result<()> {
         match u64::from_le_bytes(number(place, 0)?) {
-            0 => self.elements(place.get(16..).unwrap_or_default(), 0, each), // it stands right there
-            root => self.walk(root, 0, each),
+            0 => self.elements(place.get(16..).unwrap_or_default(), 0, visit), // inline bucket
+            root => self.walk(root, 0, visit),
         }
     }
 
-    fn walk(&self, id: u64, depth: usize, each: &mut Each<'_>) -> io::Result<()> {
+    fn walk(&self, id: u64, depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
         if self.pages <= id || DEPTH_MAX < depth {
-            return Err(damaged("it points to a page that is not there"));
+            return Err(invalid_data("it points to a page that is not there"));
         }
         let at = id * self.page_bytes as u64;
         let mut header = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut header, at)?;
         let overflow = u64::from(u32::from_le_bytes(number(&header, 12)?));
         if self.pages - id <= overflow {
-            return Err(damaged("a page is longer than the file"));
+            return Err(invalid_data("a page is longer than the file"));
         }
         let length = usize::try_from(overflow + 1).unwrap_or(usize::MAX) * self.page_bytes;
         let mut page = vec![0; length];
         self.file.read_exact_at(&mut page, at)?;
-        self.elements(&page, depth, each)
+        self.elements(&page, depth, visit)
     }
 
-    fn elements(&self, page: &[u8], depth: usize, each: &mut Each<'_>) -> io::Result<()> {
+    fn elements(&self, page: &[u8], depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
         let kind = u16::from_le_bytes(number(page, 8)?);
         let count = usize::from(u16::from_le_bytes(number(page, 10)?));
         let slice = |from: usize, length: usize| {
             let end = from.checked_add(length).filter(|&end| end <= page.len());
             end.map(|end| &page[from..end])
-                .ok_or_else(|| damaged("a pair ends outside of its page"))
+                .ok_or_else(|| invalid_data("a pair ends outside of its page"))
         };
         for element in (0..count).map(|number| HEADER_BYTES + number * ELEMENT_BYTES) {
             match kind {
                 LEAF => {
                     let key_at = element.saturating_add(size(page, element + 4)?);
                     let (key, value) = (size(page, element + 8)?, size(page, element + 12)?);
-                    each(slice(key_at, key)?, slice(key_at.saturating_add(key), value)?)?;
+                    visit(slice(key_at, key)?, slice(key_at.saturating_add(key), value)?)?;
                 }
                 BRANCH => {
                     let child = u64::from_le_bytes(number(page, element + 8)?);
-                    self.walk(child, depth + 1, each)?;
+                    self.walk(child, depth + 1, visit)?;
                 }
-                _ => return Err(damaged("a page is of a kind that it cannot be")),
+                _ => return Err(invalid_data("a page is of a kind that it cannot be")),
             }
         }
         Ok(())
@@ -366,7 +367,7 @@ mod tests {
         assert_eq!(all(&reader, "other"), []);
     }
 
-    /// Pitfall D15: it comes from anywhere.
+    /// Backup files are untrusted input.
     #[test]
     fn a_damaged_file_is_an_error_and_no_panic() {
         let mut writer = BoltWriter::new(file()).unwrap();
@@ -380,7 +381,7 @@ mod tests {
             file.read_exact_at(&mut byte, at).unwrap();
             file.write_all_at(&[!byte[0]], at).unwrap();
             if let Ok(reader) = BoltReader::new(file.try_clone().unwrap(), length) {
-                // It may well be another one.
+                // Any result is acceptable except a panic.
                 reader.bucket("key", &mut |_, _| Ok(())).unwrap_or_default();
             }
             file.write_all_at(&byte, at).unwrap();

@@ -1,5 +1,4 @@
-//! Where a server keeps what, below `--data-dir`, and whose it is. `docs/operations.md` tells
-//! operators the same.
+//! The layout and ownership of `--data-dir`. Keep `docs/operations.md` in sync with it.
 
 use std::{
     fs,
@@ -12,41 +11,41 @@ use kontiki::{Disk, DiskError, DiskLock, Identity, RealDisk, SmallFile};
 
 use crate::{ServerConfig, StartError, config::ConfigError};
 
-/// What belongs to this member of its cluster; all else in the data directory is not looked at.
+/// The directory that holds this member's state.
 pub(crate) fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("member")
 }
 
-/// The log, with the votes and snapshots.
+/// The directory of the Raft log, votes and snapshots.
 pub(crate) fn log_dir(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("raft")
 }
 
-/// The keys and values.
+/// The directory of the key-value store.
 pub(crate) fn store_dir(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("store")
 }
 
-/// Where the files of a damaged store go, beside it. Their number counts from 1.
+/// The quarantine directory next to a corrupt store. `number` starts at 1.
 pub(crate) fn damaged_store_dir(store_dir: &Path, number: u32) -> PathBuf {
     let mut name = store_dir.as_os_str().to_owned();
     name.push(format!(".damaged-{number}"));
     name.into()
 }
 
-/// The same where the store is a volume of its own, which nothing can be renamed out of.
+/// The quarantine directory inside a store that is a mount point.
 pub(crate) fn damaged_within(store_dir: &Path, number: u32) -> PathBuf {
     store_dir.join(format!("damaged-{number}"))
 }
 
-/// Who the server of a directory is, `None` if there was none yet. Refuses what belongs to another
-/// program: beside it a server would start empty, and look healthy.
+/// Reads the identity in a data directory, or `None` if it is unused. Rejects another program's
+/// directory and an unfinished restore, where the server would start empty and appear healthy.
 pub(crate) fn identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
     let of_dir = |dir: &Path| {
         Identity::of_dir(&RealDisk, dir)
             .map_err(|source| StartError::DataDir { path: dir.to_owned(), source: source.into() })
     };
-    if restore_mark(data_dir).exists() {
+    if restore_marker(data_dir).exists() {
         let whose = "what a restore of a backup has not finished: say `kontiki snapshot restore` again, \
                      with the same file and directory";
         return Err(StartError::Foreign { dir: data_dir.to_owned(), whose });
@@ -67,22 +66,22 @@ pub(crate) fn identity(data_dir: &Path) -> Result<Option<Identity>, StartError> 
     Err(StartError::Foreign { dir: data_dir.to_owned(), whose })
 }
 
-fn restore_mark(data_dir: &Path) -> PathBuf {
+fn restore_marker(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("restoring")
 }
 
-/// A data directory that is being filled from a backup. No server starts in it before the end, for it
-/// would be empty and look healthy.
+/// A restore in progress. Its marker file prevents a server from starting on incomplete data.
 pub(crate) struct Restoring {
     data_dir: PathBuf,
-    /// Nobody else fills it meanwhile.
+    /// Excludes concurrent restores.
     _lock: Box<dyn DiskLock>,
 }
 
 impl Restoring {
-    /// Begins, or begins again where that was interrupted. `None`: there is something else.
+    /// Starts a restore or restarts an interrupted one. Returns `None` if the directory has other
+    /// data.
     pub(crate) fn begin(data_dir: &Path) -> io::Result<Option<Self>> {
-        let mark = restore_mark(data_dir);
+        let mark = restore_marker(data_dir);
         let is_empty = |dir: &Path| match fs::read_dir(dir) {
             Ok(mut entries) => Ok(entries.next().is_none()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
@@ -106,15 +105,15 @@ impl Restoring {
         Ok(Some(Self { data_dir: data_dir.to_owned(), _lock: lock }))
     }
 
-    /// All of it is there, and durable.
+    /// Removes the marker. The restored data must already be durable.
     pub(crate) fn finish(self) -> io::Result<()> {
-        fs::remove_file(restore_mark(&self.data_dir))?;
+        fs::remove_file(restore_marker(&self.data_dir))?;
         RealDisk.sync_dir(&member_dir(&self.data_dir))
     }
 }
 
-/// What this server has last told the cluster of itself. Beside the log, for an operator may tell
-/// the cluster something else, and the flags must not take that back.
+/// The name and peer address that this server last published. Stored outside the log, so that
+/// unchanged flags do not revert an operator's member update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Card {
     pub(crate) name: String,
@@ -123,7 +122,7 @@ pub(crate) struct Card {
 }
 
 impl Card {
-    /// The one of a directory. One that is not as it was written counts as none.
+    /// Returns `None` if the file is missing, unreadable or corrupt.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         let content = Self::file(data_dir).read(&RealDisk).ok()??;
         let text = String::from_utf8(content).ok()?;
@@ -141,13 +140,13 @@ impl Card {
     }
 }
 
-/// Makes the directory, and finds out whether its file system has what a server needs.
-/// The log goes to `wal_dir`, if there is one: then a link leads there.
+/// Creates the data directory and checks its file system. With `wal_dir`, the log directory is a
+/// symlink to it.
 pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
     let path = member_dir(data_dir);
     let failed = |source| StartError::DataDir { path: path.clone(), source };
     create_private(data_dir).and_then(|()| create_private(&path)).map_err(failed)?;
-    if is_open(data_dir) && is_open(&path) {
+    if is_world_accessible(data_dir) && is_world_accessible(&path) {
         tracing::warn!(
             dir = %path.display(),
             "every user of this machine can read the data: unless that is meant, chmod 700 this \
@@ -158,7 +157,7 @@ pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Sta
         link_log(&log_dir(data_dir), wal_dir)?;
     }
     for dir in [log_dir(data_dir), store_dir(data_dir)] {
-        fs::create_dir_all(&dir).map_err(failed)?; // each may be a volume of its own
+        fs::create_dir_all(&dir).map_err(failed)?; // each may be a separate volume
         check_locks(&RealDisk, &dir)?;
         if let Some(kind) = network_file_system(&dir) {
             tracing::warn!(
@@ -173,7 +172,7 @@ pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Sta
     Ok(())
 }
 
-/// Has `log_dir` lead to `wal_dir`. A log that exists is not moved: it may be in use elsewhere, or large.
+/// Symlinks `log_dir` to `wal_dir`. Never moves an existing log, which may be large or in use.
 fn link_log(log_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     let refused = |why: String| ConfigError::new("wal-dir", why).into();
     let failed = |source: io::Error| refused(format!("cannot use {}: {source}", wal_dir.display()));
@@ -200,7 +199,7 @@ fn link_log(log_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Makes a directory that nobody else can look into. One that is there keeps its mode.
+/// Creates a directory with mode 0700. An existing directory keeps its mode.
 fn create_private(dir: &Path) -> io::Result<()> {
     if let Some(parent) = dir.parent() {
         fs::create_dir_all(parent)?;
@@ -211,39 +210,39 @@ fn create_private(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether users beside the owner and the group can look into a directory.
-fn is_open(dir: &Path) -> bool {
+/// Whether users other than the owner and the group can access a directory.
+fn is_world_accessible(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|found| found.permissions().mode() & 0o007 != 0)
 }
 
-/// Two servers must not write to one directory, so there is none without locks.
+/// Requires `flock` support, which prevents two servers from writing to one directory.
 fn check_locks(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     match disk.lock(&dir.join("LOCK")) {
-        Err(source) if is_missing_call(&source) => {
+        Err(source) if is_unsupported(&source) => {
             Err(StartError::FileSystem { call: "flock", path: dir.to_owned(), source })
         }
-        // Who has it, or why it cannot be had, is found out where it is needed.
+        // Other lock errors are reported when the log or the store is opened.
         _ => Ok(()),
     }
 }
 
-/// How a file system says that it has no such call: `EINVAL`, `ENOTSUP`, `ENOSYS`, or `ENOLCK` for
-/// one of a network without its lock service.
-fn is_missing_call(error: &io::Error) -> bool {
+/// Whether the file system lacks support for a call: `EINVAL`, `ENOTSUP`, `ENOSYS`, or `ENOLCK`
+/// from a network file system without its lock service.
+fn is_unsupported(error: &io::Error) -> bool {
     const ENOLCK: i32 = 37;
     matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported)
         || (cfg!(target_os = "linux") && error.raw_os_error() == Some(ENOLCK))
 }
 
-/// What kind of a network's file system a directory is on, if it is on one. Linux knows.
+/// Returns the file system type if `dir` is on a network file system. Linux only.
 fn network_file_system(dir: &Path) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     network_mount(&mounts, &fs::canonicalize(dir).ok()?)
 }
 
-/// See `mountinfo` in proc(5): the fifth field is where, and the first behind ` - ` is what.
+/// Parses `mountinfo` (see proc(5)): field 5 is the mount point, and the type follows ` - `.
 fn network_mount(mounts: &str, dir: &Path) -> Option<String> {
-    const OF_NETWORKS: [&str; 13] = [
+    const NETWORK_TYPES: [&str; 13] = [
         "9p",
         "afs",
         "beegfs",
@@ -259,14 +258,15 @@ fn network_mount(mounts: &str, dir: &Path) -> Option<String> {
         "smb3",
     ];
     let mounts = mounts.lines().filter_map(|line| {
-        let (place, kind) = line.split_once(" - ")?;
-        let place = place.split(' ').nth(4)?.replace("\\040", " ");
-        dir.starts_with(&place).then(|| (place.len(), kind.split(' ').next().unwrap_or_default()))
+        let (mount_point, kind) = line.split_once(" - ")?;
+        let mount_point = mount_point.split(' ').nth(4)?.replace("\\040", " ");
+        dir.starts_with(&mount_point)
+            .then(|| (mount_point.len(), kind.split(' ').next().unwrap_or_default()))
     });
-    // The last one that is mounted at a place hides the others.
+    // The last mount at a mount point shadows earlier ones.
     let (_, kind) = mounts.max_by_key(|(depth, _)| *depth)?;
-    let is_of_network = OF_NETWORKS.contains(&kind) || kind.starts_with("fuse.");
-    is_of_network.then(|| kind.to_owned())
+    let is_network = NETWORK_TYPES.contains(&kind) || kind.starts_with("fuse.");
+    is_network.then(|| kind.to_owned())
 }
 
 impl ServerConfig {
@@ -276,7 +276,7 @@ impl ServerConfig {
     ///
     /// The first one that is wrong.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        // What cannot be read is told of at the start.
+        // An unreadable data directory is reported at startup.
         let is_known = identity(&self.data_dir).is_ok_and(|found| found.is_some());
         self.check(is_known).map(drop)
     }
@@ -347,8 +347,8 @@ mod tests {
         let new = dir.path().join("srv/data");
         prepare(&new, None).unwrap();
         assert_eq!((mode(&new), mode(&member_dir(&new))), (0o700, 0o700));
-        assert!(!is_open(&new));
-        // Made by a package, or by the version before.
+        assert!(!is_world_accessible(&new));
+        // Created by a package or an earlier version.
         let old = dir.path().join("old");
         fs::create_dir_all(member_dir(&old)).unwrap();
         for dir in [&old, &member_dir(&old)] {
@@ -356,19 +356,19 @@ mod tests {
         }
         prepare(&old, None).unwrap();
         assert_eq!((mode(&old), mode(&member_dir(&old))), (0o755, 0o755));
-        assert!(is_open(&old) && is_open(&member_dir(&old)));
+        assert!(is_world_accessible(&old) && is_world_accessible(&member_dir(&old)));
     }
 
     #[test]
     fn the_directory_of_another_program_is_refused_with_its_name() {
-        for (made, told) in
+        for (made, expected) in
             [("member/snap", "of an etcd"), ("member/wal", "of an etcd"), ("other", "")]
         {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir_all(dir.path().join(made)).unwrap();
             match identity(dir.path()) {
-                Ok(None) => assert_eq!(told, "", "{made}"),
-                Err(error) => assert!(error.to_string().contains(told), "{made}: {error}"),
+                Ok(None) => assert_eq!(expected, "", "{made}"),
+                Err(error) => assert!(error.to_string().contains(expected), "{made}: {error}"),
                 Ok(found) => panic!("{found:?}"),
             }
         }
@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(kind("/mnt/x").as_deref(), Some("fuse.sshfs"));
     }
 
-    /// A file system of somebody's own.
+    /// A file system on which locking fails with the given errno.
     #[derive(Debug)]
     struct Lockless(i32);
 
@@ -426,6 +426,6 @@ mod tests {
                 check_locks(&Lockless(errno), Path::new("/srv/kv")).unwrap_err().to_string();
             assert!(error.contains("/srv/kv") && error.contains("flock"), "{errno}: {error}");
         }
-        check_locks(&Lockless(13), Path::new("/srv/kv")).unwrap(); // told where it matters
+        check_locks(&Lockless(13), Path::new("/srv/kv")).unwrap(); // reported on open
     }
 }

@@ -1,8 +1,7 @@
-//! A damaged store is moved aside, and filled anew from the log or by the other servers.
+//! Quarantines a corrupt store so that it can be rebuilt from the log or from peers.
 //!
-//! Nothing of it is served and nothing deleted. Whether there is anybody to fetch it from is
-//! found out first: a server that has the only copy keeps it where it is. Damage that comes again
-//! and again is a dying disk, and to go on would only wear it out.
+//! Quarantined files are never served or deleted. A store that holds the only copy of the data
+//! stays in place. Repeated corruption indicates a failing disk, so repairs are limited.
 
 use std::{
     fs,
@@ -28,20 +27,20 @@ use crate::{
 /// The maximum number of repairs within [`REPAIRS_SPAN`].
 const REPAIRS_MAX: usize = 3;
 
-/// Goes first, and the store without it is refused: a crash in between opens no half of one.
+/// Moved first. The store does not open without it, so a crash cannot expose a partial store.
 const STATE_FILE: &str = "STATE";
 
-/// Stays, and is held meanwhile: whoever has the store open must not write into the next one.
+/// Stays in place and is locked during the move, so the old store cannot write into the new one.
 const LOCK_FILE: &str = "LOCK";
 
-/// How long a read that is under way may hold up a store that is to be moved.
-const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+/// How long to wait for in-flight reads to release the store.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often it is looked at.
+/// The interval between attempts to acquire the lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl RepairError {
-    /// What it means for a server that has failed of `fault`.
+    /// Reports repeated repairs as divergence if `fault` is a divergence.
     pub(crate) fn after(self, fault: &ServerFault, data_dir: &Path) -> Self {
         match (self, fault) {
             (Self::TooOften { count, .. }, ServerFault::Raft(Fault::Diverged { .. })) => {
@@ -52,7 +51,7 @@ impl RepairError {
     }
 }
 
-/// What damage of the store a server has failed of, if that was it.
+/// Describes `fault` if it is store corruption or divergence.
 pub(crate) fn damage_of(fault: &ServerFault) -> Option<String> {
     let fatal = match fault {
         ServerFault::Store(fatal) => damage(fatal),
@@ -67,7 +66,7 @@ pub(crate) fn damage_of(fault: &ServerFault) -> Option<String> {
     fatal.map(|fatal| with_causes(&fatal))
 }
 
-/// Damage that the store has met under another name.
+/// Extracts a store corruption error wrapped in an I/O error.
 pub(crate) fn damage_in(error: &io::Error) -> Option<Fatal> {
     error.get_ref().and_then(|source| source.downcast_ref()).and_then(damage)
 }
@@ -76,8 +75,8 @@ fn damage(fatal: &Fatal) -> Option<Fatal> {
     matches!(fatal, Fatal::Corrupt { .. }).then(|| fatal.clone())
 }
 
-/// Moves the store of `data_dir` aside, if its data can be had elsewhere. The caller has closed
-/// it, and the log. Returns where it is now.
+/// Quarantines the store if its data is recoverable, and returns the new location. The store and
+/// the log must be closed.
 pub(crate) fn move_aside(data_dir: &Path) -> Result<PathBuf, RepairError> {
     let dir = store_dir(data_dir);
     let count = recent_repairs(&dir, SystemTime::now());
@@ -85,13 +84,13 @@ pub(crate) fn move_aside(data_dir: &Path) -> Result<PathBuf, RepairError> {
         return Err(RepairError::TooOften { count, dir });
     }
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    if let Some(log_start) = nobody_else(&disk, &log_dir(data_dir))? {
+    if let Some(log_start) = log_start_if_only_copy(&disk, &log_dir(data_dir))? {
         return Err(RepairError::Alone { log_start: log_start.get(), dir });
     }
-    set_aside(&*disk, &dir).map_err(|source| RepairError::Move { dir, source })
+    quarantine(&*disk, &dir).map_err(|source| RepairError::Move { dir, source })
 }
 
-/// How often this store was moved aside lately, in this process or in one before it.
+/// Counts the quarantines within [`REPAIRS_SPAN`], including those by earlier processes.
 fn recent_repairs(dir: &Path, now: SystemTime) -> usize {
     let moved_to = |place: fn(&Path, u32) -> PathBuf| {
         (1..).map(move |number| fs::metadata(place(dir, number))).take_while(Result::is_ok)
@@ -103,26 +102,26 @@ fn recent_repairs(dir: &Path, now: SystemTime) -> usize {
         .count()
 }
 
-/// Where the log starts, if the data of this server is nowhere else: it is alone, and its log
-/// does not begin at the beginning.
-fn nobody_else(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Index>, RepairError> {
+/// Returns the log's start index if the store is the only copy of the data: there are no peers, and
+/// the log has been compacted.
+fn log_start_if_only_copy(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Index>, RepairError> {
     let found = Identity::of_dir(&**disk, dir).map_err(|e| RepairError::Log(e.into()))?;
     let Some(Identity { cluster, node, genesis, store }) = found else { return Ok(None) };
     let request = IdentityRequest { cluster, node, genesis, new_store: store };
     let log = FileLog::new(Arc::clone(disk), dir.to_owned(), LogOptions::default());
     let recovered = Box::new(log).open(&request).map_err(RepairError::Log)?.recovered;
-    let has_others = recovered
+    let has_peers = recovered
         .memberships
         .last()
         .is_some_and(|(_, membership)| membership.replicas().iter().any(|other| *other != node));
     let log_start = recovered.log_start.index;
-    Ok((!has_others && log_start != Index::ZERO).then_some(log_start))
+    Ok((!has_peers && log_start != Index::ZERO).then_some(log_start))
 }
 
-/// Moves all files of a store to a directory that does not exist yet: beside it, or within it if it
-/// is a volume of its own, which nothing can be renamed out of.
-fn set_aside(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
-    let _lock = lock(disk, dir, LOCK_PATIENCE)?;
+/// Moves the store's files to a new sibling directory. Uses a subdirectory if the store is a mount
+/// point, because renames cannot cross file systems.
+fn quarantine(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
+    let _lock = lock(disk, dir, LOCK_TIMEOUT)?;
     match move_files(disk, dir, damaged_store_dir) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
             move_files(disk, dir, damaged_within)
@@ -148,7 +147,7 @@ fn move_files(
     for (count, name) in names.iter().enumerate() {
         if let Err(error) = disk.rename(&dir.join(name), &to.join(name)) {
             if count == 0 {
-                fs::remove_dir(&to).unwrap_or_default(); // it is empty, and would count as a repair
+                fs::remove_dir(&to).unwrap_or_default(); // it would count as a repair
             }
             return Err(error);
         }
@@ -162,12 +161,12 @@ fn move_files(
     Ok(to)
 }
 
-/// Waits until nobody has the store open.
-fn lock(disk: &dyn Disk, dir: &Path, patience: Duration) -> io::Result<Box<dyn DiskLock>> {
+/// Acquires the store's lock, waiting up to `timeout`.
+fn lock(disk: &dyn Disk, dir: &Path, timeout: Duration) -> io::Result<Box<dyn DiskLock>> {
     let began = Instant::now();
     loop {
         match disk.lock(&dir.join(LOCK_FILE)) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock && began.elapsed() < patience => {
+            Err(error) if error.kind() == ErrorKind::WouldBlock && began.elapsed() < timeout => {
                 thread::sleep(LOCK_INTERVAL);
             }
             locked => return locked,
@@ -198,7 +197,7 @@ mod tests {
             fs::create_dir_all(&store).unwrap();
             fs::write(store.join("STATE"), "state").unwrap();
             fs::write(store.join("1.seg"), format!("round {round}")).unwrap();
-            let to = set_aside(&RealDisk, &store).unwrap();
+            let to = quarantine(&RealDisk, &store).unwrap();
             assert_eq!(to, dir.path().join(format!("store.damaged-{round}")));
             assert_eq!(fs::read_to_string(to.join("STATE")).unwrap(), "state");
             assert_eq!(fs::read_to_string(to.join("1.seg")).unwrap(), format!("round {round}"));
@@ -208,7 +207,7 @@ mod tests {
         assert_eq!(recent_repairs(&store, SystemTime::now() + REPAIRS_SPAN * 2), 0);
     }
 
-    /// The store has a volume of its own.
+    /// Simulates a separate volume mounted at the given path.
     #[derive(Debug)]
     struct Volume(PathBuf);
 
@@ -242,7 +241,7 @@ mod tests {
         }
     }
 
-    /// Nothing can be renamed out of it. The next store opens beside what was set aside.
+    /// Renames cannot leave the volume, so the new store must tolerate the quarantine directory.
     #[test]
     fn a_store_on_a_volume_of_its_own_is_set_aside_within_it() {
         let dir = tempfile::tempdir().unwrap();
@@ -251,7 +250,7 @@ mod tests {
         for round in 1..=2 {
             fs::write(store.join("STATE"), "state").unwrap();
             fs::write(store.join("1.seg"), format!("round {round}")).unwrap();
-            let to = set_aside(&Volume(store.clone()), &store).unwrap();
+            let to = quarantine(&Volume(store.clone()), &store).unwrap();
             assert_eq!(to, store.join(format!("damaged-{round}")));
             assert_eq!(fs::read_to_string(to.join("1.seg")).unwrap(), format!("round {round}"));
             assert_eq!(RealDisk.list(&store).unwrap(), [PathBuf::from("LOCK")]);
@@ -262,7 +261,7 @@ mod tests {
         Store::open(&store, options).unwrap();
     }
 
-    /// Whoever still reads from it has a thread that writes.
+    /// A remaining reader keeps the store's background writer alive.
     #[test]
     fn a_store_that_is_open_is_not_moved() {
         let dir = tempfile::tempdir().unwrap();

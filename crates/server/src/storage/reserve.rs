@@ -1,5 +1,5 @@
-//! Space that puts leave free, so that deletions and compaction always find some: on the disk, and below
-//! the quota, if there is one.
+//! The disk reserve and the quota. Puts are rejected before the disk is full, so that deletions
+//! and compaction always have space.
 //!
 //! ```text
 //!   │ the store, and all else on its disk │ free │ reserve │
@@ -15,24 +15,23 @@ use rustix::fs::{StatVfs, statvfs};
 
 use crate::{Faults, ServerConfig, storage::data_dir::log_dir};
 
-/// Two files of the store can be written anew, and what was accepted before the disk was full finds
-/// its place.
+/// The default reserve: enough to rewrite two store segments and apply already accepted writes.
 const BYTES_MAX: u64 = 256 << 20;
 
-/// On a small disk no more than this part of it.
-const PART_MAX: u64 = 8;
+/// Caps the default reserve at an eighth of the disk.
+const RESERVE_DIVISOR: u64 = 8;
 
-/// No more than this part of a disk is kept as log for servers that are behind.
-const LOG_PART_MAX: u64 = 4;
+/// Caps the log retained for lagging peers at a quarter of the disk.
+const LOG_DIVISOR: u64 = 4;
 
-/// Below the quota by this part of it, the store counts as having room again.
-const QUOTA_PART: u64 = 50;
+/// Writes resume once usage is 2% below the quota.
+const QUOTA_HYSTERESIS_DIVISOR: u64 = 50;
 
-/// What is kept free on the disk of the store, and how much the store may hold.
+/// Tracks the store's disk reserve and quota.
 #[derive(Debug)]
 pub(crate) struct Reserve {
     dir: PathBuf,
-    /// If somebody has said how much.
+    /// The configured reserve size, if any.
     bytes: Option<u64>,
     /// `u64::MAX` if there is none.
     quota: u64,
@@ -46,25 +45,25 @@ impl Reserve {
         Self { dir, bytes, quota, faults: None, is_touched: AtomicBool::new(false) }
     }
 
-    /// The disk may count as full on purpose.
+    /// Allows a disk-full fault to be injected.
     pub(crate) fn with_faults(self, faults: Option<Faults>) -> Self {
         Self { faults, ..self }
     }
 
-    /// Whether only what needs no space may be taken.
+    /// Whether the reserve or quota is reached, so that commands that need space must be rejected.
     pub(crate) fn is_touched(&self) -> bool {
         self.is_touched.load(Ordering::Relaxed)
     }
 
-    /// Looks at the disk, which may take its time, while the store holds `held` bytes. Returns how many
-    /// bytes are free, if the file system says.
+    /// Rechecks the reserve and quota, given that the store uses `held` bytes. May block. Returns
+    /// the free bytes, or `None` if `statvfs` fails.
     pub(crate) fn look(&self, held: u64) -> Option<u64> {
         let found = statvfs(&self.dir).ok()?;
         let free = match &self.faults {
             Some(faults) if faults.is_disk_full() => 0,
             _ => found.f_bavail.saturating_mul(found.f_frsize),
         };
-        let bytes = self.bytes.unwrap_or(BYTES_MAX.min(size(&found) / PART_MAX));
+        let bytes = self.bytes.unwrap_or(BYTES_MAX.min(size(&found) / RESERVE_DIVISOR));
         let was_touched = self.is_touched();
         let is_touched =
             is_touched(free, bytes, was_touched) || is_over(held, self.quota, was_touched);
@@ -73,59 +72,58 @@ impl Reserve {
     }
 }
 
-/// How large the log may grow for servers that are behind. One that is gone would fill a small
-/// disk else, and nothing but its return could make room.
+/// The maximum log size retained for lagging peers. Without this cap, an offline peer could fill a
+/// small disk until it returned.
 pub(crate) fn log_bytes_max(config: &ServerConfig) -> u64 {
-    // The log may be on a disk of its own, and not be there yet.
+    // The log directory may be on a separate disk, or may not exist yet.
     let dirs = [log_dir(&config.data_dir), config.data_dir.clone()];
     let found = dirs.iter().find_map(|dir| statvfs(dir).ok());
     log_bytes_on(found.as_ref().map_or(u64::MAX, size), config)
 }
 
 fn log_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
-    config.log_bytes_max.min(disk_bytes / LOG_PART_MAX).max(config.log_keep_bytes)
+    config.log_bytes_max.min(disk_bytes / LOG_DIVISOR).max(config.log_keep_bytes)
 }
 
-/// What a file system can hold.
+/// The capacity of a file system in bytes.
 fn size(found: &StatVfs) -> u64 {
     found.f_blocks.saturating_mul(found.f_frsize)
 }
 
-/// Bytes of writes that are on their way to the store, which a quota has to count.
+/// The total size of in-flight writes, which counts toward the quota.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightBytes(AtomicU64);
 
-/// One of them, until it is dropped.
+/// A guard that counts one in-flight write until dropped.
 #[derive(Debug)]
-pub(crate) struct Counted<'a> {
+pub(crate) struct InFlightGuard<'a> {
     all: &'a AtomicU64,
     bytes: u64,
-    /// The others, when it came.
+    /// The bytes already in flight when this write arrived.
     pub(crate) before: u64,
 }
 
 impl InFlightBytes {
-    pub(crate) fn count(&self, bytes: usize) -> Counted<'_> {
+    pub(crate) fn count(&self, bytes: usize) -> InFlightGuard<'_> {
         let bytes = bytes as u64;
-        Counted { all: &self.0, bytes, before: self.0.fetch_add(bytes, Ordering::Relaxed) }
+        InFlightGuard { all: &self.0, bytes, before: self.0.fetch_add(bytes, Ordering::Relaxed) }
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.all.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-/// A little more has to be free than the reserve before it counts as whole again, or writes would be
-/// refused and taken in turns.
+/// Whether free space is below the reserve, with hysteresis to prevent flapping.
 fn is_touched(free: u64, reserve: u64, was_touched: bool) -> bool {
     free < reserve.saturating_add(if was_touched { reserve / 4 } else { 0 })
 }
 
-/// The same for the quota.
+/// Whether the quota is reached, with hysteresis.
 fn is_over(held: u64, quota: u64, was_over: bool) -> bool {
-    quota.saturating_sub(if was_over { quota / QUOTA_PART } else { 0 }) <= held
+    quota.saturating_sub(if was_over { quota / QUOTA_HYSTERESIS_DIVISOR } else { 0 }) <= held
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! History that is forgotten by itself, as etcd's `--auto-compaction-mode` and
-//! `--auto-compaction-retention` have it.
+//! Automatic compaction, following etcd's `--auto-compaction-mode` and
+//! `--auto-compaction-retention`.
 //!
-//! Every server notes which revision there was when, and the one that leads compacts: so a new
-//! leader goes on where the former has left off.
+//! Only the leader compacts, but every member samples the revision over time, so a new leader
+//! continues the schedule.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -15,22 +15,22 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// The revision is noted so often between two compactions.
-const NOTES: u32 = 10;
+/// The number of revision samples per compaction interval.
+const SAMPLES: u32 = 10;
 
 /// When to compact, and to which revision.
 #[derive(Debug)]
-struct Plan {
+struct Schedule {
     policy: AutoCompaction,
-    /// Revisions and when they were the newest, the oldest first.
-    notes: VecDeque<(Timestamp, i64)>,
-    /// Not again before.
+    /// Timestamped revisions, oldest first.
+    samples: VecDeque<(Timestamp, i64)>,
+    /// The earliest time of the next compaction.
     due: Option<Timestamp>,
 }
 
-impl Plan {
+impl Schedule {
     fn new(policy: AutoCompaction) -> Self {
-        Self { policy, notes: VecDeque::new(), due: None }
+        Self { policy, samples: VecDeque::new(), due: None }
     }
 
     /// The time between two compactions.
@@ -41,27 +41,27 @@ impl Plan {
         }
     }
 
-    /// The time between two looks.
-    fn pause(&self) -> Duration {
+    /// The time between two polls.
+    fn poll_interval(&self) -> Duration {
         match self.policy {
             AutoCompaction::Periodic(_) => {
-                (self.interval() / NOTES).max(Duration::from_millis(100))
+                (self.interval() / SAMPLES).max(Duration::from_millis(100))
             }
             AutoCompaction::Revision(_) => REVISION_INTERVAL,
         }
     }
 
-    /// Notes the newest revision. The one to compact to, if it is time and that would forget
-    /// something: what is older than `compacted` is forgotten already.
-    fn look(&mut self, now: Timestamp, newest: i64, compacted: i64) -> Option<i64> {
+    /// Samples the current revision. Returns the target revision if a compaction is due and would
+    /// advance past `compacted`.
+    fn poll(&mut self, now: Timestamp, newest: i64, compacted: i64) -> Option<i64> {
         let keep_after = match self.policy {
             AutoCompaction::Periodic(retention) => {
-                self.notes.push_back((now, newest));
-                let is_old = |note: &(Timestamp, i64)| note.0 + retention <= now;
-                while self.notes.get(1).is_some_and(is_old) {
-                    self.notes.pop_front();
+                self.samples.push_back((now, newest));
+                let is_old = |sample: &(Timestamp, i64)| sample.0 + retention <= now;
+                while self.samples.get(1).is_some_and(is_old) {
+                    self.samples.pop_front();
                 }
-                self.notes.front().copied().filter(is_old)?.1
+                self.samples.front().copied().filter(is_old)?.1
             }
             AutoCompaction::Revision(count) => {
                 newest.saturating_sub(i64::try_from(count.get()).unwrap_or(i64::MAX))
@@ -75,15 +75,15 @@ impl Plan {
     }
 }
 
-/// Compacts for as long as the server runs.
+/// Runs automatic compaction until the server stops.
 pub(crate) async fn run(service: Arc<Service>, policy: AutoCompaction) {
-    let mut plan = Plan::new(policy);
-    let mut ticks = time::interval(plan.pause());
+    let mut schedule = Schedule::new(policy);
+    let mut ticks = time::interval(schedule.poll_interval());
     loop {
         ticks.tick().await;
         let Ok(status) = service.raft.status().await else { continue };
         let (newest, compacted) = (service.store.revision(), service.store.compact_revision());
-        let Some(revision) = plan.look(status.now, newest, compacted) else { continue };
+        let Some(revision) = schedule.poll(status.now, newest, compacted) else { continue };
         if status.soft_state.role != Role::Leader {
             continue;
         }
@@ -92,7 +92,7 @@ pub(crate) async fn run(service: Arc<Service>, policy: AutoCompaction) {
             Err(failure) => {
                 let error = failure.0.message();
                 tracing::warn!(revision, error, "the history is not compacted now");
-                plan.due = None;
+                schedule.due = None;
             }
         }
     }
@@ -106,14 +106,14 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// What is compacted to, and when, while each minute brings a revision.
+    /// Returns the minute and target of each compaction, given one new revision per minute.
     fn compactions(policy: AutoCompaction, minutes: u32) -> Vec<(u32, i64)> {
-        let (mut plan, mut compacted) = (Plan::new(policy), -1);
-        let every = u32::try_from(plan.pause().as_secs() / 60).unwrap().max(1);
+        let (mut schedule, mut compacted) = (Schedule::new(policy), -1);
+        let every = u32::try_from(schedule.poll_interval().as_secs() / 60).unwrap().max(1);
         let mut done = Vec::new();
         for minute in (0..minutes).step_by(every as usize) {
             let now = Timestamp(0) + MINUTE * minute;
-            if let Some(revision) = plan.look(now, i64::from(minute) + 1, compacted) {
+            if let Some(revision) = schedule.poll(now, i64::from(minute) + 1, compacted) {
                 compacted = revision;
                 done.push((minute, revision));
             }
@@ -125,7 +125,7 @@ mod tests {
     fn history_is_kept_for_a_time() {
         let half_an_hour = AutoCompaction::Periodic(MINUTE * 30);
         assert_eq!(compactions(half_an_hour, 100), [(30, 1), (60, 31), (90, 61)]);
-        // Of more than an hour each hour is forgotten by itself.
+        // With a retention over one hour, compaction runs hourly.
         let two_hours = AutoCompaction::Periodic(MINUTE * 120);
         assert_eq!(compactions(two_hours, 250), [(120, 1), (180, 61), (240, 121)]);
     }
@@ -138,9 +138,9 @@ mod tests {
 
     #[test]
     fn what_is_forgotten_is_not_forgotten_again() {
-        let mut plan = Plan::new(AutoCompaction::Revision(NonZeroU64::MIN));
-        assert_eq!(plan.look(Timestamp(0), 1, -1), None, "an empty store");
-        assert_eq!(plan.look(Timestamp(0), 9, 8), None);
-        assert_eq!(plan.look(Timestamp(0), 10, 8), Some(9));
+        let mut schedule = Schedule::new(AutoCompaction::Revision(NonZeroU64::MIN));
+        assert_eq!(schedule.poll(Timestamp(0), 1, -1), None, "an empty store");
+        assert_eq!(schedule.poll(Timestamp(0), 9, 8), None);
+        assert_eq!(schedule.poll(Timestamp(0), 10, 8), Some(9));
     }
 }

@@ -26,17 +26,17 @@ use crate::{
 };
 use warnings::{Moment, News, Troubles};
 
-/// How long to wait before something that failed at once is tried again.
+/// The backoff before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a server looks whether its alarms are still true.
+/// The interval between updates of this member's alarms.
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it is looked for what has to be warned of.
+/// The interval between checks for warning conditions.
 const TROUBLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a server looks how much space its disk has.
-/// Whoever writes as fast as a disk can does not get past the reserve in between.
+/// The interval between free space checks. It is short enough that writes at full disk speed cannot
+/// exhaust the reserve in between.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts all background tasks.
@@ -75,7 +75,7 @@ pub(crate) fn essential(
     ]
 }
 
-/// Keeps the alarms of this server true, and the others told.
+/// Updates this member's alarms and announces changes.
 async fn follow_alarms(service: Arc<Service>) {
     let mut disarmed = None;
     loop {
@@ -86,7 +86,7 @@ async fn follow_alarms(service: Arc<Service>) {
         }
         let is_news = service.registry.change_own_alarms(|alarms| {
             alarms.no_space = status.is_storage_full;
-            alarms.conflict = disarmed < status.conflict; // one that is found later comes back
+            alarms.conflict = disarmed < status.conflict; // a later conflict raises it again
         });
         if is_news {
             let alarms = service.registry.own_alarms();
@@ -96,21 +96,21 @@ async fn follow_alarms(service: Arc<Service>) {
     }
 }
 
-/// Keeps it known how much the store can grow, and whether the reserve is touched.
+/// Updates the free space metric and the state of the reserve.
 async fn follow_free_space(service: Arc<Service>, reserve: Arc<Reserve>) {
     let mut ticks = time::interval(SPACE_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let (reserve, held) = (Arc::clone(&reserve), service.store.size_in_use_bytes());
-        // A file system that hangs holds no one up but this.
+        // On a blocking thread, a hung file system stalls only this task.
         if let Ok(Some(free)) = tokio::task::spawn_blocking(move || reserve.look(held)).await {
             service.telemetry.meters.set_free_bytes(free);
         }
     }
 }
 
-/// Warns of what an operator has to look after, and says when it is over.
+/// Logs when a condition that needs operator attention starts or ends.
 async fn warn(service: Arc<Service>) {
     let mut troubles = Troubles::new(service.settings.timing.election_timeout);
     let mut ticks = time::interval(TROUBLE_CHECK_INTERVAL);
@@ -159,7 +159,7 @@ async fn persist_readiness(service: &Service) -> bool {
     false
 }
 
-/// Names and counts the leaders that this server comes to know.
+/// Logs and counts leader changes.
 async fn count_leaders(service: Arc<Service>) {
     let mut soft_state = service.raft.watch();
     let mut last = None;

@@ -1,5 +1,5 @@
-//! Reads the whole store again, about once a day: damage that no client meets is found while other
-//! servers still have the data.
+//! Scrubs the whole store about once a day, to find latent corruption while peers still have intact
+//! data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,32 +12,32 @@ use crate::{
     state::service::Service,
 };
 
-/// What is read at once.
-const PIECE_BYTES: u64 = 1 << 20;
+/// The number of bytes verified per step.
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// How long it takes to read everything, about …
+/// The target duration of a full pass.
 const PASS: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// … unless the store is so large that more than 4 MiB would have to be read in a second.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// Limits scrubbing to 4 MiB/s, so a pass over a very large store takes longer.
+const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// A small store may grow quickly.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Caps the delay, because a small store may grow quickly.
+const DELAY_MAX: Duration = Duration::from_secs(600);
 
-/// How often it is looked whether a damaged store can be fetched anew.
+/// The interval between checks of whether a repair can start.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reads on for as long as the server runs.
+/// Scrubs until the server stops.
 pub(crate) async fn run(service: Arc<Service>) {
     service.readiness.wait_until_ready().await;
     let mut cursor = service.store.scrub_anywhere();
     loop {
         let store = Arc::clone(&service.store);
-        let piece = spawn_blocking(move || {
-            let read = store.scrub(&mut cursor, PIECE_BYTES);
+        let chunk = spawn_blocking(move || {
+            let read = store.scrub(&mut cursor, CHUNK_BYTES);
             (cursor, read)
         });
-        let Ok((next, read)) = piece.await else { return };
+        let Ok((next, read)) = chunk.await else { return };
         cursor = next;
         match read {
             Ok(bytes) => service.telemetry.meters.scrubbed(bytes),
@@ -46,50 +46,50 @@ pub(crate) async fn run(service: Arc<Service>) {
                 report(&service, damage).await;
             }
         }
-        time::sleep(pause(service.store.size_bytes())).await;
+        time::sleep(delay(service.store.size_bytes())).await;
     }
 }
 
-/// The pause after a piece of a store of this size.
-fn pause(store_bytes: u64) -> Duration {
-    let pieces = u32::try_from(store_bytes / PIECE_BYTES).unwrap_or(u32::MAX);
-    (PASS / pieces.max(1)).clamp(PAUSE_MIN, PAUSE_MAX)
+/// The delay between chunks for a store of the given size.
+fn delay(store_bytes: u64) -> Duration {
+    let chunks = u32::try_from(store_bytes / CHUNK_BYTES).unwrap_or(u32::MAX);
+    (PASS / chunks.max(1)).clamp(DELAY_MIN, DELAY_MAX)
 }
 
-/// Where the data of a damaged store is.
+/// Whether the data of a corrupt store can be recovered.
 enum Source {
-    /// In the log, or at the others.
+    /// The log or a peer can supply it now.
     Available,
-    /// At others, who may not be able to give it now.
+    /// Peers have it, but may be unable to supply it now.
     Later,
     Nowhere,
 }
 
-/// Has a damaged store fetched anew, as if a client had met the damage; but no client has, so that
-/// waits for the others, and a server that has nobody goes on with what is intact.
+/// Triggers a repair once the data is recoverable. No client has read the corrupt data, so the
+/// repair can wait for peers, and a server without peers keeps serving the intact data.
 async fn report(service: &Service, damage: Fatal) {
-    let told = with_causes(&damage);
-    let mut is_told = false;
+    let description = with_causes(&damage);
+    let mut is_logged = false;
     loop {
         match source(service).await {
             Some(Source::Available) => {
-                // The server is started anew for it.
+                // This restarts the server with an empty store.
                 service.signals.store_fault.send_replace(Some(damage));
                 return;
             }
             Some(Source::Nowhere) => {
                 tracing::error!(
-                    damage = told,
+                    damage = description,
                     "a part of the store is damaged that nobody has read lately, and no other server \
                      has its data: this server goes on until a client reads it. Save what can be \
                      read, and replace the disk",
                 );
                 return;
             }
-            Some(Source::Later) if !is_told => {
-                is_told = true;
+            Some(Source::Later) if !is_logged => {
+                is_logged = true;
                 tracing::error!(
-                    damage = told,
+                    damage = description,
                     "a part of the store is damaged that nobody has read lately; it is fetched anew \
                      as soon as the others can give it",
                 );
@@ -111,12 +111,12 @@ async fn source(service: &Service) -> Option<Source> {
     if status.membership.is_lone_voter(me.node) {
         return Some(Source::Nowhere);
     }
-    // Servers of one age rot together, and not all may give up their stores at once.
+    // Disks of the same age tend to fail together. Avoid quarantining all stores at once.
     let is_corrupt =
         |alarm: &AlarmMember| alarm.member_id != me.id && alarm.alarm() == AlarmType::Corrupt;
-    let is_in_need = service.registry.alarms().iter().any(is_corrupt);
+    let is_peer_corrupt = service.registry.alarms().iter().any(is_corrupt);
     let has_leader = status.soft_state.leader.is_some();
-    Some(if has_leader && !is_in_need { Source::Available } else { Source::Later })
+    Some(if has_leader && !is_peer_corrupt { Source::Available } else { Source::Later })
 }
 
 #[cfg(test)]
@@ -126,10 +126,10 @@ mod tests {
     #[test]
     fn a_pass_takes_a_day_and_never_much_of_the_disk() {
         let hours = |bytes: u64| {
-            let pass = pause(bytes) * u32::try_from(bytes / PIECE_BYTES).unwrap();
+            let pass = delay(bytes) * u32::try_from(bytes / CHUNK_BYTES).unwrap();
             pass.as_secs() / 3600
         };
         assert_eq!((hours(1 << 30), hours(100 << 30), hours(1 << 40)), (24, 24, 72));
-        assert_eq!((pause(0), pause(u64::MAX)), (PAUSE_MAX, PAUSE_MIN));
+        assert_eq!((delay(0), delay(u64::MAX)), (DELAY_MAX, DELAY_MIN));
     }
 }

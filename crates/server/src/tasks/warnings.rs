@@ -1,34 +1,33 @@
-//! What operators must hear of at the level of warnings: once when it begins, and once when it is
-//! over.
+//! Operator warnings, logged once when a condition starts and once when it ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kontiki::{NodeId, Status, Timestamp};
 
-/// Syncs of a healthy disk take milliseconds.
-const DISK_PATIENCE: Duration = Duration::from_secs(1);
+/// A write pending for longer counts as stalled. A healthy disk syncs in milliseconds.
+const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// What a server has warned of, and is not over.
+/// The active warning conditions.
 #[derive(Debug)]
 pub(crate) struct Troubles {
-    /// How long an election may take, and how long a peer may be silent.
-    patience: Duration,
-    /// Since when there is no leader.
+    /// How long the leader may be missing, or a peer unresponsive, before a warning.
+    timeout: Duration,
+    /// When the leader was first seen to be missing.
     leaderless: Option<Timestamp>,
-    is_lost: bool,
+    is_quorum_lost: bool,
     is_stalled: bool,
-    /// By their names: a member that was removed has none any more.
+    /// Unresponsive peers. Names are cached, because a removed member's name cannot be looked up.
     silent: BTreeMap<NodeId, String>,
 }
 
-/// A server at one moment.
+/// A sample of the Raft status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Moment {
     now: Timestamp,
     has_leader: bool,
-    /// Since when the oldest write waits for the disk.
+    /// The start time of the oldest pending disk write.
     oldest_write: Option<Timestamp>,
-    /// When the newest message was sent that each has answered. Only a leader knows.
+    /// The send time of the latest message that each peer acknowledged. Empty except on the leader.
     peers: Vec<(NodeId, Timestamp)>,
 }
 
@@ -43,51 +42,52 @@ impl From<&Status> for Moment {
     }
 }
 
-/// Something to warn of.
+/// The start or end of a warning condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum News {
     QuorumLost,
     LeaderFound,
     DiskStalled,
-    DiskWrites,
-    PeerSilent(String),
-    PeerAnswers(String),
+    DiskRecovered,
+    PeerUnresponsive(String),
+    PeerRecovered(String),
 }
 
 impl Troubles {
     pub(crate) fn new(election_timeout: Duration) -> Self {
         let (leaderless, silent) = (None, BTreeMap::new());
-        let patience = 3 * election_timeout;
-        Self { patience, leaderless, is_lost: false, is_stalled: false, silent }
+        let timeout = 3 * election_timeout;
+        Self { timeout, leaderless, is_quorum_lost: false, is_stalled: false, silent }
     }
 
-    /// What has begun or ended since the last time.
+    /// Returns the conditions that started or ended since the previous call.
     pub(crate) fn look(&mut self, moment: &Moment, name: impl Fn(NodeId) -> String) -> Vec<News> {
         let mut news = Vec::new();
         let now = moment.now;
         if moment.has_leader {
             self.leaderless = None;
-            if std::mem::take(&mut self.is_lost) {
+            if std::mem::take(&mut self.is_quorum_lost) {
                 news.push(News::LeaderFound);
             }
-        } else if !self.is_lost && self.patience < now - *self.leaderless.get_or_insert(now) {
-            self.is_lost = true;
+        } else if !self.is_quorum_lost && self.timeout < now - *self.leaderless.get_or_insert(now) {
+            self.is_quorum_lost = true;
             news.push(News::QuorumLost);
         }
-        let is_stalled = moment.oldest_write.is_some_and(|at| DISK_PATIENCE < now - at);
+        let is_stalled = moment.oldest_write.is_some_and(|at| DISK_STALL_THRESHOLD < now - at);
         if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
-            news.push(if is_stalled { News::DiskStalled } else { News::DiskWrites });
+            news.push(if is_stalled { News::DiskStalled } else { News::DiskRecovered });
         }
-        // Who leads next says it again.
+        // Drop peers that are no longer tracked. After a leader change, the new leader reports
+        // them.
         self.silent.retain(|id, _| moment.peers.iter().any(|(peer, _)| peer == id));
-        for &(peer, answered) in &moment.peers {
-            let is_silent = self.patience < now - answered;
+        for &(peer, acked_at) in &moment.peers {
+            let is_silent = self.timeout < now - acked_at;
             if !is_silent && let Some(name) = self.silent.remove(&peer) {
-                news.push(News::PeerAnswers(name));
+                news.push(News::PeerRecovered(name));
             } else if is_silent && !self.silent.contains_key(&peer) {
                 let name = name(peer);
                 self.silent.insert(peer, name.clone());
-                news.push(News::PeerSilent(name));
+                news.push(News::PeerUnresponsive(name));
             }
         }
         news
@@ -104,14 +104,14 @@ impl News {
             Self::LeaderFound => tracing::warn!("there is a leader again"),
             Self::DiskStalled => tracing::warn!(
                 "the disk under the log does not write: a write waits for more than \
-                 {DISK_PATIENCE:?}",
+                 {DISK_STALL_THRESHOLD:?}",
             ),
-            Self::DiskWrites => tracing::warn!("the disk under the log writes again"),
-            Self::PeerSilent(name) => tracing::warn!(
+            Self::DiskRecovered => tracing::warn!("the disk under the log writes again"),
+            Self::PeerUnresponsive(name) => tracing::warn!(
                 name,
                 "a member does not answer: it is down, or cannot be reached from here",
             ),
-            Self::PeerAnswers(name) => tracing::warn!(name, "the member answers again"),
+            Self::PeerRecovered(name) => tracing::warn!(name, "the member answers again"),
         }
     }
 }
@@ -124,8 +124,8 @@ mod tests {
         Timestamp(0) + Duration::from_secs(seconds)
     }
 
-    /// What is told of moments, each a second after the other.
-    fn told(moments: &[Moment]) -> Vec<(usize, News)> {
+    /// Returns the warnings for samples taken one second apart.
+    fn warnings(moments: &[Moment]) -> Vec<(usize, News)> {
         let mut troubles = Troubles::new(Duration::from_secs(1));
         let name = |peer: NodeId| peer.to_string();
         let look = |(second, moment): (usize, &Moment)| {
@@ -138,11 +138,11 @@ mod tests {
     #[test]
     fn a_lost_quorum_is_told_once_and_its_end_once() {
         let (led, lost) = (Moment { has_leader: true, ..Moment::default() }, Moment::default());
-        let mut moments = vec![lost.clone(); 3]; // an election is no trouble
+        let mut moments = vec![lost.clone(); 3]; // a normal election causes no warning
         moments.push(led.clone());
         moments.extend(vec![lost; 8]);
         moments.extend([led.clone(), led]);
-        assert_eq!(told(&moments), [(8, News::QuorumLost), (12, News::LeaderFound)]);
+        assert_eq!(warnings(&moments), [(8, News::QuorumLost), (12, News::LeaderFound)]);
     }
 
     #[test]
@@ -152,14 +152,14 @@ mod tests {
         let mut moments = vec![idle.clone()];
         moments.extend(vec![stalled; 12]);
         moments.extend([idle.clone(), idle]);
-        assert_eq!(told(&moments), [(3, News::DiskStalled), (13, News::DiskWrites)]);
+        assert_eq!(warnings(&moments), [(3, News::DiskStalled), (13, News::DiskRecovered)]);
     }
 
     #[test]
     fn a_silent_peer_is_told_once_and_its_end_once() {
-        let leads = |answered: [u64; 2]| Moment {
+        let leads = |acked_at: [u64; 2]| Moment {
             has_leader: true,
-            peers: vec![(NodeId(2), at(answered[0])), (NodeId(3), at(answered[1]))],
+            peers: vec![(NodeId(2), at(acked_at[0])), (NodeId(3), at(acked_at[1]))],
             ..Moment::default()
         };
         let follows = Moment { has_leader: true, ..Moment::default() };
@@ -175,15 +175,15 @@ mod tests {
             leads([106, 108]),
             leads([106, 109]),
             leads([106, 110]),
-            follows, // nothing is known any more, and nothing said
+            follows, // a follower does not track peers
             leads([112, 112]),
         ];
         let (n2, n3) = (NodeId(2).to_string(), NodeId(3).to_string());
         let expected = [
-            (4, News::PeerSilent(n3.clone())),
-            (6, News::PeerAnswers(n3)),
-            (10, News::PeerSilent(n2)),
+            (4, News::PeerUnresponsive(n3.clone())),
+            (6, News::PeerRecovered(n3)),
+            (10, News::PeerUnresponsive(n2)),
         ];
-        assert_eq!(told(&moments), expected);
+        assert_eq!(warnings(&moments), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! What the state machine of this server has done since the start, for its figures.
+//! Counters of the operations that the state machine has applied since startup.
 
 use std::{
     ops::RangeInclusive,
@@ -9,24 +9,24 @@ use std::{
 use kontiki::Index;
 use kontiki_store::{LeaseCommand, Outcome, Response, ResponseOp, StoreCommand, StoreError};
 
-/// The counts. Every server applies the same, so each has them.
+/// Each member counts every command that it applies, regardless of which member proposed it.
 #[derive(Debug)]
 pub(crate) struct ApplyCounts {
     pub(crate) puts: AtomicU64,
     pub(crate) deletions: AtomicU64,
-    /// Of transactions; those that clients ask for alone are counted where they are read.
+    /// Ranges in write transactions. Read-only requests are counted by their handlers.
     pub(crate) ranges: AtomicU64,
     /// Transactions of more than one operation.
     pub(crate) transactions: AtomicU64,
     pub(crate) leases_granted: AtomicU64,
     pub(crate) leases_revoked: AtomicU64,
-    /// Commands of batches that took too long.
+    /// Commands applied in slow batches.
     pub(crate) slow: AtomicU64,
     slow_after: Duration,
-    /// The entries of the last of those batches.
+    /// The index range of the latest slow batch.
     slow_first: AtomicU64,
     slow_last: AtomicU64,
-    /// A snapshot is taking the place of the state.
+    /// Whether a snapshot is being installed.
     pub(crate) is_restoring: AtomicBool,
 }
 
@@ -56,18 +56,18 @@ impl ApplyCounts {
         }
     }
 
-    /// These commands had these answers, after so much time for all of them.
+    /// Records an applied batch, its results and its total duration.
     pub(crate) fn note(
         &self,
         commands: &[(u64, u64, StoreCommand)],
-        answers: &[Result<Outcome, StoreError>],
+        responses: &[Result<Outcome, StoreError>],
         took: Duration,
     ) {
         let mut tally = Tally::default();
-        for ((.., command), answer) in commands.iter().zip(answers) {
-            match (command, answer) {
-                (_, Ok(Outcome::Response(answer))) => tally.add(answer),
-                (_, Ok(Outcome::Unread(answer))) => tally.add(answer.response()),
+        for ((.., command), response) in commands.iter().zip(responses) {
+            match (command, response) {
+                (_, Ok(Outcome::Response(response))) => tally.add(response),
+                (_, Ok(Outcome::Unread(response))) => tally.add(response.response()),
                 (StoreCommand::Lease(command), Ok(_)) => self.note_lease(command),
                 _ => {}
             }
@@ -101,7 +101,7 @@ impl ApplyCounts {
     }
 
     fn note_slow(&self, entries: RangeInclusive<u64>) {
-        // Who looks in between sees a batch that is too small: it is for a log line.
+        // A concurrent reader may see an empty range. This only affects logging.
         self.slow_last.store(0, Ordering::Relaxed);
         self.slow_first.store(*entries.start(), Ordering::Relaxed);
         self.slow_last.store(*entries.end(), Ordering::Relaxed);
@@ -115,27 +115,27 @@ impl ApplyCounts {
 }
 
 impl Tally {
-    fn add(&mut self, answer: &Response) {
-        match answer {
+    fn add(&mut self, response: &Response) {
+        match response {
             Response::Put(_) => self.puts += 1,
             Response::DeleteRange(_) => self.deletions += 1,
-            Response::Txn(answer) => {
-                self.transactions += u64::from(1 < self.add_all(&answer.responses));
+            Response::Txn(response) => {
+                self.transactions += u64::from(1 < self.add_all(&response.responses));
             }
             _ => {}
         }
     }
 
-    /// Returns how many operations there were.
-    fn add_all(&mut self, answers: &[ResponseOp]) -> usize {
+    /// Counts a transaction's operations recursively and returns their number.
+    fn add_all(&mut self, responses: &[ResponseOp]) -> usize {
         let mut count = 0;
-        for answer in answers {
-            let counted = match answer {
+        for response in responses {
+            let counted = match response {
                 ResponseOp::Put(_) => &mut self.puts,
                 ResponseOp::DeleteRange(_) => &mut self.deletions,
                 ResponseOp::Range(_) => &mut self.ranges,
-                ResponseOp::Txn(answer) => {
-                    count += self.add_all(&answer.responses);
+                ResponseOp::Txn(response) => {
+                    count += self.add_all(&response.responses);
                     continue;
                 }
             };

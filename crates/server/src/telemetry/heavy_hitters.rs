@@ -1,21 +1,22 @@
-//! Who asks for the most, in little memory: the space-saving sketch of Metwally, Agrawal and El Abbadi.
+//! Finds the most frequent names in bounded memory, using the Space-Saving algorithm of Metwally,
+//! Agrawal and El Abbadi.
 //!
-//! There are so many places and no more. Who has none takes that of the one who asked for the least, and
-//! his count with it: so whoever really asks for much is found among the first, however many others there
-//! are. What was taken over is not told of.
+//! When the sketch is full, a new name evicts the entry with the lowest count and inherits that
+//! count. Frequent names are therefore retained regardless of how many others occur. Reports
+//! exclude inherited counts.
 
 use std::collections::BTreeMap;
 
-/// Names that are counted at a time. Who asks for more than a hundredth of all has a place for sure.
-const PLACES: usize = 100;
+/// The number of tracked names. Any name with over 1% of all requests is guaranteed an entry.
+const CAPACITY: usize = 100;
 
-/// What somebody has taken, by method.
+/// The aggregate cost of a set of requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) requests: u64,
     pub(crate) request_bytes: u64,
     pub(crate) answer_bytes: u64,
-    /// From the request to the end of the answer.
+    /// The total latency, up to the end of each response.
     pub(crate) microseconds: u64,
 }
 
@@ -37,11 +38,11 @@ impl Load {
     }
 }
 
-/// What is known of one name.
+/// The counters of one name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hitter {
-    /// Taken over from others.
-    floor: u64,
+    /// The count inherited from the evicted entry.
+    inherited: u64,
     requests: u64,
     pub(crate) by_method: BTreeMap<&'static str, Load>,
 }
@@ -54,8 +55,8 @@ impl HeavyHitters {
         let hitter = match self.0.get_mut(name) {
             Some(hitter) => hitter,
             None => {
-                let floor = if self.0.len() < PLACES { 0 } else { self.make_room() };
-                let new = Hitter { floor, ..Hitter::default() };
+                let inherited = if self.0.len() < CAPACITY { 0 } else { self.evict_min() };
+                let new = Hitter { inherited, ..Hitter::default() };
                 self.0.entry(name.to_vec()).or_insert(new)
             }
         };
@@ -63,10 +64,10 @@ impl HeavyHitters {
         hitter.by_method.entry(method).or_default().add(load);
     }
 
-    /// Forgets the one with the least, and returns how much that was.
-    fn make_room(&mut self) -> u64 {
-        let least = self.0.iter().min_by_key(|(_, hitter)| hitter.floor + hitter.requests);
-        let least = least.map(|(name, hitter)| (name.clone(), hitter.floor + hitter.requests));
+    /// Evicts the entry with the lowest count and returns that count.
+    fn evict_min(&mut self) -> u64 {
+        let least = self.0.iter().min_by_key(|(_, hitter)| hitter.inherited + hitter.requests);
+        let least = least.map(|(name, hitter)| (name.clone(), hitter.inherited + hitter.requests));
         let Some((name, count)) = least else { return 0 };
         self.0.remove(&name);
         count
@@ -91,7 +92,7 @@ mod tests {
                 sketch.add(b"busy", "Put", one);
             }
         }
-        assert_eq!(sketch.all().count(), PLACES);
+        assert_eq!(sketch.all().count(), CAPACITY);
         let (_, busy) = sketch.all().find(|(name, _)| *name == b"busy").unwrap();
         assert!((4_000..=5_000).contains(&busy.by_method["Put"].requests), "{busy:?}");
         let others = sketch.all().filter(|(name, _)| *name != b"busy");

@@ -1,8 +1,8 @@
-//! A slow request says in one log line where its time has gone.
+//! Logs slow requests with a latency breakdown.
 //!
-//! What it is made of is known already when the call ends ([`trace`](crate::telemetry::trace)), but for the stages
-//! of replication: those are asked of the node then, and only for a call that is told of. When very many
-//! are slow a few are told of, and the next line says how many were not.
+//! Most timings come from the request's [`trace`](crate::telemetry::trace). Replication timings are
+//! fetched from the Raft node only for requests that are logged. Logging is rate limited, and each
+//! line reports how many were suppressed before it.
 
 use std::{
     fmt,
@@ -22,67 +22,67 @@ use crate::telemetry::{
     trace::{Notes, Subject, Wait},
 };
 
-/// So many lines may come at once …
+/// The burst size of the rate limiter, in lines.
 const BURST: u32 = 10;
 
-/// … and after them one in so much time.
+/// The rate limiter regains one token per interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Calls that last for as long as others make them wait, or as there is work to do.
-const PATIENT: [&str; 6] =
+/// Methods that block or run long by design, and are never logged.
+const LONG_RUNNING: [&str; 6] =
     ["Lock", "Campaign", "Compact", "Defragment", "MemberReplace", "MoveLeader"];
 
-/// When a call is slow, and which of them are told of.
+/// The thresholds and rate limiter of the slow request log.
 #[derive(Debug)]
 pub(crate) struct SlowLog {
-    /// `--warning-unary-request-duration`: for all of it.
+    /// `--warning-unary-request-duration`: the threshold for total latency.
     request: Duration,
-    /// `--warning-apply-duration`: for the state machine, or for reading it.
+    /// `--warning-apply-duration`: the threshold for applying to or reading from the store.
     apply: Duration,
-    lines: Mutex<Lines>,
+    limiter: Mutex<RateLimiter>,
     slow_reads: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Lines {
-    left: u32,
-    /// When the last one was given back.
+struct RateLimiter {
+    tokens: u32,
+    /// The time of the last refill.
     filled_at: Instant,
     left_out: u64,
 }
 
 impl SlowLog {
     pub(crate) fn new(request: Duration, apply: Duration) -> Self {
-        let lines = Lines { left: BURST, filled_at: Instant::now(), left_out: 0 };
-        Self { request, apply, lines: Mutex::new(lines), slow_reads: AtomicU64::new(0) }
+        let limiter = RateLimiter { tokens: BURST, filled_at: Instant::now(), left_out: 0 };
+        Self { request, apply, limiter: Mutex::new(limiter), slow_reads: AtomicU64::new(0) }
     }
 
-    /// Reads that took longer than the state machine may take.
+    /// The number of reads that exceeded the apply threshold.
     pub(crate) fn slow_reads(&self) -> u64 {
         self.slow_reads.load(Ordering::Relaxed)
     }
 
-    /// Whether there may be a line now; if so, how many calls before had none.
+    /// Takes a token if one is available, and returns the number of lines suppressed since the
+    /// last.
     fn admit(&self, now: Instant) -> Option<u64> {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let Lines { left, filled_at, left_out } = &mut *lines;
+        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let RateLimiter { tokens, filled_at, left_out } = &mut *limiter;
         let due = now.saturating_duration_since(*filled_at).as_secs() / INTERVAL.as_secs();
         if 0 < due {
-            *left = left.saturating_add(due.try_into().unwrap_or(u32::MAX)).min(BURST);
+            *tokens = tokens.saturating_add(due.try_into().unwrap_or(u32::MAX)).min(BURST);
             *filled_at = now;
         }
-        if *left == 0 {
+        if *tokens == 0 {
             *left_out += 1;
             return None;
         }
-        *left -= 1;
+        *tokens -= 1;
         Some(std::mem::take(left_out))
     }
 }
 
-/// Looks at a call that has ended, and tells of it if it was slow. `answered` is when its answer was
-/// there.
-pub(crate) fn look(
+/// Logs a finished request if it was slow. `answered` is when its response was ready.
+pub(crate) fn log_if_slow(
     telemetry: &Arc<Telemetry>,
     method: &Arc<Method>,
     [began, answered, ended]: [Instant; 3],
@@ -91,7 +91,10 @@ pub(crate) fn look(
 ) {
     let took = ended - began;
     let log = &telemetry.slow_log;
-    if took < log.request.min(log.apply) || !method.is_unary() || PATIENT.contains(&method.name) {
+    if took < log.request.min(log.apply)
+        || !method.is_unary()
+        || LONG_RUNNING.contains(&method.name)
+    {
         return;
     }
     let is_slow_read = log.apply <= notes.work;
@@ -103,13 +106,13 @@ pub(crate) fn look(
     }
     let Some(left_out) = log.admit(ended) else { return };
     let call = SlowCall { method: Arc::clone(method), began, answered, ended, code, notes };
-    // Without a runtime the process is about to end.
+    // Without a runtime, the process is shutting down.
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(call.tell(Arc::clone(telemetry), left_out));
+        runtime.spawn(call.log(Arc::clone(telemetry), left_out));
     }
 }
 
-/// A call that was slow.
+/// A slow request to be logged.
 struct SlowCall {
     method: Arc<Method>,
     began: Instant,
@@ -119,34 +122,34 @@ struct SlowCall {
     notes: Notes,
 }
 
-/// Where the time of a call can go, in the order in which it does.
+/// The latency of each stage of a request, in chronological order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Stages {
-    /// Until all of the request was there, and it was known who calls.
+    /// Receiving and authenticating the request, plus any unattributed time.
     request: Duration,
-    /// Until the leader took it, and wrote it to its log.
+    /// Waiting for the leader to accept and append the entry.
     queue: Duration,
     disk: Duration,
     quorum: Duration,
     state_machine: Duration,
-    /// Until the client had taken all of the answer.
+    /// Sending the response.
     answer: Duration,
 }
 
 impl SlowCall {
-    async fn tell(self, telemetry: Arc<Telemetry>, left_out: u64) {
+    async fn log(self, telemetry: Arc<Telemetry>, left_out: u64) {
         let entry = self.notes.wait.and_then(|wait| wait.entry);
         let times = match entry {
             Some(entry) => telemetry.node.entry_times(entry).await.unwrap_or_default(),
             None => EntryTimes::default(),
         };
-        let is_disk_late = match (entry, telemetry.node.status().await) {
+        let is_disk_stalled = match (entry, telemetry.node.status().await) {
             (None, Ok(status)) => status
                 .oldest_write
                 .is_some_and(|since| telemetry.election_timeout < status.now - since),
             _ => false,
         };
-        let stages = self.stages(&times, is_disk_late);
+        let stages = self.stages(&times, is_disk_stalled);
         let Notes { client, user, subject, request_bytes, answer_bytes, error, .. } = &self.notes;
         let (key, range_end, lease) = match subject {
             Subject::Keys(key, end) if end.is_empty() => (Some(text(key)), None, None),
@@ -163,14 +166,14 @@ impl SlowCall {
             answer_bytes,
             client = client.map(tracing::field::display),
             user,
-            took = %Short(self.ended - self.began),
+            took = %ShortDuration(self.ended - self.began),
             mostly = stages.longest(),
-            request = %Short(stages.request),
-            queue = %Short(stages.queue),
-            disk = %Short(stages.disk),
-            quorum = %Short(stages.quorum),
-            state_machine = %Short(stages.state_machine),
-            answer = %Short(stages.answer),
+            request = %ShortDuration(stages.request),
+            queue = %ShortDuration(stages.queue),
+            disk = %ShortDuration(stages.disk),
+            quorum = %ShortDuration(stages.quorum),
+            state_machine = %ShortDuration(stages.state_machine),
+            answer = %ShortDuration(stages.answer),
             code = (self.code != Code::Ok).then(|| tracing::field::debug(self.code)),
             error,
             left_out = (0 < left_out).then_some(left_out),
@@ -178,12 +181,13 @@ impl SlowCall {
         );
     }
 
-    /// Where the time has gone. Of a wait that came to nothing only the disk is known to be late.
-    fn stages(&self, times: &EntryTimes, is_disk_late: bool) -> Stages {
+    /// Computes the latency breakdown. A failed wait is attributed to the disk if it is stalled,
+    /// and otherwise to the quorum.
+    fn stages(&self, times: &EntryTimes, is_disk_stalled: bool) -> Stages {
         let mut stages = match self.notes.wait {
             None => Stages::default(),
             Some(wait) if wait.entry.is_some() => replication(&wait, times),
-            Some(wait) if is_disk_late => Stages { disk: wait.took(), ..Stages::default() },
+            Some(wait) if is_disk_stalled => Stages { disk: wait.took(), ..Stages::default() },
             Some(wait) => Stages { quorum: wait.took(), ..Stages::default() },
         };
         stages.state_machine += self.notes.work;
@@ -194,7 +198,7 @@ impl SlowCall {
     }
 }
 
-/// How a wait for an entry was spent. What had happened before it began has taken none of it.
+/// Splits the wait for an entry into stages. Stages that finished before the wait count as zero.
 fn replication(wait: &Wait, times: &EntryTimes) -> Stages {
     let Wait { began, ended, is_write, .. } = *wait;
     let mut last = began;
@@ -211,7 +215,7 @@ fn replication(wait: &Wait, times: &EntryTimes) -> Stages {
         state_machine: until(times.applied),
         ..Stages::default()
     };
-    // A read waits for a quorum to say that its leader leads; a write for its turn to be answered.
+    // The remainder is leadership confirmation for a read, and response queueing for a write.
     let rest = until(Some(ended));
     if is_write {
         stages.queue += rest;
@@ -238,17 +242,17 @@ impl Stages {
     }
 }
 
-/// A key as text. Bytes that are none are escaped.
+/// Formats a key, escaping invalid UTF-8.
 fn text(key: &[u8]) -> String {
     key.utf8_chunks()
         .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
         .collect()
 }
 
-/// A time that is read at a glance: `1.23s`, `45.6ms`.
-struct Short(Duration);
+/// Formats a duration compactly: `1.23s`, `45.6ms`.
+struct ShortDuration(Duration);
 
-impl fmt::Display for Short {
+impl fmt::Display for ShortDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0.as_secs_f64();
         if 1.0 <= seconds {
@@ -302,8 +306,8 @@ mod tests {
     fn when_many_are_slow_a_few_are_told_of() {
         let log = SlowLog::new(ms(300), ms(100));
         let now = Instant::now();
-        let told = (0..1_000).filter(|_| log.admit(now).is_some()).count();
-        assert_eq!(told, 10);
+        let logged = (0..1_000).filter(|_| log.admit(now).is_some()).count();
+        assert_eq!(logged, 10);
         assert_eq!(log.admit(now + INTERVAL + ms(1)), Some(990));
         assert_eq!(log.admit(now + INTERVAL + ms(2)), None);
         let later = now + 100 * INTERVAL;
@@ -314,7 +318,7 @@ mod tests {
     fn a_key_is_text_as_far_as_it_is() {
         assert_eq!(text("/a/é".as_bytes()), "/a/é");
         assert_eq!(text(b"a\xff\x00b"), "a\\xff\0b");
-        assert_eq!(Short(ms(1_234)).to_string(), "1.23s");
-        assert_eq!(Short(Duration::from_micros(45_600)).to_string(), "45.6ms");
+        assert_eq!(ShortDuration(ms(1_234)).to_string(), "1.23s");
+        assert_eq!(ShortDuration(Duration::from_micros(45_600)).to_string(), "45.6ms");
     }
 }

@@ -1,6 +1,6 @@
-//! Which keys, clients and users take the most of this server: what `kontiki top` shows.
+//! Load by key prefix, client and user, for `kontiki top`.
 //!
-//! Some calls are looked at when they end, and counted for many. What is told is of the last seconds.
+//! Finished requests are sampled and weighted. Reports cover the last few seconds.
 
 use std::{
     collections::BTreeMap,
@@ -21,22 +21,22 @@ use crate::{
     },
 };
 
-/// What is told is of the last one to two of these.
+/// The window length. A report covers the current and the previous window.
 const WINDOW: Duration = Duration::from_secs(5);
 
-/// So many calls of each window are all looked at …
-const ALL_MAX: u64 = 1_000;
+/// The number of requests per window that are recorded before sampling starts.
+const SAMPLING_THRESHOLD: u64 = 1_000;
 
-/// … and after them one in so many. A prime, so that clients that take turns are all met.
-const SAMPLE: u64 = 31;
+/// The sampling period. It is prime to avoid aliasing with round-robin clients.
+const SAMPLING_PERIOD: u64 = 31;
 
-/// How many parts of a key are told apart: `/registry/`, `/registry/pods/`, `/registry/pods/default/`.
+/// The number of prefix depths: `/registry/`, `/registry/pods/`, `/registry/pods/default/`.
 const DEPTHS: usize = 3;
 
 /// The load of one server.
 #[derive(Debug)]
 pub(crate) struct Top {
-    /// Calls of the window.
+    /// The number of requests in the current window.
     calls: AtomicU64,
     windows: Mutex<Windows>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Top {
 struct Windows {
     began: Instant,
     current: Window,
-    /// The one before, and how long it was.
+    /// The previous window and its duration.
     last: Option<(Window, Duration)>,
 }
 
@@ -63,7 +63,7 @@ impl Top {
         Self { calls: AtomicU64::new(0), windows: Mutex::new(windows) }
     }
 
-    /// Counts a call that has ended. Most often it looks no further than whether it should.
+    /// Records a finished request if it is sampled.
     pub(crate) fn note(
         &self,
         method: &'static str,
@@ -71,7 +71,7 @@ impl Top {
         (began, ended): (Instant, Instant),
     ) {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
-        let weight = if number < ALL_MAX { 1 } else { SAMPLE };
+        let weight = if number < SAMPLING_THRESHOLD { 1 } else { SAMPLING_PERIOD };
         if !number.is_multiple_of(weight) {
             return;
         }
@@ -84,16 +84,16 @@ impl Top {
             microseconds: took.as_micros().try_into().unwrap_or(u64::MAX),
         };
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        if windows.turn(ended) {
+        if windows.rotate(ended) {
             self.calls.store(0, Ordering::Relaxed);
         }
         windows.current.add(method, notes, load.times(weight));
     }
 
-    /// What has been counted, and over how much time.
+    /// Returns the recent windows and their total duration.
     fn read(&self, now: Instant) -> (Vec<Window>, Duration) {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        if windows.turn(now) {
+        if windows.rotate(now) {
             self.calls.store(0, Ordering::Relaxed);
         }
         let time = now.saturating_duration_since(windows.began);
@@ -105,13 +105,13 @@ impl Top {
 }
 
 impl Windows {
-    /// Begins a new window if it is time.
-    fn turn(&mut self, now: Instant) -> bool {
+    /// Starts a new window if the current one has expired, and returns whether it did.
+    fn rotate(&mut self, now: Instant) -> bool {
         let time = now.saturating_duration_since(self.began);
         let is_due = WINDOW <= time;
         if is_due {
             let ended = mem::take(&mut self.current);
-            // What was long ago is no news.
+            // Discard a stale window.
             self.last = (time < 2 * WINDOW).then_some((ended, time));
             self.began = now;
         }
@@ -145,13 +145,13 @@ impl Window {
     }
 }
 
-/// A client is a machine: each of its connections has another port.
+/// Identifies a client by IP address, because each connection has a different port.
 fn host(client: SocketAddr) -> String {
     client.ip().to_canonical().to_string()
 }
 
-/// Where the first parts of a key end. They end with a `/`; in a key without any, with a `:` or `.`, or
-/// before its first digit, so that what is numbered is together.
+/// The end offset of a key's prefix at each depth. The separator is `/`, falling back to `:` and
+/// then `.`. Without one, the prefix ends before the first digit, which groups numbered keys.
 fn prefixes(key: &[u8]) -> [usize; DEPTHS] {
     let separator =
         [b'/', b':', b'.'].into_iter().find(|it| key.iter().skip(1).any(|byte| byte == it));
@@ -159,7 +159,7 @@ fn prefixes(key: &[u8]) -> [usize; DEPTHS] {
         let name = key.iter().take_while(|byte| !byte.is_ascii_digit()).count();
         return [if name == 0 { key.len() } else { name }; DEPTHS];
     };
-    // One at the beginning ends nothing.
+    // Ignore a leading separator.
     let places = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == separator);
     let mut ends = places.map(|(at, _)| at + 1);
     let mut last = key.len();

@@ -1,9 +1,8 @@
-//! Each call of a client: what it is about, how long it takes, and where the time goes.
+//! Per-request tracing: the subject, latency and wait times of each client RPC.
 //!
-//! A [`Trace`] begins with the head of a request and ends with the last byte of the answer. Whoever
-//! serves the call notes what he knows, and when he waits, through the functions of this module: they
-//! find the trace of the call that they run for, and do nothing when there is none. When it ends it is
-//! counted, and [`slow_log`](crate::telemetry::slow_log) looks whether it has taken too long.
+//! A [`Trace`] lasts from the request headers to the last byte of the response. Handlers annotate
+//! the task-local trace through this module's functions, which record nothing if there is none. A
+//! finished trace is counted and passed to the [`slow_log`].
 
 use std::{
     cell::RefCell,
@@ -20,37 +19,37 @@ use tonic::{Code, Status};
 
 use crate::telemetry::{Telemetry, metrics::Method, slow_log};
 
-/// How much earlier a client may give up than its deadline is over here.
+/// A cancellation this close to the deadline counts as a timeout.
 const DEADLINE_SLACK: Duration = Duration::from_millis(50);
 
-/// A message up to this size is kept for as long as its call, if its key is.
-const KEPT_BYTES_MAX: usize = 4 << 10;
+/// The largest request buffer that a trace keeps alive by referencing its key.
+const RETAINED_BYTES_MAX: usize = 4 << 10;
 
-/// So much is kept of a key that came in a larger one.
+/// Keys from larger requests are copied and truncated to this length.
 const KEY_BYTES_MAX: usize = 512;
 
 tokio::task_local! {
     static CURRENT: RefCell<Slot>;
 }
 
-/// Where a call finds its trace.
+/// The task-local state of a request.
 struct Slot {
     client: SocketAddr,
     trace: Option<Trace>,
 }
 
-/// A call under way.
+/// The trace of an in-flight request.
 pub(crate) struct Trace {
     telemetry: Arc<Telemetry>,
     method: Arc<Method>,
     began: Instant,
     deadline: Option<Instant>,
-    /// When, and how.
+    /// The completion time and status code.
     answered: Option<(Instant, Code)>,
     notes: Notes,
 }
 
-/// What is known of a call.
+/// The attributes recorded for a request.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     pub(crate) client: Option<SocketAddr>,
@@ -58,45 +57,45 @@ pub(crate) struct Notes {
     pub(crate) subject: Subject,
     pub(crate) request_bytes: usize,
     pub(crate) answer_bytes: usize,
-    /// The longest time that it has waited for the cluster.
+    /// The longest wait for a proposal or read barrier.
     pub(crate) wait: Option<Wait>,
-    /// How long it took to read the store beside the network thread, or to do what else is done there.
+    /// Time spent in blocking work, such as store reads.
     pub(crate) work: Duration,
     pub(crate) error: Option<String>,
-    /// It waits since then, or did when its client gave up.
-    pub(crate) under_way: Option<(Instant, What)>,
+    /// The start and kind of the current wait. Remains set if the client cancels.
+    pub(crate) current_wait: Option<(Instant, WaitKind)>,
 }
 
-/// What a call can wait for.
+/// The operation that a request is waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum What {
+pub(crate) enum WaitKind {
     Write,
     Read,
     Work,
 }
 
-/// What a call is about.
+/// The keys or lease that a request accesses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Subject {
     #[default]
     Nothing,
-    /// A key, or the keys up to this end.
+    /// A key and a range end.
     Keys(Bytes, Bytes),
     Lease(i64),
 }
 
-/// A time in which a call waited for the cluster.
+/// One wait for a proposal or read barrier.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wait {
     pub(crate) began: Instant,
     pub(crate) ended: Instant,
-    /// For which entry of the log, if there was an answer.
+    /// The awaited log index, if the wait succeeded.
     pub(crate) entry: Option<Index>,
-    /// Whether that entry is its own.
+    /// Whether this is a proposal rather than a read barrier.
     pub(crate) is_write: bool,
 }
 
-/// Runs a call of this client, which finds its trace by that.
+/// Runs a request with a task-local slot for its trace.
 pub(crate) fn follow<T>(
     client: SocketAddr,
     call: impl Future<Output = T>,
@@ -104,12 +103,12 @@ pub(crate) fn follow<T>(
     CURRENT.scope(RefCell::new(Slot { client, trace: None }), call)
 }
 
-/// The trace of the call, if it has one, for whoever sends the answer.
+/// Takes the current trace, if any, so that the response body can finish it.
 pub(crate) fn take() -> Option<Trace> {
     CURRENT.try_with(|slot| slot.borrow_mut().trace.take()).ok().flatten()
 }
 
-/// A call of this method has come. Its client waits for so long.
+/// Starts a trace for the method at `path`, with the client's `timeout`.
 pub(crate) fn begin(telemetry: &Arc<Telemetry>, path: &str, timeout: Option<Duration>) {
     let Some(method) = telemetry.meters.methods.get(path) else { return };
     method.started();
@@ -133,14 +132,14 @@ fn note(note: impl FnOnce(&mut Trace)) {
     CURRENT.try_with(note).unwrap_or_default();
 }
 
-/// The request is here, and is about this.
+/// Records the subject and size of the request.
 pub(crate) fn received(subject: Subject, bytes: usize) {
     note(|trace| {
         trace.method.received(bytes);
         trace.notes.request_bytes = bytes;
         trace.notes.subject = match subject {
-            // Only a part of the message is wanted any more.
-            Subject::Keys(key, end) if KEPT_BYTES_MAX < bytes => {
+            // Copy the keys so that the large request buffer can be freed.
+            Subject::Keys(key, end) if RETAINED_BYTES_MAX < bytes => {
                 let kept =
                     |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]);
                 Subject::Keys(kept(&key), kept(&end))
@@ -150,12 +149,12 @@ pub(crate) fn received(subject: Subject, bytes: usize) {
     });
 }
 
-/// Who calls was found out.
+/// Records the authenticated user.
 pub(crate) fn user(name: String) {
     note(|trace| trace.notes.user = Some(name));
 }
 
-/// The call has its answer, which is still to be sent.
+/// Records that the response is ready to be sent.
 pub(crate) fn answered() {
     note(|trace| {
         trace.method.sent(1);
@@ -163,7 +162,7 @@ pub(crate) fn answered() {
     });
 }
 
-/// The call is refused, or has failed.
+/// Records that the request was rejected or failed.
 pub(crate) fn failed(status: &Status) {
     note(|trace| {
         trace.notes.error = Some(status.message().to_owned());
@@ -171,14 +170,14 @@ pub(crate) fn failed(status: &Status) {
     });
 }
 
-/// Waits for the cluster: to replicate and apply something, if it `is_write`, or to show that what is
-/// read is current. `entry` finds the place of it in the log. Returns how long it took, too.
+/// Awaits a proposal (`is_write`) or read barrier, and returns its result and duration. `entry`
+/// extracts the log index from the result.
 pub(crate) async fn waiting<T, E>(
     is_write: bool,
     wait: impl Future<Output = Result<T, E>>,
     entry: impl FnOnce(&T) -> Index,
 ) -> (Result<T, E>, Duration) {
-    let began = begin_wait(if is_write { What::Write } else { What::Read });
+    let began = begin_wait(if is_write { WaitKind::Write } else { WaitKind::Read });
     let outcome = wait.await;
     let ended = Instant::now();
     let entry = outcome.as_ref().ok().map(entry);
@@ -187,37 +186,37 @@ pub(crate) async fn waiting<T, E>(
     (outcome, wait.took())
 }
 
-/// Waits for work that is done beside the network thread.
+/// Awaits blocking work and records its duration.
 pub(crate) async fn working<T>(work: impl Future<Output = T>) -> T {
-    let began = begin_wait(What::Work);
+    let began = begin_wait(WaitKind::Work);
     let done = work.await;
     note(|trace| {
         trace.notes.work += began.elapsed();
-        trace.notes.under_way = None;
+        trace.notes.current_wait = None;
     });
     done
 }
 
-fn begin_wait(what: What) -> Instant {
+fn begin_wait(kind: WaitKind) -> Instant {
     let began = Instant::now();
-    note(|trace| trace.notes.under_way = Some((began, what)));
+    note(|trace| trace.notes.current_wait = Some((began, kind)));
     began
 }
 
 impl Notes {
     fn add_wait(&mut self, wait: Wait) {
-        self.under_way = None;
+        self.current_wait = None;
         if self.wait.is_none_or(|longest| longest.took() <= wait.took()) {
             self.wait = Some(wait);
         }
     }
 
-    /// Its client has gone.
-    fn give_up(&mut self, ended: Instant) {
-        match self.under_way {
-            Some((began, What::Work)) => self.work += ended - began,
-            Some((began, what)) => {
-                let is_write = matches!(what, What::Write);
+    /// Accounts for a wait that was interrupted by cancellation.
+    fn cancel_wait(&mut self, ended: Instant) {
+        match self.current_wait {
+            Some((began, WaitKind::Work)) => self.work += ended - began,
+            Some((began, kind)) => {
+                let is_write = matches!(kind, WaitKind::Write);
                 self.add_wait(Wait { began, ended, entry: None, is_write });
             }
             None => {}
@@ -232,7 +231,7 @@ impl Wait {
 }
 
 impl Trace {
-    /// This goes out.
+    /// Records an outgoing frame.
     pub(crate) fn sending(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             self.method.sent_bytes(data.len());
@@ -256,18 +255,18 @@ impl Trace {
 }
 
 impl Drop for Trace {
-    /// One without an answer is counted all the same: its client has gone, or its time was over.
+    /// Finishes the trace. A request without a response counts as cancelled or timed out.
     fn drop(&mut self) {
         if self.answered.is_none() {
-            // A client lets go a little before its time is over as it is counted here.
+            // The client's deadline expires slightly before the server's.
             let is_late = self.deadline.is_some_and(|at| at <= Instant::now() + DEADLINE_SLACK);
             self.end(if is_late { Code::DeadlineExceeded } else { Code::Cancelled });
         }
         let (answered, code) = self.answered.unwrap_or((self.began, Code::Unknown));
         let (began, ended) = (self.began, Instant::now());
         let mut notes = mem::take(&mut self.notes);
-        notes.give_up(ended);
+        notes.cancel_wait(ended);
         self.telemetry.top.note(self.method.name, &notes, (began, ended));
-        slow_log::look(&self.telemetry, &self.method, [began, answered, ended], code, notes);
+        slow_log::log_if_slow(&self.telemetry, &self.method, [began, answered, ended], code, notes);
     }
 }

@@ -1,4 +1,4 @@
-//! Who may do what, method by method. A method without a row fails.
+//! The authorization matrix. Every API method must have a row.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,19 +24,19 @@ use crate::{
     status::Failure,
 };
 
-/// Who is let in with an empty message.
+/// The privilege required to call a method with an empty message.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum For {
+enum Privilege {
     Everybody,
-    /// Any user.
+    /// Any authenticated user.
     Users,
-    /// Who has the role root, or permissions that an empty message cannot be covered by.
+    /// The root role, or key permissions that the test's regular user lacks.
     Root,
 }
 
-use For::{Everybody, Root, Users};
+use Privilege::{Everybody, Root, Users};
 
-const ROWS: &[(&str, &[(&str, For)])] = &[
+const ROWS: &[(&str, &[(&str, Privilege)])] = &[
     (
         "etcdserverpb.Auth",
         &[
@@ -103,7 +103,7 @@ const ROWS: &[(&str, &[(&str, For)])] = &[
             ("Status", Users),
         ],
     ),
-    // What a watcher needs is asked for each watcher: see `watchers_end_with_the_permission`.
+    // Each watcher is authorized separately: see `watchers_end_with_the_permission`.
     ("etcdserverpb.Watch", &[("Watch", Everybody)]),
     (
         "v3electionpb.Election",
@@ -118,16 +118,16 @@ const ROWS: &[(&str, &[(&str, For)])] = &[
     ("v3lockpb.Lock", &[("Lock", Root), ("Unlock", Root)]),
 ];
 
-/// What comes of a call with an empty message. `None`: nothing within a moment.
+/// Calls a method with an empty message. Returns `None` if no response arrives in time.
 async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Result<(), Failure>> {
     let service = &server.service;
     let share = Arc::new(service.budget.share());
     let message = Call::Messages(vec![Bytes::new()]);
     let Some(rpc) = StreamingRpc::from_path(path) else {
         let answer = routes::unary(service, caller, &share, path, message);
-        // `Lock` waits for who campaigned: both are for the empty name here.
-        let patience = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
-        return time::timeout(patience, answer).await.ok().map(|answer| answer.map(drop));
+        // `Lock` blocks behind the earlier `Campaign`, because both use the empty name.
+        let timeout = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
+        return time::timeout(timeout, answer).await.ok().map(|answer| answer.map(drop));
     };
     let (answers, mut answered) = grpc::answers();
     let (service, caller) = (Arc::clone(service), caller.clone());
@@ -153,7 +153,7 @@ async fn add_user(server: &RunningServer, name: &str, roles: &[&str]) -> Caller 
     Caller { common_name: Some(name.into()), ..Caller::default() }
 }
 
-/// A server that asks for users: root, and ann, who has no role.
+/// Starts a server with authentication enabled and two users: root, and ann without roles.
 async fn start(dir: &tempfile::TempDir) -> (RunningServer, Caller, Caller) {
     let config = ServerConfig {
         data_dir: dir.path().to_owned(),
@@ -171,9 +171,9 @@ async fn start(dir: &tempfile::TempDir) -> (RunningServer, Caller, Caller) {
     (server, root, user)
 }
 
-/// Whether a caller may do what is for these.
-fn may(who: For, is_for: For) -> bool {
-    match is_for {
+/// Whether a caller has the required privilege.
+fn is_permitted(who: Privilege, required: Privilege) -> bool {
+    match required {
         Everybody => true,
         Users => who != Everybody,
         Root => who == Root,
@@ -192,11 +192,11 @@ async fn each_method_asks_for_what_it_needs() {
     let own = ["/kontikipb.Cluster/MemberReplace", "/kontikipb.Maintenance/Top"];
     let mut paths = own.map(|path| (path.to_owned(), Root)).to_vec();
     for (service, rows) in ROWS {
-        paths.extend(rows.iter().map(|(name, is_for)| (format!("/{service}/{name}"), *is_for)));
+        paths.extend(rows.iter().map(|(name, required)| (format!("/{service}/{name}"), *required)));
     }
     paths.retain(|(path, _)| !path.ends_with("/AuthDisable"));
-    paths.push(("/etcdserverpb.Auth/AuthDisable".to_owned(), Root)); // ends what is tried here
-    for (path, is_for) in paths {
+    paths.push(("/etcdserverpb.Auth/AuthDisable".to_owned(), Root)); // must run last
+    for (path, required) in paths {
         for (caller, who) in
             [(Caller::default(), Everybody), (user.clone(), Users), (root.clone(), Root)]
         {
@@ -210,13 +210,13 @@ async fn each_method_asks_for_what_it_needs() {
                 _ => None,
             };
             let is_refused = matches!(code, Some(Code::Unauthenticated | Code::PermissionDenied));
-            assert_eq!(!is_refused, may(who, is_for), "{path} by {who:?}: {code:?}");
+            assert_eq!(!is_refused, is_permitted(who, required), "{path} by {who:?}: {code:?}");
         }
     }
     server.shutdown().await.unwrap();
 }
 
-/// What comes back over HTTP within a moment: some paths answer line by line, or wait.
+/// Returns the HTTP response received before a timeout, since some paths stream or block.
 async fn post(server: &RunningServer, token: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(server.client_addresses()[0]).await.unwrap();
     let request = format!(
@@ -228,9 +228,9 @@ async fn post(server: &RunningServer, token: &str, path: &str) -> String {
     let is_short =
         ["/lock/lock", "/election/campaign", "/watch", "/lease/keepalive", "/election/observe"]
             .contains(&path);
-    let patience = if is_short { Duration::from_millis(500) } else { Duration::from_secs(60) };
+    let timeout = if is_short { Duration::from_millis(500) } else { Duration::from_secs(60) };
     let read = async { while 0 < stream.read_buf(&mut answer).await.unwrap() {} };
-    assert!(time::timeout(patience, read).await.is_ok() || is_short, "{path} has not answered");
+    assert!(time::timeout(timeout, read).await.is_ok() || is_short, "{path} has not answered");
     String::from_utf8(answer).unwrap()
 }
 
@@ -248,20 +248,20 @@ async fn each_path_of_the_json_api_asks_for_the_same() {
     for (path, method) in gateway::PATHS.iter().filter(|(path, _)| *path != "/auth/disable") {
         let (service, name) = method.rsplit_once('.').unwrap();
         let rows = ROWS.iter().find(|(known, _)| *known == service).unwrap().1;
-        let is_for = rows.iter().find(|(known, _)| *known == name).unwrap().1;
+        let required = rows.iter().find(|(known, _)| *known == name).unwrap().1;
         for (token, who) in &tokens {
             let answer = post(&server, token, path).await;
-            // A user who is to be added has no name here either.
+            // `UserAdd` also returns this error for an empty request.
             let is_unknown = *who == Everybody && answer.contains("user name is empty");
             let refusals = ["permission denied", "invalid auth token"];
             let is_refused = is_unknown || refusals.iter().any(|refusal| answer.contains(refusal));
-            assert_eq!(!is_refused, may(*who, is_for), "{path} by {who:?}: {answer}");
+            assert_eq!(!is_refused, is_permitted(*who, required), "{path} by {who:?}: {answer}");
         }
     }
     server.shutdown().await.unwrap();
 }
 
-/// Two advisories of 2026 were about what stands deeper in a request, or means more than it says.
+/// Covers nested operations and implicit accesses, the subjects of two security advisories in 2026.
 #[test]
 fn all_that_a_transaction_touches_is_asked_for() {
     let put = |key: &'static str| pb::RequestOp {

@@ -73,7 +73,7 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     sample(out, "kontiki_build_info", concat!("version=\"", env!("CARGO_PKG_VERSION"), "\""), 1)
 }
 
-/// Who keeps the level low is a member whose own is as low, or that has none here.
+/// Writes the feature levels. A member with the lowest level, or no sample, holds the cluster back.
 fn write_levels(service: &Service, out: &mut String) -> fmt::Result {
     let (level, members) = service.registry.levels();
     gauge(out, "kontiki_feature_level", "What all members of the cluster know.", level)?;
@@ -107,7 +107,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let store = &service.store;
     let what = "Total size of the underlying database physically allocated in bytes.";
     gauge(out, "etcd_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    // As it was called until etcd 3.4, and is in many a dashboard.
+    // The name used until etcd 3.4, which many dashboards still query.
     gauge(out, "etcd_debugging_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
     let what = "What the database can grow to: its size and the free space of its disk.";
     gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;

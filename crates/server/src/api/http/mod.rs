@@ -1,8 +1,7 @@
-//! What is answered to HTTP that is not gRPC, on the same port: health, metrics, version.
+//! The plain HTTP endpoints on the client port: health, metrics and version.
 //!
-//! Paths, bodies and status codes are etcd's, for load balancers, kubelets and Prometheus to be
-//! at home. HTTP/1.1 and HTTP/2 are told apart by how a connection begins, gRPC from the rest
-//! by its content type.
+//! Paths, bodies and status codes match etcd's, for compatibility with load balancers, kubelets and
+//! Prometheus. HTTP/2 is detected by the connection preface, and gRPC by the content type.
 
 pub(crate) mod gateway;
 mod metrics;
@@ -29,19 +28,19 @@ use crate::{
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
-/// What a web page may send, as in etcd.
-const PAGE_HEADERS: &str = "accept, content-type, authorization";
-const PAGE_METHODS: &str = "POST, GET, OPTIONS, PUT, DELETE";
+/// The request headers allowed by CORS, as in etcd.
+const CORS_HEADERS: &str = "accept, content-type, authorization";
+const CORS_METHODS: &str = "POST, GET, OPTIONS, PUT, DELETE";
 
 /// How long all checks of one probe may take together. The kubelet waits one second by default.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Answers one request.
+/// Serves one request.
 pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Response {
     let path = request.uri().path().to_owned();
     let query = Query(request.uri().query().unwrap_or_default());
     let mut answer = match path.as_str() {
-        // A browser asks first whether it may ask. As in etcd, for any path.
+        // CORS preflight. As in etcd, it succeeds for any path.
         _ if *request.method() == Method::OPTIONS => text(StatusCode::OK, ""),
         _ if !is_known(&path) => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         _ if *request.method() != Method::GET => {
@@ -61,12 +60,12 @@ pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Re
         ),
         path => checks(service, path, &query).await,
     };
-    let_read(&mut answer, HeaderValue::from_static("*")); // as in etcd, on every answer
+    let_read(&mut answer, HeaderValue::from_static("*")); // on every response, as in etcd
     answer
 }
 
-/// Refuses a request for a host that is not on the list. A web page that gives its own name to this
-/// machine's address (DNS rebinding) would get past the check of its origin.
+/// Rejects hosts that are not in `--host-whitelist`. This prevents DNS rebinding from bypassing the
+/// origin check.
 pub(crate) fn check_host(allowed: &[String], request: &grpc::Request) -> Option<Response> {
     let (named, host) = (request.uri().host(), request.headers().get(HOST));
     let host = named.or_else(|| host.and_then(|host| host.to_str().ok())).unwrap_or_default();
@@ -78,13 +77,13 @@ pub(crate) fn check_host(allowed: &[String], request: &grpc::Request) -> Option<
     Some(text(StatusCode::MISDIRECTED_REQUEST, body))
 }
 
-/// The answer where only gRPC is spoken.
+/// The response to plain HTTP on a gRPC-only port.
 pub(crate) fn elsewhere() -> Response {
     text(StatusCode::NOT_FOUND, "HTTP is answered at --listen-client-http-urls\n")
 }
 
 fn is_allowed(allowed: &[String], host: &str) -> bool {
-    // An IPv6 address has colons of its own, and brackets.
+    // IPv6 literals contain colons and are enclosed in brackets.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -94,11 +93,11 @@ fn is_allowed(allowed: &[String], host: &str) -> bool {
         || allowed.iter().any(|it| it == "*" || it.eq_ignore_ascii_case(name) || it == bare)
 }
 
-/// Lets the web pages of an origin read an answer.
+/// Adds the CORS headers that allow `origin` to read the response.
 pub(crate) fn let_read(answer: &mut Response, origin: HeaderValue) {
     let headers = [
-        ("access-control-allow-headers", HeaderValue::from_static(PAGE_HEADERS)),
-        ("access-control-allow-methods", HeaderValue::from_static(PAGE_METHODS)),
+        ("access-control-allow-headers", HeaderValue::from_static(CORS_HEADERS)),
+        ("access-control-allow-methods", HeaderValue::from_static(CORS_METHODS)),
         ("access-control-allow-origin", origin),
     ];
     for (name, value) in headers {
@@ -117,11 +116,11 @@ fn is_known(path: &str) -> bool {
         || is_check("/readyz", READY)
 }
 
-/// The part of a URL after its question mark.
+/// A URL query string.
 struct Query<'a>(&'a str);
 
 impl Query<'_> {
-    /// All values of `name`. None of those that are asked for needs an escape.
+    /// All values of `name`. No supported parameter needs percent-decoding.
     fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
@@ -132,9 +131,12 @@ impl Query<'_> {
     }
 }
 
-/// `GET /health`: whether this server can serve, or with `serializable=true` whether it could by
-/// itself. Its own alarms make it unhealthy, unless `exclude` names them; those of the others do
-/// not, unlike in etcd, for it serves on; nor does a conflict about the state, which all have.
+/// `GET /health`: whether this server can serve linearizable reads, or local reads with
+/// `serializable=true`.
+///
+/// Its own alarms fail the check unless listed in `exclude`. Unlike in etcd, other members' alarms
+/// do not, because this server keeps serving. Neither does a state conflict, which affects all
+/// members.
 async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     let is_local = query.all("serializable").any(|value| value == "true");
     let mut own = Alarms { conflict: false, ..service.registry.own_alarms() };
@@ -161,7 +163,7 @@ async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     }
 }
 
-/// Whether a key can be read: any key. Whoever probes waits for an answer, and not for a leader.
+/// Probes by reading an arbitrary key. A linearizable probe fails immediately without a leader.
 async fn read(service: &Arc<Service>, is_local: bool, deadline: Instant) -> Result<(), String> {
     if !is_local && service.soft_state().leader.is_none() {
         return Err(Refusal::NoLeader.message().to_owned());
@@ -171,22 +173,25 @@ async fn read(service: &Arc<Service>, is_local: bool, deadline: Instant) -> Resu
 }
 
 async fn read_now(service: &Arc<Service>, is_local: bool) -> Result<(), String> {
-    let told = |Failure(status)| status.message().to_owned();
+    let to_message = |Failure(status)| status.message().to_owned();
     if !is_local {
-        service.readiness.check().map_err(told)?;
-        service.read_barrier().await.map_err(told)?;
+        service.readiness.check().map_err(to_message)?;
+        service.read_barrier().await.map_err(to_message)?;
     }
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     if let Some(answer) = service.store.try_get(&request) {
-        return service.report_corruption(answer).map(drop).map_err(|error| told(error.into()));
+        return service
+            .report_corruption(answer)
+            .map(drop)
+            .map_err(|error| to_message(error.into()));
     }
     let read = move |service: &Service, _: &dyn Fn() -> bool| {
         service.report_corruption(service.store.range(&request)).map(drop).map_err(Failure::from)
     };
-    service.run_blocking(read).await.map_err(told)
+    service.run_blocking(read).await.map_err(to_message)
 }
 
-/// One thing that `/livez` or `/readyz` looks at, by its name.
+/// A named check of `/livez` or `/readyz`.
 #[derive(Clone, Copy)]
 struct Check(&'static str);
 
@@ -229,7 +234,7 @@ impl Check {
     }
 }
 
-/// `GET /livez`, `GET /readyz`, and each of their checks by itself.
+/// `GET /livez`, `GET /readyz` and their per-check subpaths.
 async fn checks(service: &Arc<Service>, path: &str, query: &Query<'_>) -> Response {
     let (name, one) = match path.split_at(1).1.split_once('/') {
         Some((name, one)) => (name, Some(one)),

@@ -1,5 +1,5 @@
-//! What the library reports, under etcd's names: peers have the ids that clients know, and what is of
-//! another node in this process is left out.
+//! Exports the library's metrics under etcd's names. Node IDs are mapped to member IDs, and series
+//! from other nodes in this process are omitted.
 
 use std::fmt;
 
@@ -10,11 +10,11 @@ use crate::{
     telemetry::metrics::recorder::{Labels, Recorder},
 };
 
-/// Our name, etcd's, and what etcd says of it.
+/// The library's metric name, etcd's name and etcd's help text.
 type Name = (&'static str, &'static str, &'static str);
 
-/// Without a label.
-const OWN: [Name; 2] = [
+/// Metrics without labels.
+const LOCAL: [Name; 2] = [
     (
         "kontiki_log_sync_seconds",
         "etcd_disk_wal_fsync_duration_seconds",
@@ -27,8 +27,8 @@ const OWN: [Name; 2] = [
     ),
 ];
 
-/// With a label that names the peer.
-const OF_PEERS: [(Name, &str); 4] = [
+/// Metrics labeled with the peer.
+const PER_PEER: [(Name, &str); 4] = [
     (
         (
             "kontiki_peer_round_trip_seconds",
@@ -63,8 +63,8 @@ const OF_PEERS: [(Name, &str); 4] = [
     ),
 ];
 
-/// With labels that name this server and the peer.
-const OF_PAIRS: [Name; 2] = [
+/// Metrics labeled with the local member and the peer.
+const PER_PAIR: [Name; 2] = [
     (
         "kontiki_peer_is_connected",
         "etcd_network_active_peers",
@@ -77,7 +77,7 @@ const OF_PAIRS: [Name; 2] = [
     ),
 ];
 
-/// Snapshots, by what has become of them.
+/// Snapshot metrics, by outcome.
 const SNAPSHOTS: [(&str, Name, &str); 3] = [
     (
         "sent",
@@ -122,13 +122,13 @@ pub(super) fn write(
         (is_own(labels) && id != 0).then(|| format!("{id:x}"))
     };
     let named = |name: &str, id: String| vec![(name.to_owned(), id)];
-    for name in OWN {
+    for name in LOCAL {
         recorder.write_as(out, name, |labels| is_own(labels).then(Vec::new))?;
     }
-    for (name, label) in OF_PEERS {
+    for (name, label) in PER_PEER {
         recorder.write_as(out, name, |labels| Some(named(label, peer(labels)?)))?;
     }
-    for name in OF_PAIRS {
+    for name in PER_PAIR {
         recorder.write_as(out, name, |labels| {
             let mut pair = named("Local", format!("{:x}", me.id));
             pair.extend(named("Remote", peer(labels)?));
@@ -137,8 +137,8 @@ pub(super) fn write(
     }
     for (what, name, label) in SNAPSHOTS {
         recorder.write_as(out, name, |labels| {
-            let is_it = find(labels, "what") == Some(what);
-            Some(named(label, peer(labels).filter(|_| is_it)?))
+            let is_match = find(labels, "what") == Some(what);
+            Some(named(label, peer(labels).filter(|_| is_match)?))
         })?;
     }
     Ok(())

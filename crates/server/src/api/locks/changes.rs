@@ -1,4 +1,4 @@
-//! The server's own watch on the keys of a lock or an election.
+//! An internal watch on the keys of a lock or an election.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,13 +8,13 @@ use tokio::sync::Notify;
 
 use crate::{api::access::queue_range, state::service::Service, status::Failure};
 
-/// How many bytes of events are taken at a time.
+/// The maximum size of a batch of events.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// [`Change::Quiet`] comes after this long without an event.
+/// The idle time after which [`Change::Quiet`] is returned.
 const QUIET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Watches the keys below a name.
+/// Watches the keys under a name.
 pub(super) struct Changes {
     service: Arc<Service>,
     name: Bytes,
@@ -25,14 +25,14 @@ pub(super) struct Changes {
 pub(super) enum Change {
     /// The next events, in order.
     Events(Vec<Arc<WatchEvent>>),
-    /// Events were compacted before they were read. The watch goes on from the current revision.
+    /// Events were compacted before they were read. The watch resumes at the current revision.
     Gap,
-    /// Nothing has happened for a while, or this server is cut off.
+    /// There were no recent events, possibly because this server is partitioned.
     Quiet,
 }
 
 impl Changes {
-    /// Begins at the current revision.
+    /// Starts watching at the current revision.
     pub(super) async fn below(service: &Arc<Service>, name: &Bytes) -> Result<Self, Failure> {
         let notify = Arc::new(Notify::new());
         let woken = Arc::clone(&notify);
@@ -67,7 +67,7 @@ impl Changes {
         }
     }
 
-    /// Reads on in the history: the caller was slow, or a snapshot was installed.
+    /// Reads missed events from history, after the caller lagged or a snapshot was installed.
     async fn catch_up(&mut self, watcher: WatcherId) -> Result<Change, Failure> {
         let read = move |service: &Service, _: &dyn Fn() -> bool| {
             Ok(service.report_corruption(service.store.read_missed(watcher, BATCH_BYTES)))

@@ -102,7 +102,7 @@ fn leader_response(service: &Service, kv: KeyValue) -> election::LeaderResponse 
     election::LeaderResponse { header, kv: Some(to_wire::key_value(kv)) }
 }
 
-/// `Election.Observe`: who leads, and whoever does next.
+/// `Election.Observe`: streams the current leader and each subsequent one.
 pub(crate) async fn observe(
     service: Arc<Service>,
     caller: Caller,
@@ -166,12 +166,12 @@ struct Observer<'a> {
     service: &'a Service,
     permit: &'a Permit,
     responses: &'a ResponseSender,
-    /// The revision of the last value that it was sent.
+    /// The revision of the last value sent.
     sent_revision: i64,
 }
 
 impl Observer<'_> {
-    /// Sends a leader's value and each that it proclaims, until another may lead.
+    /// Sends a leader's current and proclaimed values until leadership may have changed.
     async fn follow(&mut self, leader: &KeyValue, changes: &mut Changes) -> Result<(), Failure> {
         if leader.mod_revision != self.sent_revision {
             self.send(leader).await?;
@@ -191,7 +191,7 @@ impl Observer<'_> {
                     }
                 }
                 Change::Gap => return Ok(()),
-                // Fails on a server that is cut off, so that the client asks another.
+                // Fails on a partitioned server, so that the client fails over.
                 Change::Quiet => self.service.read_barrier().await?,
             }
         }
@@ -201,7 +201,7 @@ impl Observer<'_> {
         self.permit.recheck(self.service)?;
         self.sent_revision = kv.mod_revision;
         let frame = grpc::encode_answer(&leader_response(self.service, kv.clone()))?;
-        // `observe` ends by itself when the client has gone.
+        // `observe` detects a disconnected client.
         drop(self.responses.send(Ok(frame)).await);
         Ok(())
     }

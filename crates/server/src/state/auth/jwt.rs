@@ -1,9 +1,9 @@
-//! Tokens as JWT (RFC 7519), signed with keys that the operator gives: another program that has the
-//! private key issues tokens, and one with the public key checks them.
+//! JWT authentication (RFC 7519) with operator-supplied keys. External programs can issue tokens
+//! with the private key and verify them with the public key.
 //!
-//! The claims are etcd's: `username`, `revision` (of users and roles, when the token was issued) and
-//! `exp`. etcd refuses a token after any change of users or roles. Here permissions are looked up at
-//! each call, so only a token from before the last change of its user's password is refused.
+//! The claims are etcd's: `username`, `revision` (the auth revision at issuance) and `exp`. etcd
+//! rejects a token after any change to users or roles. Kontiki checks permissions on every request,
+//! so only changing the password or deleting the user invalidates a token early.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,7 @@ use crate::{
     status::{self, Failure, Refusal},
 };
 
-/// The clocks of whoever issues a token and of this server may be this far apart.
+/// The tolerated clock skew between the issuer and this server.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Above this many cached tokens, those that have expired are removed.
@@ -34,7 +34,7 @@ const CACHED_MIN: usize = 1_000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Claims {
     username: String,
-    /// Other programs that issue tokens may write it as a fraction, as Go does.
+    /// External issuers may encode this as a float, as Go does.
     #[serde(deserialize_with = "whole")]
     revision: u64,
     exp: u64,
@@ -54,13 +54,13 @@ fn whole<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     f64::deserialize(from).map(|number| number as u64)
 }
 
-/// The keys, and what they have checked.
+/// The signing and verification keys, and a cache of verified tokens.
 pub(crate) struct JwtTokens {
     algorithm: Algorithm,
     signs: Option<EncodingKey>,
     checks: DecodingKey,
     ttl: Duration,
-    /// A signature takes 50 µs and more to check, so each token is checked once.
+    /// Cached because verifying a signature takes at least 50 µs.
     checked: Mutex<HashMap<String, Claims>>,
 }
 
@@ -117,7 +117,7 @@ impl JwtTokens {
         Ok(tokens)
     }
 
-    /// Refuses a private key that belongs to another public key: no token would ever be accepted.
+    /// Rejects a mismatched key pair, whose tokens would never verify.
     fn check_pair(&self) -> Result<(), ConfigError> {
         if self.signs.is_none() {
             return Ok(());
@@ -135,7 +135,7 @@ impl JwtTokens {
 
     fn decode(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
-        validation.validate_aud = false; // whom else a token is for does not matter
+        validation.validate_aud = false; // any audience is accepted
         validation.validate_exp = false; // checked on every use, together with `nbf`
         Some(jsonwebtoken::decode(token, &self.checks, &validation).ok()?.claims)
     }

@@ -1,5 +1,5 @@
-//! The signatures of JWT, made and checked by ring, which TLS uses as well. The backends that
-//! `jsonwebtoken` brings along would add a second cryptographic library to the program.
+//! A `jsonwebtoken` crypto provider backed by ring, which TLS already uses. The built-in providers
+//! would add a second cryptography library.
 
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, EncodingKey,
@@ -19,13 +19,13 @@ static RING: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(), // only for JWK, which are not used
 };
 
-/// Has `jsonwebtoken` use ring in this process.
+/// Installs ring as the process-wide provider.
 pub(super) fn install() {
-    // It is refused if another server of this process has done so already.
+    // Fails harmlessly if a provider is already installed.
     let _installed = RING.install_default();
 }
 
-/// A private key and how it signs.
+/// A signing key and its algorithm.
 enum PrivateKey {
     Hmac(hmac::Key),
     Rsa(RsaKeyPair, &'static dyn signature::RsaEncoding),
@@ -102,7 +102,7 @@ impl JwtSigner for RingSigner {
     }
 }
 
-/// A public key or a shared secret, and how it checks.
+/// A verification key or shared secret, and its algorithm.
 enum PublicKey {
     Hmac(hmac::Key),
     Other(UnparsedPublicKey<Vec<u8>>),

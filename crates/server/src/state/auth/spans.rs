@@ -1,15 +1,15 @@
-//! Sets of keys, as ranges that do not touch.
+//! Key sets represented as disjoint ranges.
 
 use bytes::Bytes;
 
-/// From a key, included, to another, excluded; `None` is the end of all keys.
+/// A half-open key range. An end of `None` is unbounded.
 type Span = (Bytes, Option<Bytes>);
 
-/// Sorted, and none touches the next.
+/// Sorted ranges that are neither overlapping nor adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Spans(Vec<Span>);
 
-/// What a key and a range end of etcd's API mean. `None` if that is no key at all.
+/// Converts etcd's key and range end to a span. Returns `None` for an empty range.
 pub(crate) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span> {
     match &range_end[..] {
         [] => Some((key.clone(), Some([&key[..], &[0]].concat().into()))),
@@ -45,7 +45,7 @@ impl Spans {
         Self(merged)
     }
 
-    /// Whether all of a range is in here.
+    /// Whether the set contains the entire range.
     pub(crate) fn cover(&self, key: &Bytes, range_end: &Bytes) -> bool {
         let Some((start, end)) = span(key, range_end) else { return false };
         let holds =

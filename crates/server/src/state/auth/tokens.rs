@@ -1,8 +1,8 @@
-//! Tokens: what a client shows with each call, after it has shown its password once.
+//! Authentication tokens, which clients obtain with a password and send with each request.
 //!
-//! A simple token names its user and says when it was given, signed with the secret of the cluster and with the
-//! password as it is stored. So any server can check it, nothing about it is replicated, and it ends
-//! with the password. It lives on for as long as it is used at this server.
+//! A simple token contains the user name and issue time. Its HMAC is keyed with the cluster secret
+//! and also covers the password hash. Any member can therefore verify it without replication, and a
+//! password change invalidates it. Each use extends its lifetime on the member that receives it.
 
 use std::{
     collections::HashMap,
@@ -19,23 +19,23 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-/// etcd's `--auth-token-ttl`.
+/// etcd's default `--auth-token-ttl`.
 const TTL: Duration = Duration::from_secs(300);
 
-/// Clocks of servers may be this far apart.
+/// The tolerated clock skew between members.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
-/// Tokens that are remembered are looked through when there are more, for those that have ended.
+/// Above this many tracked tokens, expired ones are removed.
 const REMEMBERED_MIN: usize = 1_000;
 
-/// Issues tokens and checks them, as `--auth-token` says.
+/// The token provider selected by `--auth-token`.
 pub(crate) enum Tokens {
     Simple(SimpleTokens),
     Jwt(Box<JwtTokens>),
 }
 
 impl Tokens {
-    /// Reads the keys, if there are any.
+    /// Creates the provider, loading the JWT keys if configured.
     pub(crate) fn new(options: &ServerOptions) -> Result<Self, ConfigError> {
         Ok(match &options.jwt {
             Some(jwt) => Self::Jwt(Box::new(JwtTokens::new(jwt)?)),
@@ -43,7 +43,7 @@ impl Tokens {
         })
     }
 
-    /// A token for a user who exists.
+    /// Issues a token for an existing user.
     pub(crate) fn issue(
         &self,
         env: &Env,
@@ -56,7 +56,7 @@ impl Tokens {
         }
     }
 
-    /// Whose token it is.
+    /// Verifies a token and returns its user.
     pub(crate) fn verify(
         &self,
         env: &Env,
@@ -72,10 +72,10 @@ impl Tokens {
     }
 }
 
-/// Tokens that are signed with the secret of the cluster, and which of them are in use here.
+/// Verifies simple tokens and tracks their use on this member.
 pub(crate) struct SimpleTokens {
     ttl: Duration,
-    /// When each was used last.
+    /// The time of each token's last use.
     used: Mutex<HashMap<String, Duration>>,
 }
 
@@ -102,7 +102,7 @@ impl SimpleTokens {
         let issued = u64::from_str_radix(issued, 16).ok()?;
         state.user(&user)?;
         if state.table.secret.is_empty() {
-            return None; // of a backup: whoever asks for a token first has one made
+            return None; // restored from a backup: the first login generates the secret
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, &state.table.secret);
         hmac::verify(&key, &signed(state, &user, issued), &unhex(signature)?).ok()?;

@@ -1,4 +1,4 @@
-//! Calls of clients, by method, under the names of go-grpc's metrics, which etcd has.
+//! Per-method RPC metrics, with the go-grpc metric names that etcd uses.
 
 use std::{
     array,
@@ -36,7 +36,7 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Methods that are no single question with a single answer.
+/// The streaming methods and their `grpc_type` labels.
 const STREAMS: [(&str, &str); 5] = [
     ("Watch", "bidi_stream"),
     ("LeaseKeepAlive", "bidi_stream"),
@@ -45,7 +45,7 @@ const STREAMS: [(&str, &str); 5] = [
     ("Observe", "server_stream"),
 ];
 
-/// Whose time tells how fast this server is: reads and writes of keys. Others wait for something.
+/// The methods whose latency reflects server performance. Others may block by design.
 const TIMED: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
@@ -53,14 +53,14 @@ const TIMED: [&str; 4] = [
     "/etcdserverpb.KV/DeleteRange",
 ];
 
-/// What stands before each message of a stream.
+/// The size of the gRPC length prefix.
 const FRAME_HEADER_BYTES: u64 = 5;
 
-/// All methods of the API, by path. A client cannot make new ones.
+/// The metrics of each API method, by path. The set is fixed, which bounds label cardinality.
 #[derive(Debug)]
 pub(crate) struct Methods(BTreeMap<String, Arc<Method>>);
 
-/// What is counted of the calls of one method.
+/// The metrics of one method.
 #[derive(Debug)]
 pub(crate) struct Method {
     service: &'static str,
@@ -80,7 +80,7 @@ struct Messages {
 }
 
 impl Methods {
-    /// Those of `api`: `(service, [method, …])`.
+    /// Registers the methods of `api`, given as `(service, [method, …])`.
     pub(super) fn new(api: &[(&'static str, &[&'static str])]) -> Self {
         let methods = api.iter().flat_map(|&(service, methods)| {
             methods.iter().map(move |&name| {
@@ -105,8 +105,8 @@ impl Methods {
         self.0.get(path).cloned()
     }
 
-    /// Calls that were begun, but for those of who looks after the server; reads and writes of keys
-    /// that were answered, and their time together.
+    /// Returns the number of started RPCs, excluding `Maintenance`, followed by the count and total
+    /// latency of completed [`TIMED`] RPCs.
     pub(crate) fn answered(&self) -> (u64, u64, Duration) {
         let of_clients = self.0.values().filter(|it| it.service != "etcdserverpb.Maintenance");
         let begun = of_clients.map(|method| read(&method.started)).sum();
@@ -117,8 +117,8 @@ impl Methods {
         (begun, count, time)
     }
 
-    /// All there are, as etcd does: what begins with its first use has no rate when it matters. But for
-    /// the histograms, which would be most of the page.
+    /// Writes all counters, including zeros, as etcd does, so that `rate()` sees the first
+    /// increment. Omits empty histograms, which would dominate the output.
     pub(super) fn write(&self, out: &mut String) -> fmt::Result {
         let methods = || self.0.values();
         let name = "grpc_server_started_total";
@@ -157,7 +157,7 @@ impl Methods {
         let bytes: u64 = methods().map(|method| read(&method.received.bytes)).sum();
         counter(out, name, "The total number of bytes received from grpc clients.", bytes)?;
         let name = "etcd_network_client_grpc_sent_bytes_total";
-        let bytes: u64 = methods().map(|method| method.sent.net_bytes()).sum();
+        let bytes: u64 = methods().map(|method| method.sent.payload_bytes()).sum();
         counter(out, name, "The total number of bytes sent to grpc clients.", bytes)
     }
 }
@@ -176,35 +176,35 @@ impl Method {
         self.started.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A call has ended.
+    /// Records a completed RPC.
     pub(crate) fn handled(&self, code: Code, took: Duration) {
-        let place = usize::try_from(i32::from(code)).unwrap_or_default();
-        if let Some(count) = self.handled.get(place) {
+        let index = usize::try_from(i32::from(code)).unwrap_or_default();
+        if let Some(count) = self.handled.get(index) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         self.times.record(took);
     }
 
-    /// A message has come, of so many bytes.
+    /// Records a received message and its size.
     pub(crate) fn received(&self, bytes: usize) {
         self.received.count.fetch_add(1, Ordering::Relaxed);
         self.received.bytes.fetch_add(bytes.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// So many messages go out.
+    /// Counts sent messages.
     pub(crate) fn sent(&self, messages: u64) {
         self.sent.count.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// So much of messages and what stands before them has gone out.
+    /// Counts sent bytes, including length prefixes.
     pub(crate) fn sent_bytes(&self, bytes: usize) {
         self.sent.bytes.fetch_add(bytes.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 
 impl Messages {
-    /// Of the messages alone.
-    fn net_bytes(&self) -> u64 {
+    /// The byte count without length prefixes.
+    fn payload_bytes(&self) -> u64 {
         read(&self.bytes).saturating_sub(FRAME_HEADER_BYTES * read(&self.count))
     }
 }
@@ -242,7 +242,7 @@ mod tests {
             &format!("grpc_server_handling_seconds_bucket{{{method},le=\"0.025\"}} 2"),
             "etcd_network_client_grpc_received_bytes_total 14",
             "etcd_network_client_grpc_sent_bytes_total 10",
-            // A rate needs a beginning.
+            // `rate()` needs an initial zero sample.
             &format!("grpc_server_started_total{{{other}}} 0"),
             &format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{other}}} 0"),
         ] {

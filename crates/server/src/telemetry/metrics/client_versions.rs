@@ -1,5 +1,4 @@
-//! Calls by the version of etcd's API that the client says it was made for: who looks for clients that are
-//! too old finds them.
+//! Request counts by the client's reported API version, for finding outdated clients.
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +11,14 @@ use std::{
 
 use super::{head, sample};
 
-/// A client says what it likes: no more versions are told apart, and none that is longer.
+/// Versions are client-controlled, so their number and length are limited.
 const VERSIONS_MAX: usize = 32;
 const VERSION_BYTES_MAX: usize = 24;
 
-/// What no version is counted as.
+/// The label for missing, invalid and excess versions.
 const UNKNOWN: &str = "unknown";
 
-/// Unary calls and streams.
+/// Unary and streaming request counts per version.
 #[derive(Debug, Default)]
 pub(crate) struct ClientVersions(RwLock<BTreeMap<String, [AtomicU64; 2]>>);
 
@@ -53,7 +52,7 @@ impl ClientVersions {
     }
 }
 
-/// As `3.6` or `3.7.0-rc.1`: nothing that would have to be escaped.
+/// Accepts versions such as `3.6` or `3.7.0-rc.1`, which need no escaping in a label.
 fn is_version(text: &str) -> bool {
     let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '+');
     text.starts_with(|c: char| c.is_ascii_digit())

@@ -1,4 +1,4 @@
-//! Histograms as Prometheus reads them.
+//! Histograms in the Prometheus text format.
 
 use std::{
     fmt,
@@ -8,10 +8,10 @@ use std::{
 
 use super::sample;
 
-/// Upper bounds for the calls of clients in milliseconds: those of go-grpc's metrics, which etcd has.
+/// The upper bounds of the RPC latency buckets, in milliseconds. They match etcd's.
 const CALL_BOUNDS_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
 
-/// How long calls have taken.
+/// A histogram of RPC latencies.
 #[derive(Debug, Default)]
 pub(crate) struct CallTimes {
     counts: [AtomicU64; CALL_BOUNDS_MS.len() + 1],
@@ -20,7 +20,7 @@ pub(crate) struct CallTimes {
 
 impl CallTimes {
     pub(crate) fn record(&self, took: Duration) {
-        // Most often it is the first.
+        // Linear search, because most samples fall into the first bucket.
         let bucket = CALL_BOUNDS_MS.iter().position(|bound| took <= Duration::from_millis(*bound));
         if let Some(count) = self.counts.get(bucket.unwrap_or(CALL_BOUNDS_MS.len())) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -29,7 +29,7 @@ impl CallTimes {
         self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
     }
 
-    /// How many there were, and how long they took together.
+    /// The count and sum of all samples.
     pub(crate) fn total(&self) -> (u64, Duration) {
         let count = self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
         (count, Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed)))
@@ -47,7 +47,8 @@ impl CallTimes {
     }
 }
 
-/// One series: upper bounds in seconds, how many were in each bucket and beyond the last, and the sum.
+/// Writes one series, given its upper bounds in seconds, non-cumulative bucket counts (including
+/// `+Inf`) and sum.
 pub(crate) fn write_histogram(
     out: &mut String,
     name: &str,

@@ -1,4 +1,4 @@
-//! What a server counts.
+//! Per-server counters and gauges.
 
 use std::{
     fmt,
@@ -17,7 +17,7 @@ pub(crate) struct Meters {
     pub(crate) methods: Methods,
     pub(crate) client_versions: ClientVersions,
     leader_changes: AtomicU64,
-    /// When this server came to know its leader of now.
+    /// When this server first saw the current leader.
     leader_since: Mutex<Option<Instant>>,
     proposals_pending: AtomicU64,
     proposals_failed: AtomicU64,
@@ -29,31 +29,31 @@ pub(crate) struct Meters {
     leases_expired: AtomicU64,
     healthy: AtomicU64,
     unhealthy: AtomicU64,
-    /// On the disk of the store.
+    /// Free space on the store's disk.
     free_bytes: AtomicU64,
     scrubbed_bytes: AtomicU64,
     scrub_errors: AtomicU64,
 }
 
-/// A proposal on its way. It is counted out when it is dropped, however it ends; if its client has
-/// gone before it had an answer, it has failed as far as anybody knows.
+/// A guard that counts a proposal as pending. If it is dropped before the result arrives, the
+/// proposal counts as failed.
 #[derive(Debug)]
 pub(crate) struct Pending<'a> {
     meters: &'a Meters,
-    has_answer: bool,
+    is_complete: bool,
 }
 
 impl Pending<'_> {
-    /// It has an answer, good or bad.
+    /// Marks the proposal as completed, successfully or not.
     pub(crate) fn answered(mut self) {
-        self.has_answer = true;
+        self.is_complete = true;
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         self.meters.proposals_pending.fetch_sub(1, Ordering::Relaxed);
-        if !self.has_answer {
+        if !self.is_complete {
             self.meters.proposal_failed();
         }
     }
@@ -89,7 +89,7 @@ impl Meters {
         *since = Some(Instant::now());
     }
 
-    /// For how long this server has known its leader.
+    /// The time since this server first saw the current leader.
     pub(crate) fn leader_for(&self) -> Option<Duration> {
         let since = self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.map(|since| since.elapsed())
@@ -97,7 +97,7 @@ impl Meters {
 
     pub(crate) fn proposal(&self) -> Pending<'_> {
         self.proposals_pending.fetch_add(1, Ordering::Relaxed);
-        Pending { meters: self, has_answer: false }
+        Pending { meters: self, is_complete: false }
     }
 
     pub(crate) fn proposal_failed(&self) {
@@ -108,17 +108,17 @@ impl Meters {
         self.reads_failed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It took long until a read was known to be current, or it was not.
+    /// Counts a slow read barrier, whether or not it succeeded.
     pub(crate) fn read_slow(&self) {
         self.reads_slow.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So many ranges are read.
+    /// Counts range reads.
     pub(crate) fn ranges(&self, count: usize) {
         self.ranges.fetch_add(count.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// So many events go to a watcher.
+    /// Counts events sent to a watcher.
     pub(crate) fn events_sent(&self, count: usize) {
         self.events_sent.fetch_add(count.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -131,7 +131,7 @@ impl Meters {
         self.leases_expired.fetch_add(count.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Ranges that clients have asked for beside transactions that write.
+    /// The number of range reads outside write transactions.
     pub(crate) fn range_count(&self) -> u64 {
         self.ranges.load(Ordering::Relaxed)
     }
@@ -198,7 +198,7 @@ impl Meters {
 mod tests {
     use super::*;
 
-    /// etcd's alerts look at failed proposals.
+    /// etcd's alerting rules use this metric.
     #[test]
     fn a_proposal_whose_client_gives_up_has_failed() {
         let meters = Meters::new(&[]);

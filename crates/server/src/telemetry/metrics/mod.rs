@@ -1,10 +1,9 @@
-//! `/metrics`: what Prometheus is told, under etcd's names where the meaning is the same.
+//! Prometheus metrics for `/metrics`.
 //!
-//! Three sources: what a server counts itself (`Meters`), what it and the system can be asked
-//! at the moment of the question, and what the library reports through the `metrics` facade
-//! (`recorder`). A name of etcd stands here only for what etcd means by it; what is missing of
-//! etcd's names is missing because there is nothing honest to say. Names are API: they are listed
-//! in `docs/metrics.md`.
+//! There are three sources: per-server counters, server and process state sampled at scrape time,
+//! and the library's reports through the `metrics` facade (see [`Recorder`]). An etcd metric name
+//! is used only where the meaning is the same; etcd metrics without an equivalent are omitted.
+//! Metric names are part of the API and are listed in `docs/metrics.md`.
 
 mod calls;
 mod client_versions;
@@ -19,12 +18,12 @@ pub(crate) use calls::Method;
 pub(crate) use meters::Meters;
 pub use recorder::{Recorder, install};
 
-/// The two lines before the samples of a metric.
+/// Writes the `HELP` and `TYPE` lines of a metric.
 pub(crate) fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
     writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")
 }
 
-/// One sample. `labels` is empty or `name="value",…`, with nothing in it to be escaped.
+/// Writes one sample. `labels` is empty or `name="value",…`, already escaped.
 pub(crate) fn sample(
     out: &mut String,
     name: &str,
@@ -60,7 +59,7 @@ pub(crate) fn counter(
 
 #[cfg(test)]
 mod tests {
-    /// Names are API.
+    /// Metric names are part of the API.
     #[test]
     fn every_metric_is_documented() {
         let page = include_str!("../../../../../docs/metrics.md");

@@ -1,10 +1,10 @@
-//! What the system says of this process. Nothing, where there is no `/proc`.
+//! Process metrics from `/proc`. They are omitted where it is unavailable.
 
 use std::{fmt, fs, time::Duration};
 
 use super::{counter, gauge};
 
-/// Ticks of `/proc/self/stat` in a second: Linux shows 100 whatever it counts in.
+/// `USER_HZ`, the time unit of `/proc/self/stat`. It is independent of the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(crate) fn write(out: &mut String) -> fmt::Result {
@@ -29,7 +29,7 @@ pub(crate) fn write(out: &mut String) -> fmt::Result {
         gauge(out, "process_virtual_memory_bytes", what, kib * 1024)?;
     }
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        // One of them is the directory that is being read.
+        // Exclude the descriptor used to read this directory.
         let count = open.count().saturating_sub(1);
         gauge(out, "process_open_fds", "Number of open file descriptors.", count)?;
         gauge(out, "os_fd_used", "The number of used file descriptors.", count)?;
@@ -42,7 +42,7 @@ pub(crate) fn write(out: &mut String) -> fmt::Result {
     Ok(())
 }
 
-/// The memory of this process, where the system says.
+/// The resident set size, if available.
 pub(crate) fn memory_bytes() -> Option<u64> {
     field(&read("/proc/self/status")?, "VmRSS:").map(|kib| kib * 1024)
 }
@@ -51,8 +51,8 @@ fn read(path: &str) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
-/// User and system time, the 14th and 15th field. The second is the name of the program, in
-/// parentheses, and may hold anything.
+/// The sum of user and system time (fields 14 and 15). Field 2 is the parenthesized program name,
+/// which may contain any character.
 fn cpu_seconds(stat: &str) -> Option<f64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: Vec<u32> =
@@ -61,7 +61,7 @@ fn cpu_seconds(stat: &str) -> Option<f64> {
     Some((f64::from(*user) + f64::from(*system)) / TICKS_PER_SECOND)
 }
 
-/// When the process was started, in seconds after the system: the 22nd field.
+/// The process start time in seconds since boot (field 22).
 fn start_seconds(stat: &str) -> Option<f64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: u64 = fields.split_whitespace().nth(19)?.parse().ok()?;

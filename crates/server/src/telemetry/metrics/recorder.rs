@@ -1,8 +1,7 @@
-//! Keeps what is reported through the `metrics` facade, for `/metrics` to show.
+//! A recorder for the `metrics` facade that backs `/metrics`.
 //!
-//! There is one recorder in a process, as the facade has it, so in a test with several servers
-//! they share it. Histograms have buckets that double, from 10 µs to 10 s: wide enough for a
-//! disk and for a network.
+//! The recorder is global, so all servers in a process share it. Histograms have exponential
+//! buckets from 10 µs to about 8 s, which covers disk and network latencies.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +30,7 @@ static INSTALLED: OnceLock<Recorder> = OnceLock::new();
 pub fn install() {
     let recorder = Recorder::default();
     if metrics::set_global_recorder(recorder.clone()).is_ok() {
-        // Only whoever has set the recorder comes here.
+        // Only one caller can install the global recorder, so this cannot fail.
         drop(INSTALLED.set(recorder));
     }
 }
@@ -42,16 +41,16 @@ pub(crate) fn installed() -> Option<&'static Recorder> {
 
 /// Keeps what is reported. Clones are the same.
 #[derive(Clone, Debug, Default)]
-pub struct Recorder(Arc<Mutex<Kept>>);
+pub struct Recorder(Arc<Mutex<Registry>>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Registry {
     help: BTreeMap<String, String>,
     /// By name, then by labels.
     series: BTreeMap<String, BTreeMap<Labels, Series>>,
 }
 
-/// Names and values.
+/// Label names and values.
 pub(crate) type Labels = Vec<(String, String)>;
 
 #[derive(Clone, Debug)]
@@ -65,7 +64,7 @@ enum Series {
 #[derive(Debug, Default)]
 struct Buckets {
     counts: [AtomicU64; BOUNDS.len() + 1],
-    /// In nanoseconds: seconds as integers would say nothing.
+    /// In nanoseconds, to keep precision in an integer.
     sum: AtomicU64,
 }
 
@@ -84,35 +83,35 @@ impl HistogramFn for Buckets {
 impl Recorder {
     fn series(&self, key: &Key, new: impl FnOnce() -> Series) -> Series {
         let labels = key.labels().map(|label| (label.key().to_owned(), label.value().to_owned()));
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let series = kept.series.entry(key.name().to_owned()).or_default();
+        let mut registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let series = registry.series.entry(key.name().to_owned()).or_default();
         series.entry(labels.collect()).or_insert_with(new).clone()
     }
 
     fn describe(&self, name: &KeyName, help: &SharedString) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.help.insert(name.as_str().to_owned(), help.to_string());
+        let mut registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        registry.help.insert(name.as_str().to_owned(), help.to_string());
     }
 
     pub(crate) fn write(&self, out: &mut String) -> fmt::Result {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, series) in &kept.series {
-            let help = kept.help.get(name).map_or("", String::as_str);
+        let registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, series) in &registry.series {
+            let help = registry.help.get(name).map_or("", String::as_str);
             write_series(out, name, help, series.iter().map(|(labels, it)| (labels.clone(), it)))?;
         }
         Ok(())
     }
 
-    /// Shows what is reported as `ours` under the name `theirs` as well, with the labels that `relabel`
-    /// makes of its own. Those of which it makes none are left out.
+    /// Writes the metric `ours` under the alias `theirs`, with labels mapped by `relabel`. Skips
+    /// series for which `relabel` returns `None`.
     pub(crate) fn write_as(
         &self,
         out: &mut String,
         (ours, theirs, help): (&str, &str, &str),
         relabel: impl Fn(&Labels) -> Option<Labels>,
     ) -> fmt::Result {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(series) = kept.series.get(ours) else { return Ok(()) };
+        let registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(series) = registry.series.get(ours) else { return Ok(()) };
         let series = series.iter().filter_map(|(labels, it)| Some((relabel(labels)?, it)));
         write_series(out, theirs, help, series)
     }

@@ -1,4 +1,4 @@
-//! The files of the page, as they are in `crates/server/page`.
+//! The web UI's static assets, embedded from `crates/server/page`.
 
 use sha1::{Digest as _, Sha1};
 
@@ -13,8 +13,7 @@ pub struct PageFile {
 }
 
 impl PageFile {
-    /// Changes with the file and with the policy that it is sent with: a browser that keeps a file
-    /// keeps its headers, too.
+    /// Hashes the content and the security policy, because browsers cache headers with the file.
     pub(super) fn etag(&self, policy: &str) -> String {
         let hash = Sha1::new().chain_update(self.text).chain_update(policy).finalize();
         let hex: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
@@ -80,7 +79,7 @@ pub fn page_file(path: &str) -> Option<PageFile> {
 mod tests {
     use super::*;
 
-    /// A module that is forgotten here is missed by the browser alone.
+    /// A file missing from `FILES` would otherwise only fail in the browser.
     #[test]
     fn every_file_is_served() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/page");
@@ -93,7 +92,7 @@ mod tests {
         assert!(page_file("page/").is_none());
     }
 
-    /// What the page says is wrong leads to what to do about it.
+    /// Each problem that the web UI reports links to its remedy.
     #[test]
     fn every_link_to_the_runbook_has_its_section() {
         let runbook = page_file("page/operations.md").unwrap().text;

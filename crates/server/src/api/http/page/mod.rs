@@ -1,9 +1,7 @@
-//! The live page at `/` of the clients' port: its files, which are part of the program, and the
-//! stream of what this server is doing.
+//! The web UI at `/` on the client port: embedded assets and a server status stream.
 //!
-//! Its policy lets it load nothing from elsewhere, and connect to the members of the cluster alone.
-//! What it reads and writes of the store goes through the `gateway`, as everybody
-//! else's requests do.
+//! Its content security policy forbids external resources and allows connections only to cluster
+//! members. It accesses the store through the JSON gateway, like any other client.
 
 mod files;
 mod status;
@@ -23,7 +21,7 @@ use crate::{
 pub use crate::config::options::WebPage;
 pub use files::{PageFile, page_file};
 
-/// Answers a request for the page. `None` if it is for something else, or if there is no page.
+/// Serves a web UI request. Returns `None` for other requests, or if the UI is disabled.
 pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<Response> {
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     if service.settings.http.web_page == WebPage::Off || !is_read {
@@ -38,7 +36,7 @@ pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<
     Some(respond(request.method(), request.headers(), file, &policy))
 }
 
-/// Where the page may connect to, beside its own server: the members, as they are advertised.
+/// The origins of all advertised client URLs, for `connect-src`.
 fn connect_sources(service: &Service) -> Vec<String> {
     let members = service.registry.list();
     let mut origins: Vec<String> = members
@@ -51,8 +49,8 @@ fn connect_sources(service: &Service) -> Vec<String> {
     origins
 }
 
-/// The origin that a browser names for pages of this URL. `None` for what is no plain URL: it
-/// goes into a header.
+/// Serializes a URL's origin as browsers do. The result goes into a header, so anything but a plain
+/// HTTP(S) URL yields `None`.
 fn origin_of(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.trim_end_matches('/');
@@ -89,7 +87,7 @@ pub fn page_headers(file: &PageFile, policy: &str) -> HeaderMap {
         (header::CONTENT_TYPE, fixed(file.kind)),
         (header::CONTENT_SECURITY_POLICY, text(policy)),
         (header::ETAG, text(&file.etag(policy))),
-        (header::CACHE_CONTROL, fixed("no-cache")), // asked for again each time, and not sent again
+        (header::CACHE_CONTROL, fixed("no-cache")), // always revalidate the ETag
         (header::X_CONTENT_TYPE_OPTIONS, fixed("nosniff")),
         (header::X_FRAME_OPTIONS, fixed("DENY")),
         (header::REFERRER_POLICY, fixed("no-referrer")),
@@ -98,10 +96,10 @@ pub fn page_headers(file: &PageFile, policy: &str) -> HeaderMap {
     headers.into_iter().collect()
 }
 
-fn respond(method: &Method, asked: &HeaderMap, file: PageFile, policy: &str) -> Response {
+fn respond(method: &Method, request_headers: &HeaderMap, file: PageFile, policy: &str) -> Response {
     let mut response = http::Response::new(Body::Done);
     *response.headers_mut() = page_headers(&file, policy);
-    let known = asked.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
+    let known = request_headers.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
     let etag = file.etag(policy);
     if known.is_some_and(|known| known.split(',').any(|one| one.trim().ends_with(&etag))) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;

@@ -1,10 +1,10 @@
-//! `GET /page/status`: what this server is doing, one JSON object a line, for as long as somebody
-//! listens. A line comes at each change of the role, the term or the leader, twice a second while
-//! the log moves, and every two seconds otherwise.
+//! `GET /page/status`: streams the server's status as newline-delimited JSON. A line is sent when
+//! the role, term or leader changes, twice a second while the log advances, and otherwise every two
+//! seconds.
 //!
-//! It tells what `Maintenance.Status` and `/metrics` do, and needs the same right as the former.
-//! Pages of the other members may read it, too: so the page of one shows all, and no server has to
-//! ask another in the name of a user.
+//! The stream exposes data from `Maintenance.Status` and `/metrics`, and requires the same
+//! permission as the former. Other members' web UIs may read it cross-origin, so one UI can show
+//! the whole cluster without servers proxying requests for users.
 
 use std::{pin::Pin, sync::Arc, task::Context, task::Poll, time::Duration};
 
@@ -34,28 +34,30 @@ use crate::{
     telemetry::metrics::process,
 };
 
-/// How often it is looked whether the log has moved.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between checks for log progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A line comes so often, whatever happens: who hears nothing for longer has lost the server.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// The maximum interval between lines, so that clients can detect a lost server.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Answers a request for the stream.
+/// Authorizes the request and starts the stream.
 pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Response {
     let origin = request.headers().get(ORIGIN);
-    if !may_read(service, request) {
+    if !is_origin_allowed(service, request) {
         let text = "this page may not see what the server does: open that of a member, at the URL \
                     that it advertises";
-        return refuse(StatusCode::FORBIDDEN, text);
+        return error_response(StatusCode::FORBIDDEN, text);
     }
     let caller = Caller::of(request.headers(), None, false);
     let mut response = match access::admit(service, &caller, &StatusRequest {}).await {
         Ok(_) => {
-            let (lines, taken) = mpsc::channel(1);
-            tokio::spawn(tell(Arc::clone(service), caller, lines));
-            http::Response::new(Body::Stream(tonic::body::Body::new(Lines(taken))))
+            let (lines, receiver) = mpsc::channel(1);
+            tokio::spawn(stream_status(Arc::clone(service), caller, lines));
+            http::Response::new(Body::Stream(tonic::body::Body::new(Lines(receiver))))
         }
-        Err(Failure(status)) => refuse(gateway::http_status(status.code()), status.message()),
+        Err(Failure(status)) => {
+            error_response(gateway::http_status(status.code()), status.message())
+        }
     };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -65,9 +67,9 @@ pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Respons
     response
 }
 
-/// Whether the page that asks, if one does, is that of a member. A browser names no origin when a
-/// page asks its own server, and when one embeds what it cannot read.
-fn may_read(service: &Service, request: &Request) -> bool {
+/// Whether the request's origin is a member or is allowed by `--cors`. Browsers omit `Origin` from
+/// same-origin and `no-cors` requests.
+fn is_origin_allowed(service: &Service, request: &Request) -> bool {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return request.headers().get("sec-fetch-site").is_none_or(|site| site != "cross-site");
     };
@@ -76,26 +78,26 @@ fn may_read(service: &Service, request: &Request) -> bool {
     gateway::is_own(origin, request) || gateway::is_allowed(service, origin) || is_member()
 }
 
-fn refuse(status: StatusCode, why: &str) -> Response {
+fn error_response(status: StatusCode, why: &str) -> Response {
     let body = json!({ "error": why }).to_string();
     let mut response = http::Response::new(Body::Plain(body.into()));
     *response.status_mut() = status;
     response
 }
 
-/// Sends lines until the listener goes, loses his right to them, or the server stops.
-async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>) {
+/// Sends lines until the client disconnects or loses permission, or the server stops.
+async fn stream_status(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>) {
     let mut soft_state = service.watch_soft_state();
-    let mut looks = time::interval(LOOK_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told: Option<(Instant, [u64; 5])> = None;
+    let mut ticks = time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_sent: Option<(Instant, [u64; 5])> = None;
     loop {
-        let is_news = tokio::select! {
+        let has_changed = tokio::select! {
             biased;
             () = service.shutdown.wait() => return,
             () = lines.closed() => return,
             Ok(()) = soft_state.changed() => true,
-            _ = looks.tick() => false,
+            _ = ticks.tick() => false,
         };
         let status = match service.raft.status().await {
             Ok(status) => status,
@@ -104,23 +106,24 @@ async fn tell(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>
                 return;
             }
         };
-        let places = log_places(&status);
-        let is_due = told.is_none_or(|(at, last)| last != places || SILENCE_MAX <= at.elapsed());
-        if !is_news && !is_due {
+        let indexes = log_indexes(&status);
+        let is_due = last_sent
+            .is_none_or(|(at, last)| last != indexes || KEEPALIVE_INTERVAL <= at.elapsed());
+        if !has_changed && !is_due {
             continue;
         }
         if let Err(Failure(status)) = access::admit(&service, &caller, &StatusRequest {}).await {
             drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
             return;
         }
-        told = Some((Instant::now(), places));
+        last_sent = Some((Instant::now(), indexes));
         if lines.send(format!("{}\n", line(&service, &status))).await.is_err() {
             return;
         }
     }
 }
 
-fn log_places(status: &Status) -> [u64; 5] {
+fn log_indexes(status: &Status) -> [u64; 5] {
     [
         status.log_start.index.get(),
         status.applied_index.get(),
@@ -130,12 +133,12 @@ fn log_places(status: &Status) -> [u64; 5] {
     ]
 }
 
-/// All that the page shows of this server. Fields are only ever added: the page may be that of a
-/// member of another version.
+/// Builds one status line. Fields may only be added, because the UI may be served by a member of
+/// another version.
 fn line(service: &Service, status: &Status) -> Value {
     let registry = &service.registry;
     let me = registry.me();
-    let [start, applied, committed, durable, end] = log_places(status);
+    let [start, applied, committed, durable, end] = log_indexes(status);
     let (requests, answered, latency) = service.telemetry.meters.methods.answered();
     let leader = status.soft_state.leader;
     json!({
@@ -178,7 +181,7 @@ fn line(service: &Service, status: &Status) -> Value {
     })
 }
 
-/// What a leader knows of the others.
+/// The replication progress of each peer. Empty unless this server is the leader.
 fn peers(status: &Status) -> Vec<Value> {
     let peers = status.progress.iter().map(|peer| {
         json!({
@@ -217,7 +220,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// What is wrong with this server: a word for each section of the runbook.
+/// This server's active faults. Each corresponds to a runbook section.
 fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
     let alarms = service.registry.own_alarms();
     let is_stalled = status.oldest_write.is_some_and(|at| Duration::from_secs(1) < status.now - at);
@@ -228,10 +231,10 @@ fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
         ("conflict", alarms.conflict),
         ("stalled-disk", is_stalled),
     ];
-    all.into_iter().filter_map(|(name, is_so)| is_so.then_some(name)).collect()
+    all.into_iter().filter_map(|(name, is_active)| is_active.then_some(name)).collect()
 }
 
-/// All members, those that are on their way out, too.
+/// All members, including those being removed.
 fn members(service: &Service, status: &Status) -> Vec<Value> {
     let known = service.registry.list();
     let of = |node| {
@@ -259,7 +262,7 @@ fn members(service: &Service, status: &Status) -> Vec<Value> {
     members.collect()
 }
 
-/// The lines on their way out.
+/// The streaming response body.
 struct Lines(mpsc::Receiver<String>);
 
 impl http_body::Body for Lines {
