@@ -70,48 +70,34 @@
 //! One group of nodes for each [`Raft`]. Peers are not authenticated, and nothing is encrypted:
 //! the network between them belongs to you alone.
 
-mod apply_thread;
-mod builder;
-mod client_session;
-mod clock;
+mod api;
 pub mod codec;
-mod compaction;
 mod error;
-mod event;
-mod feature_levels;
-mod handle;
 #[doc(hidden)]
 pub mod host;
-mod isolation;
-mod log_store;
-mod log_thread;
-mod machine;
 mod metrics;
-mod milestones;
-mod node;
-mod replica;
-mod requests;
-mod sessions;
-mod snapshot_files;
-mod snapshots;
-mod start;
-mod tcp;
+mod runtime;
+mod storage;
+mod targets;
 mod transport;
-mod unclaimed;
 
-pub use builder::Builder;
-pub use client_session::{ClientSession, NumberedCommand};
-pub use clock::{BoxFuture, Clock, MonotonicClock};
-pub use compaction::Compaction;
+pub use api::builder::Builder;
+pub use api::client_session::{ClientSession, NumberedCommand};
+pub use api::compaction::Compaction;
+pub use api::feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
+pub use api::handle::{Applied, NodeIdentity, Raft, Status};
+pub use api::machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
 };
-pub use event::{Action, Answer, Event, RequestId};
-pub use feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
-pub use handle::{Applied, NodeIdentity, Raft, Status};
 pub use host::AppliedHash;
-pub use isolation::Isolation;
+pub use host::event::{Action, Answer, Event, RequestId};
+pub use host::replica::Replica;
+pub use host::sessions::{
+    SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep,
+    SessionTable,
+};
 pub use kontiki_disk::{Disk, DiskError, DiskFile, DiskLock, RealDisk, SmallFile};
 pub use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, LogError, LogOptions, OnDamage,
@@ -125,15 +111,11 @@ pub use kontiki_raft::{
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
-pub use log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
-pub use machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
-pub use milestones::EntryTimes;
-pub use replica::Replica;
-pub use sessions::{
-    SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep,
-    SessionTable,
-};
-pub use tcp::{DiscoverError, Discovered, TcpTransport, discover};
+pub use metrics::entry_timing::EntryTimes;
+pub use runtime::clock::{BoxFuture, Clock, MonotonicClock};
+pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
+pub use transport::isolation::Isolation;
+pub use transport::tcp::{DiscoverError, Discovered, TcpTransport, discover};
 pub use transport::{
     Backlog, CHUNK_BYTES_MAX, Closed, Inbox, KnownStores, Lane, Links, Local, PeerBacklog,
     PeerTraffic, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,

@@ -15,7 +15,7 @@ use super::{AppliedHash, applied_hash::HashWindow};
 use crate::{
     Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionId, SessionRefusal,
     SessionStep, SessionTable, StateMachine,
-    snapshots::{Frozen, Sessions, is_no_space, restore},
+    storage::snapshots::{Frozen, Sessions, is_no_space, restore},
 };
 
 /// A read by closure. Called with the machine, or with the reason why not.

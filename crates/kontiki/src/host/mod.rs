@@ -8,14 +8,19 @@
 mod applied_hash;
 mod apply;
 mod comparison;
+pub(crate) mod event;
 mod log_worker;
 mod node;
 mod promotions;
 mod recovery;
+pub(crate) mod replica;
+pub(crate) mod requests;
+pub(crate) mod sessions;
 mod snapshot_scheduler;
 mod space;
 mod stored_read;
 pub mod transfer;
+pub(crate) mod unclaimed;
 
 pub use applied_hash::AppliedHash;
 pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, Reply};
@@ -28,5 +33,5 @@ pub use recovery::{Start, recover, remove_snapshots};
 pub use space::{SpaceSource, SpaceSources};
 pub use stored_read::{StoredEvent, StoredRead};
 
-pub use crate::snapshot_files::DirSnapshots;
-pub use crate::snapshots::{Frozen, SessionCodec, Sessions};
+pub use crate::storage::snapshot_files::DirSnapshots;
+pub use crate::storage::snapshots::{Frozen, SessionCodec, Sessions};

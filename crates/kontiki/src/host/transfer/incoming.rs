@@ -7,7 +7,7 @@ use super::{
     DAMAGED_MAX, Refusal, TransferError, WINDOW,
     messages::{ReceiverMessage, SenderMessage},
 };
-use crate::{Bytes, tcp::frame::FrameError};
+use crate::{Bytes, codec::frame::FrameError};
 
 /// A snapshot that is being received over one connection.
 #[derive(Debug)]

@@ -6,8 +6,7 @@ use kontiki_raft::{Session, Term};
 
 use crate::{
     Bytes,
-    codec::{DecodeError, Reader, put, put_bytes, put_offer},
-    tcp::frame::put_frame,
+    codec::{DecodeError, Reader, frame::put_frame, put, put_bytes, put_offer},
     transport::SnapshotOffer,
 };
 
@@ -162,7 +161,7 @@ mod tests {
     use kontiki_raft::{EntryId, Index, Membership, NodeId, SnapshotMeta};
 
     use super::*;
-    use crate::tcp::frame::take_frame;
+    use crate::codec::frame::take_frame;
 
     fn payload(frame: &[u8]) -> Bytes {
         take_frame(&mut BytesMut::from(frame), 10_000).unwrap().unwrap()

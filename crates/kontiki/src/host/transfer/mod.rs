@@ -26,9 +26,11 @@ pub use self::{
     outgoing::OutgoingTransfer,
     slot::{ReceiveSlot, SlotEntry},
 };
-pub use crate::tcp::frame::FrameError;
+pub use crate::codec::frame::FrameError;
 use crate::{
-    Bytes, SnapshotOffer, codec::DecodeError, tcp::frame::take_frame, transport::CHUNK_BYTES_MAX,
+    Bytes, SnapshotOffer,
+    codec::{DecodeError, frame::take_frame},
+    transport::CHUNK_BYTES_MAX,
 };
 
 /// Chunks that may be under way beyond those that are written.

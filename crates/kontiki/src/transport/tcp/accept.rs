@@ -27,14 +27,17 @@ use tracing::Instrument;
 
 use super::{
     Shared, bulk,
-    frame::{FrameError, take_frame},
     handshake::{self, Channel, FirstWord, HandshakeError, Hello, Introduction, Refusal, Reply},
     lane::{Aside, WayBack, tune},
     stream::{Stream, split},
 };
 use crate::{
-    codec::{self, DecodeError},
+    codec::{
+        self, DecodeError,
+        frame::{FrameError, take_frame},
+    },
     error::with_causes,
+    targets,
     transport::current_group,
 };
 
@@ -109,7 +112,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
             }
             Err(error) => {
                 // Out of file handles, most likely. Others need time to give some back.
-                tracing::warn!(%error, "cannot accept a connection");
+                tracing::warn!(target: targets::TCP_ACCEPT, %error, "cannot accept a connection");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -161,7 +164,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         }
     };
     let (from, channel) = (guest.hello.from, guest.hello.channel);
-    tracing::debug!(peer = %from, %channel, %address, "accepted");
+    tracing::debug!(target: targets::TCP_ACCEPT, peer = %from, %channel, %address, "accepted");
     shared.table().wake_lanes(from);
     let Registration { heard_ms, replaced, .. } = registration;
     let end = tokio::select! {
@@ -198,11 +201,17 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     match end {
         End::Frame(_) | End::Decode(_) => {
             let error = with_causes(&end);
-            tracing::error!(peer = %from, %channel, %address, error, "connection ended");
+            tracing::error!(
+                target: targets::TCP_ACCEPT,
+                peer = %from, %channel, %address, error, "connection ended",
+            );
         }
         End::Eof | End::Replaced | End::Closed | End::Io(_) => {
             let error = with_causes(&end);
-            tracing::debug!(peer = %from, %channel, %address, error, "connection ended");
+            tracing::debug!(
+                target: targets::TCP_ACCEPT,
+                peer = %from, %channel, %address, error, "connection ended",
+            );
         }
     }
 }
@@ -227,7 +236,10 @@ async fn welcome(
                 }
                 introduction => introduction,
             };
-            tracing::info!(%address, ?introduction, "a node asks who it is");
+            tracing::info!(
+                target: targets::TCP_ACCEPT,
+                %address, ?introduction, "a node asks who it is",
+            );
             handshake::introduce(stream, &introduction).await?;
             return Ok(None);
         }

@@ -12,7 +12,8 @@ use tokio::{
 
 use super::{handshake::FirstWord, *};
 use crate::{
-    Backlog, Bytes, Fault, KnownStores, codec,
+    Backlog, Bytes, Fault, KnownStores,
+    codec::{self, frame},
     transport::{Notice, Outlet},
 };
 

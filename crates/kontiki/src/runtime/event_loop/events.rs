@@ -9,6 +9,7 @@ use crate::{
     Event, RequestId, StateMachine,
     error::with_causes,
     host::{ApplyEvent, LogEvent},
+    targets,
     transport::{Delivery, Notice},
 };
 
@@ -31,10 +32,16 @@ impl<S: StateMachine> NodeLoop<S> {
         match &event {
             LogEvent::Persisted { last: Some(last), .. } => self.meters.on_persisted(now, *last),
             LogEvent::Space { is_full: true } => {
-                tracing::error!(%id, "the disk is full: until there is space, nothing is taken that needs some");
+                tracing::error!(
+                    target: targets::NODE_EVENTS,
+                    %id, "the disk is full: until there is space, nothing is taken that needs some",
+                );
             }
             LogEvent::Space { is_full: false } => {
-                tracing::info!(%id, "there is space on the disk again");
+                tracing::info!(
+                    target: targets::NODE_EVENTS,
+                    %id, "there is space on the disk again",
+                );
             }
             _ => {}
         }
@@ -51,7 +58,10 @@ impl<S: StateMachine> NodeLoop<S> {
                 }
             }
             ApplyEvent::Restored { meta, .. } => {
-                tracing::info!(id = %self.identity.id, at = %meta.last, "snapshot installed");
+                tracing::info!(
+                    target: targets::NODE_EVENTS,
+                    id = %self.identity.id, at = %meta.last, "snapshot installed",
+                );
                 self.meters.on_restored();
             }
             ApplyEvent::NotFrozen(error) => self.note_snapshot(Err(error)),
@@ -64,9 +74,15 @@ impl<S: StateMachine> NodeLoop<S> {
     fn note_snapshot(&self, result: Result<&SnapshotMeta, &io::Error>) {
         let id = self.identity.id;
         match result {
-            Ok(meta) => tracing::info!(%id, at = %meta.last, "snapshot made"),
+            Ok(meta) => tracing::info!(
+                target: targets::NODE_EVENTS,
+                %id, at = %meta.last, "snapshot made",
+            ),
             Err(error) => {
-                tracing::error!(%id, error = with_causes(error), "no snapshot could be made");
+                tracing::error!(
+                    target: targets::NODE_EVENTS,
+                    %id, error = with_causes(error), "no snapshot could be made",
+                );
             }
         }
         self.meters.on_snapshot_made(result.is_ok());
@@ -85,13 +101,19 @@ impl<S: StateMachine> NodeLoop<S> {
             Notice::NotSent(envelope) => Event::NotSent(envelope),
             Notice::SnapshotReceived { from, meta } => {
                 let id = self.identity.id;
-                tracing::info!(%id, %from, at = %meta.last, "snapshot received");
+                tracing::info!(
+                    target: targets::NODE_EVENTS,
+                    %id, %from, at = %meta.last, "snapshot received",
+                );
                 self.meters.on_snapshot_received(from);
                 Event::SnapshotReceived { from, meta }
             }
             Notice::SnapshotSent { to, session, sent } => {
                 let (id, at) = (self.identity.id, sent.map(tracing::field::display));
-                tracing::info!(%id, %to, at, "transfer of a snapshot has ended");
+                tracing::info!(
+                    target: targets::NODE_EVENTS,
+                    %id, %to, at, "transfer of a snapshot has ended",
+                );
                 self.meters.on_snapshot_sent(to, sent.is_some());
                 Event::SnapshotSent { to, session, sent }
             }

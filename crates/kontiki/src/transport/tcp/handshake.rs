@@ -13,10 +13,13 @@ use kontiki_log::{decode_membership, encode_membership};
 use kontiki_raft::{Membership, NodeId, StoreId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::frame::{FrameError, put_frame, take_frame};
 use crate::{
     Lane,
-    codec::{DecodeError, Reader, put, put_bytes},
+    codec::{
+        DecodeError, Reader,
+        frame::{FrameError, put_frame, take_frame},
+        put, put_bytes,
+    },
 };
 
 const MAGIC: [u8; 8] = *b"kontiki\0";

@@ -19,7 +19,7 @@ use kontiki_raft::{
 
 use crate::{
     Action, Answer, Event, RequestId,
-    requests::{Answers, Requests, What},
+    host::requests::{Answers, Requests, What},
 };
 
 /// A whole node, still without I/O: events in, actions out.

@@ -3,6 +3,7 @@
 //! Without a recorder nobody hears of it and it costs next to nothing: gauges are set once a
 //! second, and of the proposals one in [`SAMPLE`] is timed.
 
+pub(crate) mod entry_timing;
 mod help;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -12,7 +13,7 @@ use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
 
 use crate::{
     Lane, PeerBacklog, PeerTraffic, RequestId, Status,
-    milestones::{Milestones, before},
+    metrics::entry_timing::{Milestones, before},
 };
 
 /// One proposal in so many is timed. A prime, so that clients that take turns are all met.
@@ -715,8 +716,8 @@ mod tests {
             let parts = text.split(quote).map(str::to_owned);
             parts.filter(|name| name.starts_with("kontiki_")).collect()
         };
-        let code = include_str!("metrics.rs").split("#[cfg(test)]").next().unwrap();
-        let page = include_str!("../../../docs/metrics.md");
+        let code = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
+        let page = include_str!("../../../../docs/metrics.md");
         let page = page.split("## What the server shows").next().unwrap();
         assert_eq!(names(code, '"'), names(page, '`'));
     }

@@ -21,17 +21,24 @@ use crate::{
     Builder, Clock, Discovered, FileLog, Inbox, KnownStores, Local, LogStore, MonotonicClock,
     NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, SnapshotStore, StartError, StateMachine,
     Transport,
-    apply_thread::{self, ApplyWorker, apply_thread},
-    handle::{HandleParts, Phase, Room},
+    api::handle::{HandleParts, Phase, Room},
     host::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
-    isolation::severable,
-    log_thread::{LogLoop, Space, run_stored_reads, run_upkeep},
     metrics::log_sync_seconds,
-    node::{Internal, LoopParts, NodeLoop, Sources, Threads},
-    snapshot_files::DirSnapshots,
-    snapshots::{Sessions, run_snapshots},
-    tcp::{Hints, TcpWith},
-    transport::group_span,
+    runtime::{
+        apply_thread::{self, ApplyWorker, apply_thread},
+        event_loop::{Internal, LoopParts, NodeLoop, Sources, Threads},
+        log_thread::{LogLoop, Space, run_stored_reads, run_upkeep},
+    },
+    storage::{
+        snapshot_files::DirSnapshots,
+        snapshots::{Sessions, run_snapshots},
+    },
+    targets,
+    transport::{
+        group_span,
+        isolation::severable,
+        tcp::{Hints, TcpWith},
+    },
 };
 
 impl<S: StateMachine> Builder<S> {
@@ -162,7 +169,10 @@ impl<S: StateMachine> Builder<S> {
         let address = self.advertise.as_ref().unwrap_or(&listen);
         let found = transport.discover(peers, address, JOIN_PATIENCE);
         let Discovered { cluster, id, membership } = found.await.map_err(StartError::Join)?;
-        tracing::info!(%id, cluster = format!("{cluster:016x}"), "this node joins a cluster");
+        tracing::info!(
+            target: targets::START,
+            %id, cluster = format!("{cluster:016x}"), "this node joins a cluster",
+        );
         let genesis = Membership::clone(&membership);
         Ok((IdentityRequest { cluster, node: id, genesis, new_store }, listen))
     }
@@ -291,6 +301,7 @@ fn say_damaged(id: NodeId, recovered: &Recovered) {
     if let Some(damaged) = &recovered.damaged {
         let (first, last) = (damaged.start(), damaged.end());
         tracing::error!(
+            target: targets::START,
             %id, %first, %last,
             "the log is damaged: this node neither votes nor leads until its peers have given \
              these entries back",
@@ -302,6 +313,7 @@ fn say_bereft(id: NodeId, recovered: &Recovered) {
     let Recovered { applied, log_start, .. } = recovered;
     if *applied < log_start.index {
         tracing::error!(
+            target: targets::START,
             %id, %applied, %log_start,
             "the state machine has lost what the log no longer has: this node applies nothing \
              until a leader has sent a snapshot",

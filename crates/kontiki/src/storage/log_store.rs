@@ -7,7 +7,7 @@ use kontiki_disk::Disk;
 use kontiki_log::{DamageReport, Identity, IdentityRequest, Log, LogOptions, SpareMaker};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Recovered, WriteBatch};
 
-use crate::LogFailure;
+use crate::{LogFailure, targets};
 
 /// A log that can be opened. Plugged in with [`Builder::log_store`](crate::Builder::log_store).
 pub trait LogStore: fmt::Debug + Send + 'static {
@@ -145,9 +145,13 @@ impl LogStore for FileLog {
     fn open(self: Box<Self>, request: &IdentityRequest) -> Result<OpenedLog, LogFailure> {
         let (log, opened) = Log::open(self.disk, &self.dir, request, self.options)?;
         let report = &opened.report;
-        tracing::info!(dir = %self.dir.display(), ?report, "log is open");
+        tracing::info!(
+            target: targets::LOG_STORE,
+            dir = %self.dir.display(), ?report, "log is open",
+        );
         if let Some(DamageReport { path, offset, what, entries, set_aside, .. }) = &report.damage {
             tracing::error!(
+                target: targets::LOG_STORE,
                 file = %path.display(),
                 offset,
                 what,

@@ -22,11 +22,10 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     NodeIdentity, StateMachine,
-    handle::applying_for,
+    api::handle::applying_for,
     host::{Applier, ApplyEvent, ApplyJob, SpaceSource},
-    log_thread::Space,
-    node::Internal,
-    snapshots::Frozen,
+    runtime::{event_loop::Internal, log_thread::Space},
+    storage::snapshots::Frozen,
 };
 
 /// What the node is told has panicked.

@@ -5,7 +5,7 @@ use std::io;
 use kontiki_log::{Receiving, SnapshotInfo, SnapshotReceiver};
 use kontiki_raft::{Bytes, EntryId};
 
-use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
+use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore, targets};
 
 /// Snapshots in `dir/snapshot`.
 #[derive(Debug)]
@@ -50,7 +50,10 @@ impl SnapshotSource for Source {
         self.source.chunk(number).map_err(|error| {
             // A file that rots must not be offered again and again.
             if let Err(error) = self.snapshots.verify(self.offer.meta.last) {
-                tracing::error!(at = %self.offer.meta.last, %error, "a snapshot cannot be sent");
+                tracing::error!(
+                    target: targets::SNAPSHOT_FILES,
+                    at = %self.offer.meta.last, %error, "a snapshot cannot be sent",
+                );
             }
             error.into()
         })

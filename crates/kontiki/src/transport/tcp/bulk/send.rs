@@ -15,21 +15,24 @@ use crate::{
     Backlog, SnapshotTransfer,
     error::with_causes,
     host::transfer::{OutgoingTransfer, TransferError},
-    tcp::{
-        Shared,
-        handshake::Channel,
-        lane::dial,
-        stream::{Stream, split},
+    targets,
+    transport::{
+        SnapshotSource,
+        tcp::{
+            Shared,
+            handshake::Channel,
+            lane::dial,
+            stream::{Stream, split},
+        },
     },
-    transport::SnapshotSource,
 };
 
 /// What the receiver has not written yet.
 #[derive(Debug, Default)]
-pub(in crate::tcp) struct Unsent(Mutex<Backlog>);
+pub(in crate::transport::tcp) struct Unsent(Mutex<Backlog>);
 
 impl Unsent {
-    pub(in crate::tcp) fn backlog(&self) -> Backlog {
+    pub(in crate::transport::tcp) fn backlog(&self) -> Backlog {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -39,7 +42,7 @@ impl Unsent {
 }
 
 /// Sends one snapshot, and tells how it ended. `cancelled` resolves when it is pointless.
-pub(in crate::tcp) async fn send(
+pub(in crate::transport::tcp) async fn send(
     shared: Arc<Shared>,
     transfer: SnapshotTransfer,
     unsent: Arc<Unsent>,
@@ -61,7 +64,10 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
     let source = match blocking(move || store.source(last)).await {
         Ok(Ok(source)) => source,
         Ok(Err(error)) => {
-            tracing::error!(peer = %to, %last, %error, "a snapshot cannot be sent");
+            tracing::error!(
+                target: targets::TCP_BULK_SEND,
+                peer = %to, %last, %error, "a snapshot cannot be sent",
+            );
             return None;
         }
         Err(_) => return None, // it panicked, and said so
@@ -81,10 +87,16 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
         let resumes = sender.transfer.resumes_after(why);
         let error = with_causes(&error);
         if !resumes {
-            tracing::warn!(peer = %to, %last, error, "a snapshot was not sent");
+            tracing::warn!(
+                target: targets::TCP_BULK_SEND,
+                peer = %to, %last, error, "a snapshot was not sent",
+            );
             return None;
         }
-        tracing::debug!(peer = %to, %last, error, "a snapshot goes on over another connection");
+        tracing::debug!(
+            target: targets::TCP_BULK_SEND,
+            peer = %to, %last, error, "a snapshot goes on over another connection",
+        );
     }
 }
 

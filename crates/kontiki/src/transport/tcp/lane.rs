@@ -27,13 +27,17 @@ use tokio::{
 };
 
 use super::{
-    Shared, accept, bulk, frame,
+    Shared, accept, bulk,
     handshake::{self, Channel, HandshakeError, Refusal},
     places::Places,
     stream::{Reader, Stream, Writer, split},
     traffic::PeerCounts,
 };
-use crate::{Backlog, Fault, Lane, codec, message_bytes};
+use crate::{
+    Backlog, Fault, Lane,
+    codec::{self, frame},
+    message_bytes, targets,
+};
 
 /// The queue of one lane, as the node loop sees it.
 #[derive(Debug)]
@@ -252,6 +256,7 @@ impl LaneTask {
         if !std::mem::replace(&mut self.has_warned, true) {
             let (peer, address, lane) = (self.peer, &self.address, self.lane);
             tracing::warn!(
+                target: targets::TCP_LANE,
                 %peer, %address, %lane,
                 "this peer cannot be reached, and is answered on the connections that it makes: open \
                  its peer port, for others may have to reach it",
@@ -269,7 +274,7 @@ impl LaneTask {
     ) -> Result<(), Gone> {
         self.backoff.reset();
         let (peer, lane) = (self.peer, self.lane);
-        tracing::debug!(%peer, %lane, "connected");
+        tracing::debug!(target: targets::TCP_LANE, %peer, %lane, "connected");
         self.last_error.clear();
         self.gauge.is_connected.store(true, Ordering::Relaxed);
         let end = self.pump(writer, ended).await;
@@ -280,7 +285,10 @@ impl LaneTask {
         self.discard();
         match end {
             Ok(()) => return Err(Gone),
-            Err(error) => tracing::debug!(%peer, %lane, %error, "connection lost"),
+            Err(error) => tracing::debug!(
+                target: targets::TCP_LANE,
+                %peer, %lane, %error, "connection lost",
+            ),
         }
         self.shared.inbox.unreachable(self.peer);
         Ok(())
@@ -349,7 +357,10 @@ impl LaneTask {
         let bytes = self.out.len() - start - frame::HEADER_BYTES;
         if self.shared.local.message_bytes_max < bytes {
             let peer = self.peer;
-            tracing::error!(%peer, bytes, "a message is larger than any may be, and is dropped");
+            tracing::error!(
+                target: targets::TCP_LANE,
+                %peer, bytes, "a message is larger than any may be, and is dropped",
+            );
             self.out.truncate(start);
         }
     }
@@ -377,13 +388,25 @@ impl LaneTask {
         let text = crate::error::with_causes(error);
         let (address, lane) = (&self.address, self.lane);
         if text == self.last_error {
-            tracing::debug!(%peer, %address, %lane, error = text, "cannot connect");
+            tracing::debug!(
+                target: targets::TCP_LANE,
+                %peer, %address, %lane, error = text, "cannot connect",
+            );
         } else if let HandshakeError::Io(_) = error {
-            tracing::info!(%peer, %address, %lane, error = text, "cannot connect, trying on");
+            tracing::info!(
+                target: targets::TCP_LANE,
+                %peer, %address, %lane, error = text, "cannot connect, trying on",
+            );
         } else if error.is_passing() {
-            tracing::warn!(%peer, %address, %lane, error = text, "cannot talk to a peer yet");
+            tracing::warn!(
+                target: targets::TCP_LANE,
+                %peer, %address, %lane, error = text, "cannot talk to a peer yet",
+            );
         } else {
-            tracing::error!(%peer, %address, %lane, error = text, "cannot talk to a peer");
+            tracing::error!(
+                target: targets::TCP_LANE,
+                %peer, %address, %lane, error = text, "cannot talk to a peer",
+            );
         }
         self.last_error = text;
     }

@@ -13,7 +13,7 @@ use super::{
     places::Places,
     stream::Protection,
 };
-use crate::error::with_causes;
+use crate::{error::with_causes, targets};
 
 /// Who this node is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,7 +176,10 @@ pub(super) async fn discover_any(
         }
         let text = with_causes(&error);
         if text != told {
-            tracing::info!(error = text, "not known to the cluster yet, asking again and again");
+            tracing::info!(
+                target: targets::TCP_DISCOVER,
+                error = text, "not known to the cluster yet, asking again and again",
+            );
             told = text;
         }
         sleep(ROUND_PAUSE).await;

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 mod change;
+pub(crate) mod frame;
 mod hashes;
 
 use bytes::Buf;

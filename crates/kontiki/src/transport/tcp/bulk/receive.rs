@@ -15,15 +15,18 @@ use super::{Broken, FileLock, blocking, read_message, write};
 use crate::{
     error::with_causes,
     host::transfer::{IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame},
-    tcp::{
-        Shared,
-        stream::{Reader, Stream, Writer, split},
+    targets,
+    transport::{
+        Reception, SnapshotSink,
+        tcp::{
+            Shared,
+            stream::{Reader, Stream, Writer, split},
+        },
     },
-    transport::{Reception, SnapshotSink},
 };
 
 /// Receives one snapshot over a connection that was let in, to the end or until it breaks.
-pub(in crate::tcp) async fn receive(
+pub(in crate::transport::tcp) async fn receive(
     stream: Stream,
     mut received: BytesMut,
     from: NodeId,
@@ -37,7 +40,10 @@ pub(in crate::tcp) async fn receive(
             last_frame(Ok(()))
         }
         Err(error) => {
-            tracing::info!(peer = %from, error = with_causes(&error), "a snapshot is not received");
+            tracing::info!(
+                target: targets::TCP_BULK_RECEIVE,
+                peer = %from, error = with_causes(&error), "a snapshot is not received",
+            );
             match &error {
                 Broken::Transfer(error) => last_frame(Err(error)),
                 _ => None,
@@ -64,7 +70,10 @@ async fn converse(
     let first = read_message(reader, received, shared.times.idle).await?;
     let Offered { session, term, offer } = Offered::decode(first)?;
     let (meta, chunk_count) = (offer.meta.clone(), offer.chunk_count);
-    tracing::info!(peer = %from, last = %meta.last, %term, ?session, "a snapshot is offered");
+    tracing::info!(
+        target: targets::TCP_BULK_RECEIVE,
+        peer = %from, last = %meta.last, %term, ?session, "a snapshot is offered",
+    );
     let refused = TransferError::Refused;
     let store = shared.local.snapshots.clone().ok_or(refused(Refusal::Unsupported))?;
     let mut occupied = shared.receiving.enter(from, term).map_err(refused)?;

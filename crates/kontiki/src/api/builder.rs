@@ -8,7 +8,8 @@ use kontiki_raft::{Config, NodeId};
 
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
-    Transport, clock::lease_drift, snapshots::SessionCodec, tcp::Protection,
+    Transport, runtime::clock::lease_drift, storage::snapshots::SessionCodec,
+    transport::tcp::Protection,
 };
 
 /// Everything that a node is told before it starts. Made by [`Raft::builder`].

@@ -9,10 +9,13 @@ use tracing::Span;
 use super::NodeLoop;
 use crate::{
     Answer, Applied, Fault, ProposeError, ReadError, RequestId, StateMachine,
-    compaction::SnapshotReply,
+    api::{
+        compaction::SnapshotReply,
+        handle::{ChangeResult, ProposeResult, SessionResult},
+    },
     error::with_causes,
-    handle::{ChangeResult, ProposeResult, SessionResult},
     host::{ApplyJob, LogJob, NodeAction, Reply},
+    targets,
 };
 
 /// Who waits for the answer to a request.
@@ -41,7 +44,10 @@ impl<S: StateMachine> NodeLoop<S> {
             NodeAction::ReadStored(read) => drop(self.threads.stored.send(read)),
             NodeAction::SendSnapshot(transfer) => {
                 let (to, at) = (transfer.to, transfer.last);
-                tracing::info!(id = %self.identity.id, %to, %at, "sending a snapshot");
+                tracing::info!(
+                    target: targets::NODE_ACTIONS,
+                    id = %self.identity.id, %to, %at, "sending a snapshot",
+                );
                 self.links.send_snapshot(transfer);
             }
             NodeAction::CancelSnapshot { to, session } => self.links.cancel_snapshot(to, session),
@@ -53,7 +59,10 @@ impl<S: StateMachine> NodeLoop<S> {
             }
             NodeAction::Membership(at, membership) => {
                 let members = membership.members.len();
-                tracing::info!(id = %self.identity.id, %at, members, "membership in force");
+                tracing::info!(
+                    target: targets::NODE_ACTIONS,
+                    id = %self.identity.id, %at, members, "membership in force",
+                );
                 self.links.set_members(&membership);
             }
             NodeAction::SoftState(soft_state) => self.on_soft_state(soft_state),
@@ -63,7 +72,7 @@ impl<S: StateMachine> NodeLoop<S> {
                 match (waiter, reply) {
                     (Waiter::Propose { reply, span }, Reply::Response(response)) => {
                         span.record("at", tracing::field::display(at));
-                        span.in_scope(|| tracing::debug!("applied"));
+                        span.in_scope(|| tracing::debug!(target: targets::NODE_ACTIONS, "applied"));
                         drop(reply.send(Ok(Applied { at, response })));
                     }
                     (Waiter::Session(reply), response) => {
@@ -89,7 +98,10 @@ impl<S: StateMachine> NodeLoop<S> {
             NodeAction::Stop(fault) => {
                 if !matches!(fault, Fault::Shutdown) {
                     let error = with_causes(&fault);
-                    tracing::error!(id = %self.identity.id, error, "the node stops");
+                    tracing::error!(
+                        target: targets::NODE_ACTIONS,
+                        id = %self.identity.id, error, "the node stops",
+                    );
                 }
                 self.fault = Some(fault);
             }
@@ -118,6 +130,7 @@ impl<S: StateMachine> NodeLoop<S> {
         if first.id.index <= self.log_end && !is_refilled() {
             let cut = first.id.index..=self.log_end;
             tracing::info!(
+                target: targets::NODE_ACTIONS,
                 id = %self.identity.id, first = %cut.start(), last = %cut.end(),
                 "entries that were never committed give way to those of the leader",
             );
@@ -131,9 +144,13 @@ impl<S: StateMachine> NodeLoop<S> {
         let id = self.identity.id;
         match job {
             LogJob::Write(write) if write.batch.is_repaired => {
-                tracing::info!(%id, "the log is repaired: this node takes part again");
+                tracing::info!(
+                    target: targets::NODE_ACTIONS,
+                    %id, "the log is repaired: this node takes part again",
+                );
             }
             LogJob::Lost(lost) => tracing::error!(
+                target: targets::NODE_ACTIONS,
                 %id, first = %lost.start(), last = %lost.end(),
                 "the log has lost these entries, which it had acknowledged, and no file is \
                  damaged: an older copy of the data directory was put in its place. This node \
@@ -148,10 +165,14 @@ impl<S: StateMachine> NodeLoop<S> {
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let SoftState { role, term, leader } = soft_state;
         let leader = leader.map(tracing::field::display);
-        tracing::info!(id = %self.identity.id, %role, %term, leader, "role changed");
+        tracing::info!(
+            target: targets::NODE_ACTIONS,
+            id = %self.identity.id, %role, %term, leader, "role changed",
+        );
         let needed = self.node.status().needs_snapshot;
         if let (Role::Leader, Some(upto)) = (role, needed) {
             tracing::error!(
+                target: targets::NODE_ACTIONS,
                 id = %self.identity.id, %upto,
                 "this node leads without its state, and hands over to the first server \
                  that has its own; if every server has lost it, what was written up to \
@@ -162,6 +183,7 @@ impl<S: StateMachine> NodeLoop<S> {
         let has_given_up = former.role == Role::Leader && role != Role::Leader;
         if has_given_up && self.node.replica().stuck_in() == Some(former.term) {
             tracing::warn!(
+                target: targets::NODE_ACTIONS,
                 id = %self.identity.id, term = %former.term,
                 "this node has given up the leadership: nothing committed, for a quorum \
                  answered its heartbeats and did not get its entries; check that large \
@@ -175,12 +197,16 @@ impl<S: StateMachine> NodeLoop<S> {
 
     /// Tells the spans of proposals that they are committed, if anyone listens.
     fn trace_committed(&self, waiters: &[(Index, RequestId)]) {
-        if !tracing::enabled!(tracing::Level::DEBUG) {
+        if !tracing::enabled!(target: targets::NODE_ACTIONS, tracing::Level::DEBUG) {
             return;
         }
         for (index, id) in waiters {
             if let Some(Waiter::Propose { span, .. }) = self.node.waiter(*id) {
-                span.in_scope(|| tracing::debug!(%index, "committed"));
+                span.in_scope(|| {
+                    tracing::debug!(
+                    target: targets::NODE_ACTIONS,
+                    %index, "committed")
+                });
             }
         }
     }

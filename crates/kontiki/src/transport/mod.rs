@@ -18,7 +18,9 @@ use kontiki_raft::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::Span;
 
+pub(crate) mod isolation;
 mod snapshots;
+pub(crate) mod tcp;
 
 pub use snapshots::{
     CHUNK_BYTES_MAX, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,

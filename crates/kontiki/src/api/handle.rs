@@ -22,8 +22,9 @@ use tracing::Span;
 use crate::{
     EntryTimes, Fault, ProposeError, ReadError, SessionLimits, SnapshotError, StateMachine,
     TransferError,
-    compaction::SnapshotReply,
+    api::compaction::SnapshotReply,
     host::{ReadFn, Reply},
+    targets,
 };
 
 /// A node of a cluster, and with it the replicated state.
@@ -750,7 +751,7 @@ impl<S: StateMachine> Raft<S> {
 /// The life of a proposal, from the call to the answer. Says nothing unless somebody listens at
 /// the level of debugging.
 fn proposal_span(bytes: usize) -> Span {
-    tracing::debug_span!("proposal", bytes, at = tracing::field::Empty)
+    tracing::debug_span!(target: targets::HANDLE, "proposal", bytes, at = tracing::field::Empty)
 }
 
 /// The protocol gives up a transfer after an election timeout; this is for one whose end nobody

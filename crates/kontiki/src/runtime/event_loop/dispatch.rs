@@ -7,8 +7,9 @@ use kontiki_raft::{Index, Timestamp};
 use super::{NodeLoop, Waiter};
 use crate::{
     Event, Fault, ProposeError, StateMachine, Status,
-    handle::{Proposed, Request},
+    api::handle::{Proposed, Request},
     metrics::Depths,
+    targets,
 };
 
 impl<S: StateMachine> NodeLoop<S> {
@@ -88,13 +89,17 @@ impl<S: StateMachine> NodeLoop<S> {
         let id = self.identity.id;
         match conflict {
             Some(at) if !self.has_conflict => tracing::error!(
+                target: targets::NODE_REQUESTS,
                 %id, %at,
                 "the members have different states, and no quorum of the voters agrees: reads of \
                  different members may differ; bring up the voters that are down, or decide whose \
                  state is right and replace the others",
             ),
             None if self.has_conflict => {
-                tracing::info!(%id, "the members have the same state again");
+                tracing::info!(
+                    target: targets::NODE_REQUESTS,
+                    %id, "the members have the same state again",
+                );
             }
             _ => {}
         }
@@ -132,12 +137,16 @@ impl<S: StateMachine> NodeLoop<S> {
         self.forget_removed(&status);
         let is_damaged = status.damaged.is_some();
         if self.is_damaged && !is_damaged {
-            tracing::info!(id = %self.identity.id, "the log is whole again: this node takes part");
+            tracing::info!(
+                target: targets::NODE_REQUESTS,
+                id = %self.identity.id, "the log is whole again: this node takes part",
+            );
         }
         self.is_damaged = is_damaged;
         let is_stuck = self.node.replica().is_stuck();
         if !self.is_stuck && is_stuck {
             tracing::warn!(
+                target: targets::NODE_REQUESTS,
                 id = %self.identity.id,
                 "nothing commits: a quorum answers the heartbeats of this leader and does not get its \
                  entries, and without it the others have no quorum to elect another; check that \

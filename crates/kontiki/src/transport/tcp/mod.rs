@@ -13,7 +13,6 @@
 mod accept;
 mod bulk;
 mod discover;
-pub(crate) mod frame;
 mod handshake;
 mod lane;
 mod peers;
@@ -40,6 +39,7 @@ use crate::{
     Transport,
     codec::encode_hashes,
     error::with_causes,
+    targets,
     transport::{StoreCheck, current_group},
 };
 use handshake::{Channel, HandshakeError, Hello, Refusal};
@@ -271,11 +271,14 @@ impl Shared {
             refused.clear();
         }
         if !refused.insert((address, text.clone())) {
-            tracing::debug!(%address, error = text, "connection refused");
+            tracing::debug!(target: targets::TCP, %address, error = text, "connection refused");
         } else if error.is_passing() {
-            tracing::warn!(%address, error = text, "connection refused for now");
+            tracing::warn!(
+                target: targets::TCP,
+                %address, error = text, "connection refused for now",
+            );
         } else {
-            tracing::error!(%address, error = text, "connection refused");
+            tracing::error!(target: targets::TCP, %address, error = text, "connection refused");
         }
     }
 }
@@ -353,7 +356,7 @@ impl Links for TcpLinks {
         let Envelope { to, message } = envelope;
         let table = self.shared.table();
         let Some(lane) = table.lane(to, Lane::of(&message)) else {
-            tracing::debug!(peer = %to, "a message for nobody is dropped");
+            tracing::debug!(target: targets::TCP, peer = %to, "a message for nobody is dropped");
             self.shared.inbox.not_sent(to, message);
             return;
         };

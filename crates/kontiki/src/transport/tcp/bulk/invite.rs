@@ -18,7 +18,8 @@ use super::receive;
 use crate::{
     Lane,
     error::with_causes,
-    tcp::{Shared, handshake::Channel, lane::dial, stream::Stream},
+    targets,
+    transport::tcp::{Shared, handshake::Channel, lane::dial, stream::Stream},
 };
 
 /// A peer that was asked connects within this time.
@@ -33,7 +34,7 @@ type Connected = (Stream, BytesMut);
 
 /// Who was asked to connect, and who is asked.
 #[derive(Debug)]
-pub(in crate::tcp) struct Invited {
+pub(in crate::transport::tcp) struct Invited {
     /// The newest transfer to each peer.
     waiting: Mutex<BTreeMap<NodeId, oneshot::Sender<Connected>>>,
     fetches: Arc<Semaphore>,
@@ -47,7 +48,7 @@ impl Default for Invited {
 
 impl Invited {
     /// A peer has connected for a snapshot. If nobody waits for it any more that ends the connection.
-    pub(in crate::tcp) fn arrived(&self, from: NodeId, connected: Connected) {
+    pub(in crate::transport::tcp) fn arrived(&self, from: NodeId, connected: Connected) {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&from);
         if let Some(waiting) = waiting {
             drop(waiting.send(connected));
@@ -72,7 +73,7 @@ pub(super) async fn invite(shared: &Shared, peer: NodeId) -> Option<Connected> {
 }
 
 /// Connects to a peer that has asked for it, and receives its snapshot.
-pub(in crate::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId) {
+pub(in crate::transport::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId) {
     let Ok(place) = Arc::clone(&shared.invited.fetches).try_acquire_owned() else { return };
     let Some(places) = shared.table().places(peer) else { return };
     let own = Arc::clone(shared);
@@ -81,7 +82,10 @@ pub(in crate::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId) {
             Ok((stream, received)) => receive(stream, received, peer, &own).await,
             Err(error) => {
                 let error = with_causes(&error);
-                tracing::info!(%peer, error, "cannot fetch a snapshot");
+                tracing::info!(
+                    target: targets::TCP_BULK_INVITE,
+                    %peer, error, "cannot fetch a snapshot",
+                );
             }
         }
         drop(place);

@@ -21,6 +21,7 @@ use crate::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, SpaceSource, SpaceSources, StoredEvent,
         StoredRead, UPKEEP_RETRY, UpkeepNext, upkeep_step,
     },
+    targets,
 };
 
 /// Upkeep is asked for after this much was written. A fraction of a segment.
@@ -107,7 +108,7 @@ impl<E: From<LogEvent>> LogLoop<E> {
 
 fn wake(upkeep: Option<&SyncSender<()>>) {
     if let Some(Err(TrySendError::Disconnected(()))) = upkeep.map(|upkeep| upkeep.try_send(())) {
-        tracing::debug!("upkeep has ended before the log");
+        tracing::debug!(target: targets::LOG_THREAD, "upkeep has ended before the log");
     }
 }
 

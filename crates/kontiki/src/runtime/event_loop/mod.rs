@@ -7,8 +7,8 @@
 //! Nothing here blocks. What could waits on a thread of its own, behind a queue.
 
 mod actions;
+mod dispatch;
 mod events;
-mod requests;
 
 use std::{
     io,
@@ -24,12 +24,12 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     BoxFuture, Clock, Fault, Inbox, KnownStores, Links, NodeIdentity, StateMachine, Status,
-    apply_thread::ApplyJobs,
-    handle::{Phase, Request, Room},
+    api::handle::{Phase, Request, Room},
     host::{
         ApplyEvent, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead, remove_snapshots,
     },
     metrics::{GAUGE_INTERVAL, Meters},
+    runtime::apply_thread::ApplyJobs,
     transport::Outlet,
 };
 

@@ -1,0 +1,8 @@
+//! The application-facing API: configuration, the node handle and the state machine trait.
+
+pub(crate) mod builder;
+pub(crate) mod client_session;
+pub(crate) mod compaction;
+pub(crate) mod feature_levels;
+pub(crate) mod handle;
+pub(crate) mod machine;

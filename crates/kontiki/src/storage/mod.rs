@@ -1,0 +1,5 @@
+//! Durable state: the log storage traits, snapshot encoding and snapshot files.
+
+pub(crate) mod log_store;
+pub(crate) mod snapshot_files;
+pub(crate) mod snapshots;
