@@ -1,4 +1,4 @@
-//! The builder: three lines for a newcomer, and everything that an expert may swap.
+//! Node configuration, including pluggable storage, transport and clock.
 
 use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use kontiki_raft::{Config, NodeId};
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
     Transport, runtime::clock::lease_drift, storage::snapshots::SessionCodec,
-    transport::tcp::Protection,
+    transport::tcp::Encryption,
 };
 
 /// Everything that a node is told before it starts. Made by [`Raft::builder`].
@@ -27,10 +27,10 @@ pub struct Builder<S: StateMachine> {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) log_options: LogOptions,
     pub(crate) log_store: Option<Box<dyn LogStore>>,
-    /// None for the default one.
+    /// `None` selects the TCP transport.
     pub(crate) transport: Option<Box<dyn Transport>>,
     pub(crate) socket: Option<TcpListener>,
-    pub(crate) protection: Protection,
+    pub(crate) encryption: Encryption,
     pub(crate) isolation: Option<Isolation>,
     pub(crate) clock: Option<Arc<dyn Clock>>,
     pub(crate) compaction: Compaction,
@@ -57,7 +57,7 @@ impl<S: StateMachine> Raft<S> {
             log_store: None,
             transport: None,
             socket: None,
-            protection: Protection::default(),
+            encryption: Encryption::default(),
             isolation: None,
             clock: None,
             compaction: Compaction::default(),
@@ -264,7 +264,7 @@ impl<S: StateMachine> Builder<S> {
     /// certificate. Needs the feature `tls`.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
-        self.protection.tls = Some(tls);
+        self.encryption.tls = Some(tls);
         self
     }
 

@@ -1,8 +1,8 @@
-//! The client's end of a session: it numbers commands, and tries again until there is an answer.
+//! The client side of a session: assigns sequence numbers and retries commands.
 //!
-//! Only a [`ClientSession`] gives numbers, and each to one command: [`NumberedCommand`] keeps the
-//! two together. So whoever tries a command again, through whichever node and in whichever
-//! process, cannot take a number for something else, and needs to know nothing of the session.
+//! A [`ClientSession`] assigns each sequence number to one command, and [`NumberedCommand`] binds
+//! the two. A retry from any node or process therefore cannot reuse a number for a different
+//! command, and needs no session state.
 
 use std::{
     collections::BTreeSet,
@@ -44,10 +44,10 @@ struct Numbers {
     unanswered: BTreeSet<u64>,
 }
 
-/// A number that was given and may be asked about. When it is dropped nobody asks any more, and
-/// the cluster is told so with the next command.
+/// An outstanding sequence number. After it is dropped, the next command lets the cluster discard
+/// its cached response.
 #[derive(Debug)]
-struct Turn {
+struct SequenceGuard {
     numbers: Arc<Mutex<Numbers>>,
     sequence: u64,
 }
@@ -67,17 +67,17 @@ struct Turn {
 pub struct NumberedCommand {
     session: SessionId,
     sequence: u64,
-    /// What is proposed: [`SessionCommand::Command`] as bytes.
+    /// The encoded [`SessionCommand::Command`].
     content: Bytes,
-    /// Held for its `Drop`. `None` if it was read back: its session is not in this process.
-    _turn: Option<Arc<Turn>>,
+    /// Held for its `Drop`. `None` for a deserialized command, which has no local session.
+    _guard: Option<Arc<SequenceGuard>>,
 }
 
-/// How long a command is tried, if nothing else is said.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Default time limit for retrying a command.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Between two tries: long enough not to add to the load that caused the first to fail.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay between attempts, so that retries do not worsen an overload.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 impl<S: StateMachine> Raft<S> {
     /// Opens a client session: commands proposed through it are applied exactly once, for it
@@ -92,7 +92,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// When the future is dropped a session may be open that nobody uses. It expires.
     pub async fn session(&self) -> Result<ClientSession<S>, SessionError> {
-        self.session_within(PATIENCE).await
+        self.session_within(DEFAULT_TIMEOUT).await
     }
 
     /// As [`session`](Self::session), and it is tried for so long, as are the commands of the
@@ -139,7 +139,7 @@ impl<S: StateMachine> Raft<S> {
         &self,
         command: &NumberedCommand,
     ) -> Result<Applied<S::Response>, SessionError> {
-        self.propose_numbered_within(PATIENCE, command).await
+        self.propose_numbered_within(DEFAULT_TIMEOUT, command).await
     }
 
     /// As [`propose_numbered`](Self::propose_numbered), and it is tried for so long.
@@ -178,7 +178,7 @@ impl<S: StateMachine> Raft<S> {
         }
     }
 
-    /// Proposes `content` until it is applied once, at least.
+    /// Proposes `content` until it has been applied at least once.
     async fn try_until(
         &self,
         deadline: Instant,
@@ -204,13 +204,13 @@ impl<S: StateMachine> Raft<S> {
                 Some(Rejection::NoSessions) => true,
                 _ => false,
             };
-            if is_vain || deadline <= Instant::now() + PAUSE {
+            if is_vain || deadline <= Instant::now() + RETRY_BACKOFF {
                 return Err(match why {
                     Some(why) if is_certain => SessionError::Rejected(why),
                     _ => SessionError::Unknown,
                 });
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 }
@@ -265,7 +265,7 @@ impl<S: StateMachine> ClientSession<S> {
         let command = command.into();
         let content =
             SessionCommand::Command { session, sequence, lowest_unanswered, command }.encode();
-        NumberedCommand { session, sequence, content, _turn: Some(Arc::new(turn)) }
+        NumberedCommand { session, sequence, content, _guard: Some(Arc::new(turn)) }
     }
 
     /// Ends the session: its answers need not be kept any more.
@@ -283,14 +283,14 @@ impl<S: StateMachine> ClientSession<S> {
         self.raft.try_until(deadline, &close).await.map(|_| ())
     }
 
-    fn begin(&self) -> (Turn, u64) {
+    fn begin(&self) -> (SequenceGuard, u64) {
         let mut numbers = lock(&self.numbers);
         let sequence = numbers.next;
         numbers.next += 1;
         numbers.unanswered.insert(sequence);
         let lowest = numbers.unanswered.first().copied().unwrap_or(sequence);
         drop(numbers);
-        (Turn { numbers: Arc::clone(&self.numbers), sequence }, lowest)
+        (SequenceGuard { numbers: Arc::clone(&self.numbers), sequence }, lowest)
     }
 }
 
@@ -320,7 +320,7 @@ impl NumberedCommand {
         let content = bytes.into();
         match SessionCommand::decode(&content)? {
             SessionCommand::Command { session, sequence, .. } => {
-                Some(Self { session, sequence, content, _turn: None })
+                Some(Self { session, sequence, content, _guard: None })
             }
             SessionCommand::Open | SessionCommand::Close { .. } => None,
         }
@@ -336,7 +336,7 @@ impl fmt::Debug for NumberedCommand {
     }
 }
 
-impl Drop for Turn {
+impl Drop for SequenceGuard {
     fn drop(&mut self) {
         lock(&self.numbers).unanswered.remove(&self.sequence);
     }

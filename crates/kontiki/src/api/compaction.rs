@@ -1,4 +1,4 @@
-//! How much of the log is kept.
+//! Log retention settings.
 
 use kontiki_raft::SnapshotMeta;
 use tokio::sync::oneshot;
@@ -30,5 +30,5 @@ impl Default for Compaction {
     }
 }
 
-/// Who asked for a snapshot by hand.
+/// Reply channel of a manual snapshot request.
 pub(crate) type SnapshotReply = oneshot::Sender<Result<SnapshotMeta, SnapshotError>>;

@@ -1,4 +1,4 @@
-//! Several versions of a state machine in one cluster, while its nodes are upgraded one by one.
+//! Feature level negotiation for rolling upgrades.
 //!
 //! ```text
 //!                        question           every member has answered: the level may rise
@@ -7,17 +7,16 @@
 //!   n3  old ── stops   new ─┘ 2 ── 2 ────────┼──►
 //! ```
 //!
-//! A member that starts asks all others what they know, in the log. Only what was said by somebody
-//! who had applied the newest question counts. So when the level rises there was a moment at which
-//! every member ran a version that knows it: before that moment each can go back to the version
-//! before, and nobody has to look at the others to do so. A member that has answered and is
-//! replaced by an older version does not count, for that one asks anew or is silent.
+//! A starting member queries the supported levels of all members through the log. A statement
+//! counts only if its sender had applied the latest query. The level therefore rises only after a
+//! moment at which every member supported it. Until then, any member can be downgraded without
+//! coordination: the older version either issues a new query or does not respond.
 
 use std::{collections::BTreeMap, fmt};
 
 use kontiki_raft::{Index, NodeId};
 
-/// What the first version knows, and whoever does not say a level.
+/// The level of the first version, and of members that report no level.
 const FIRST: u64 = 1;
 
 /// The feature level of a cluster: the lowest that its members know.
@@ -34,7 +33,7 @@ pub struct FeatureLevels {
     known: u64,
     level: u64,
     members: Vec<NodeId>,
-    /// The newest question. Who has not applied it when it speaks does not answer it.
+    /// Index of the latest query. Statements made before applying it do not count.
     asked_at: Index,
     said: BTreeMap<NodeId, LevelStatement>,
 }
@@ -119,8 +118,8 @@ impl FeatureLevels {
     pub fn follow(&mut self, at: Index, members: impl IntoIterator<Item = NodeId>, level: u64) {
         self.level = self.level.max(level);
         let members: Vec<NodeId> = members.into_iter().collect();
-        // Without the member that has kept the level low the others may rise. Up to here each of
-        // them was free to go back, so it is asked again.
+        // Removing a lagging member may unblock a higher level. The remaining members may have been
+        // downgraded meanwhile, so they must report again.
         if self.level < self.known && members != self.members {
             self.asked_at = self.asked_at.max(at);
         }
@@ -162,7 +161,7 @@ impl FeatureLevels {
     #[must_use]
     pub fn due(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         if !members.into_iter().eq(self.members.iter().copied()) {
-            return None; // this node has not applied what made them
+            return None; // this node has not applied that membership yet
         }
         let levels: Option<Vec<u64>> = self.members.iter().map(|&id| self.answer_of(id)).collect();
         let lowest = levels?.into_iter().min()?.min(self.known);
@@ -183,7 +182,7 @@ impl FeatureLevels {
         Err(FeatureLevelTooLow { needed, level: self.level, lagging: lagging.collect() })
     }
 
-    /// What a member knows, if it has answered the newest question.
+    /// Returns a member's supported level if it has responded to the latest query.
     fn answer_of(&self, id: NodeId) -> Option<u64> {
         let said = self.said.get(&id)?;
         (self.asked_at <= said.answers).then_some(said.level)

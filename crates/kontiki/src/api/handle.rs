@@ -1,4 +1,4 @@
-//! The handle: what a program holds of a node that runs.
+//! The application's handle to a running node.
 
 use std::{
     cell::Cell,
@@ -33,7 +33,7 @@ use crate::{
 /// until the last clone is dropped, or until it fails.
 pub struct Raft<S: StateMachine> {
     requests: mpsc::Sender<Request<S>>,
-    room: Arc<Room>,
+    room: Arc<QueueBudget>,
     phase: watch::Receiver<Phase>,
     soft_state: watch::Receiver<SoftState>,
     identity: NodeIdentity,
@@ -162,13 +162,13 @@ impl Status {
     }
 }
 
-/// What the node loop is asked by its handles.
+/// A request from a handle to the event loop.
 pub(crate) enum Request<S: StateMachine> {
     Propose(Proposed<S>),
     ProposeMany(Vec<Proposed<S>>),
     ChangeMembership {
         change: ChangeSet,
-        /// The answer waits for so long until the new servers vote.
+        /// How long to wait for the new members to become voters.
         promoted_within: Option<Duration>,
         reply: oneshot::Sender<ChangeResult>,
     },
@@ -199,11 +199,11 @@ pub(crate) enum Request<S: StateMachine> {
     Shutdown,
 }
 
-/// A command, and who waits for the response.
+/// A command and its reply channel.
 pub(crate) struct Proposed<S: StateMachine> {
     pub(crate) command: Bytes,
     pub(crate) reply: oneshot::Sender<ProposeResult<S>>,
-    /// What becomes of it is told in there.
+    /// Records the progress of the proposal.
     pub(crate) span: Span,
 }
 
@@ -214,27 +214,27 @@ pub(crate) type ChangeResult = Result<Arc<Membership>, ProposeError>;
 
 pub(crate) type ProposeResult<S> = Result<Applied<<S as StateMachine>::Response>, ProposeError>;
 
-/// How far the life of a node has gone.
+/// Lifecycle state of a node.
 #[derive(Clone, Debug)]
 pub(crate) enum Phase {
     Running,
-    /// It does nothing any more, and its threads are being joined.
+    /// The event loop has ended and the threads are being joined.
     Stopping(Fault),
-    /// Nothing is left of it.
+    /// All resources have been released.
     Stopped(Fault),
 }
 
-/// The bytes that may wait in the inbox, and those that do.
+/// Current and maximum size of the request queue in bytes.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct QueueBudget {
     pub(crate) bytes: AtomicUsize,
     pub(crate) bytes_max: usize,
 }
 
-/// What a handle is made of.
+/// Constructor arguments of a handle.
 pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) requests: mpsc::Sender<Request<S>>,
-    pub(crate) room: Arc<Room>,
+    pub(crate) room: Arc<QueueBudget>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) soft_state: watch::Receiver<SoftState>,
     pub(crate) identity: NodeIdentity,
@@ -242,7 +242,7 @@ pub(crate) struct HandleParts<S: StateMachine> {
 }
 
 impl<S: StateMachine> Request<S> {
-    /// Whether the answer comes from the state machine, or after it has gone on.
+    /// Whether the response depends on the state machine making progress.
     fn needs_machine(&self) -> bool {
         match self {
             Self::Propose(_)
@@ -268,10 +268,10 @@ thread_local! {
     static APPLIES_FOR: Cell<Option<NodeIdentity>> = const { Cell::new(None) };
 }
 
-/// This thread runs the state machine of a node until this is dropped.
+/// Marks the current thread as running a state machine until dropped.
 pub(crate) struct Applying;
 
-/// This thread runs the state machine of that node.
+/// Marks the current thread as running the state machine of `identity`.
 pub(crate) fn applying_for(identity: NodeIdentity) -> Applying {
     APPLIES_FOR.set(Some(identity));
     Applying
@@ -284,10 +284,10 @@ impl Drop for Applying {
 }
 
 /// Why a request did not reach the node.
-enum Refused {
+enum SubmitError {
     Busy,
     Stopped,
-    /// The state machine asks, and would wait for itself.
+    /// The caller is the state machine, so waiting would deadlock.
     InApply,
 }
 
@@ -297,12 +297,12 @@ impl<S: StateMachine> Raft<S> {
         Self { requests, room, phase, soft_state, identity, session_limits }
     }
 
-    /// What this node says when it opens a session. `None` if it keeps none.
+    /// The limits proposed when opening a session. `None` if sessions are disabled.
     pub(crate) fn session_limits(&self) -> Option<SessionLimits> {
         self.session_limits
     }
 
-    /// Proposes what a client session has to say, once.
+    /// Proposes a session command without retrying.
     pub(crate) async fn propose_session(&self, content: Bytes) -> SessionResult<S> {
         let (reply, response) = oneshot::channel();
         let bytes = content.len();
@@ -594,9 +594,9 @@ impl<S: StateMachine> Raft<S> {
     pub async fn snapshot_now(&self) -> Result<SnapshotMeta, SnapshotError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::Snapshot(reply), 0).map_err(|refused| match refused {
-            Refused::Busy => SnapshotError::Busy,
-            Refused::InApply => SnapshotError::InApply,
-            Refused::Stopped => SnapshotError::Stopped(self.fault()),
+            SubmitError::Busy => SnapshotError::Busy,
+            SubmitError::InApply => SnapshotError::InApply,
+            SubmitError::Stopped => SnapshotError::Stopped(self.fault()),
         })?;
         response.await.unwrap_or_else(|_| Err(SnapshotError::Stopped(self.fault())))
     }
@@ -630,8 +630,8 @@ impl<S: StateMachine> Raft<S> {
             return Err(TransferError::NotLeader { leader: before.leader });
         }
         self.submit(Request::Transfer { to }, 0).map_err(|refused| match refused {
-            Refused::Busy | Refused::InApply => TransferError::TimedOut,
-            Refused::Stopped => TransferError::Stopped(self.fault()),
+            SubmitError::Busy | SubmitError::InApply => TransferError::TimedOut,
+            SubmitError::Stopped => TransferError::Stopped(self.fault()),
         })?;
         let is_decided = |now: &SoftState| now.term != before.term && now.leader.is_some();
         let decided = tokio::time::timeout(TRANSFER_TIMEOUT, soft_state.wait_for(is_decided)).await;
@@ -666,7 +666,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// When the future is dropped the node stops all the same.
     pub async fn shutdown(self) -> Result<(), Fault> {
-        // Asked before all that waits: a full inbox must not keep a node alive.
+        // Waits for queue capacity: a full queue must not prevent shutdown.
         drop(self.requests.send(Request::Shutdown).await);
         match self.stopped().await {
             Fault::Shutdown => Ok(()),
@@ -696,29 +696,29 @@ impl<S: StateMachine> Raft<S> {
         let (reply, response) = oneshot::channel();
         let serve: ReadFn<S> = Box::new(move |machine| {
             let found = machine.and_then(|machine| {
-                // A read changes nothing, so the state is what it was.
+                // A read does not modify the state, so its panic is recoverable.
                 let found = panic::catch_unwind(AssertUnwindSafe(|| read(machine)));
                 found.map_err(|_| ReadError::Panicked)
             });
-            // Whoever asked may have gone.
+            // The caller may have been cancelled.
             drop(reply.send(found));
         });
         self.submit(request(serve), 0).map_err(|refused| self.read_error(&refused))?;
         response.await.unwrap_or_else(|_| Err(ReadError::Stopped(self.fault())))
     }
 
-    fn submit(&self, request: Request<S>, bytes: usize) -> Result<(), Refused> {
+    fn submit(&self, request: Request<S>, bytes: usize) -> Result<(), SubmitError> {
         if request.needs_machine() && APPLIES_FOR.get() == Some(self.identity) {
-            return Err(Refused::InApply);
+            return Err(SubmitError::InApply);
         }
         let waiting = self.room.bytes.fetch_add(bytes, Ordering::Relaxed);
         let sent = if waiting.saturating_add(bytes) <= self.room.bytes_max {
             self.requests.try_send(request).map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => Refused::Busy,
-                mpsc::error::TrySendError::Closed(_) => Refused::Stopped,
+                mpsc::error::TrySendError::Full(_) => SubmitError::Busy,
+                mpsc::error::TrySendError::Closed(_) => SubmitError::Stopped,
             })
         } else {
-            Err(Refused::Busy)
+            Err(SubmitError::Busy)
         };
         if sent.is_err() {
             self.room.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -726,42 +726,41 @@ impl<S: StateMachine> Raft<S> {
         sent
     }
 
-    fn propose_error(&self, refused: &Refused) -> ProposeError {
+    fn propose_error(&self, refused: &SubmitError) -> ProposeError {
         match refused {
-            Refused::Busy => ProposeError::Rejected(Rejection::Busy),
-            Refused::InApply => ProposeError::InApply,
-            Refused::Stopped => ProposeError::Stopped(self.fault()),
+            SubmitError::Busy => ProposeError::Rejected(Rejection::Busy),
+            SubmitError::InApply => ProposeError::InApply,
+            SubmitError::Stopped => ProposeError::Stopped(self.fault()),
         }
     }
 
-    fn read_error(&self, refused: &Refused) -> ReadError {
+    fn read_error(&self, refused: &SubmitError) -> ReadError {
         match refused {
-            Refused::Busy => ReadError::Rejected(Rejection::Busy),
-            Refused::InApply => ReadError::InApply,
-            Refused::Stopped => ReadError::Stopped(self.fault()),
+            SubmitError::Busy => ReadError::Rejected(Rejection::Busy),
+            SubmitError::InApply => ReadError::InApply,
+            SubmitError::Stopped => ReadError::Stopped(self.fault()),
         }
     }
 
-    /// Why the node has stopped, asked when it is known that it has.
+    /// Returns why the node stopped. Only valid after it has stopped.
     fn fault(&self) -> Fault {
         self.phase.borrow().fault()
     }
 }
 
-/// The life of a proposal, from the call to the answer. Says nothing unless somebody listens at
-/// the level of debugging.
+/// A debug-level span that covers a proposal from request to response.
 fn proposal_span(bytes: usize) -> Span {
     tracing::debug_span!(target: targets::HANDLE, "proposal", bytes, at = tracing::field::Empty)
 }
 
-/// The protocol gives up a transfer after an election timeout; this is for one whose end nobody
-/// hears of.
+/// Fallback for a transfer whose outcome is never observed. The protocol itself aborts a transfer
+/// after an election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Phase {
     fn fault(&self) -> Fault {
         match self {
-            // It was gone before it could run.
+            // The event loop was dropped before its first poll.
             Self::Running => Fault::RuntimeEnded,
             Self::Stopping(fault) | Self::Stopped(fault) => fault.clone(),
         }

@@ -1,4 +1,4 @@
-//! What a user of the library writes: the state machine that is replicated.
+//! The replicated state machine that applications implement.
 
 use std::io;
 

@@ -1,17 +1,16 @@
-//! Frames: how one message is told from the next on a connection.
+//! Message framing for byte streams.
 //!
 //! ```text
 //!   0        4        8        8 + n
 //!   │ length │ crc32c │ payload │        integers are little-endian
 //! ```
 //!
-//! `length` counts the payload; `crc32c` covers the length and the payload. A frame that is
-//! broken ends the connection: after it nothing can be told from anything.
+//! `length` is the payload size; `crc32c` covers the length and the payload. An invalid frame
+//! closes the connection, because later frame boundaries are unknown.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Smaller payloads are copied: the entries in them stay in memory for a while, and would keep the whole
-/// buffer in which they came.
+/// Smaller payloads are copied, so that long-lived entries do not pin the receive buffer.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// Bytes before the payload.
@@ -38,7 +37,7 @@ pub enum FrameError {
 ///
 /// # Panics
 ///
-/// When the payload has 4 GiB or more. Bounds on messages are thousands of times smaller.
+/// If the payload is 4 GiB or larger. Message size limits are far below that.
 pub(crate) fn put_frame(out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]); // filled in below
@@ -51,8 +50,8 @@ pub(crate) fn put_frame(out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
     header[4..].copy_from_slice(&checksum);
 }
 
-/// Takes the first frame off `buf` and returns its payload, which shares memory with `buf` if it is
-/// large. `None` if it is not there as a whole yet.
+/// Removes the first frame from `buf` and returns its payload, or `None` if the frame is
+/// incomplete. A large payload shares memory with `buf`.
 pub(crate) fn take_frame(
     buf: &mut BytesMut,
     bytes_max: usize,

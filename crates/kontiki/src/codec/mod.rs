@@ -32,7 +32,7 @@ use crate::{CHUNK_BYTES_MAX, SnapshotOffer};
 pub(crate) use hashes::is_hashes;
 pub use hashes::{decode_hashes, encode_hashes};
 
-/// The first byte of every message. Both ends of a connection have agreed on it before.
+/// The first byte of every message. The handshake checks that both peers use this version.
 const VERSION: u8 = 3;
 
 /// Why bytes are no message.
@@ -90,7 +90,7 @@ mod tag {
     pub(super) const READ_INDEX: u8 = 8;
     pub(super) const READ_INDEX_REPLY: u8 = 9;
     pub(super) const CHANGE_MEMBERSHIP: u8 = 10;
-    /// No message of the protocol: see `hashes`.
+    /// Not a Raft message: see `hashes`.
     pub(super) const APPLIED_HASHES: u8 = 11;
 }
 
@@ -262,7 +262,7 @@ fn put_result<T>(buf: &mut Vec<u8>, result: &Result<T, Rejection>, ok: fn(&mut V
     }
 }
 
-/// Tags from 1 on: zero stands for success beside it.
+/// Tags start at 1, because 0 encodes success.
 fn put_rejection(buf: &mut Vec<u8>, why: &Rejection) {
     match why {
         Rejection::NotLeader { leader } => {
@@ -385,7 +385,7 @@ pub fn decode_offer(bytes: Bytes) -> Result<SnapshotOffer, DecodeError> {
     Ok(offer)
 }
 
-/// What is left to decode.
+/// The remaining input.
 #[derive(Debug)]
 pub(crate) struct Reader(pub(crate) Bytes);
 
@@ -540,8 +540,8 @@ impl Reader {
         Ok(EntryId { index: Index(self.number()?), term: Term(self.number()?) })
     }
 
-    /// A count and that many items. Each takes a byte at least, so a count that is larger than
-    /// what is left is refused before anything is allocated for it.
+    /// Decodes a count-prefixed list. Each item takes at least one byte, so a count that exceeds
+    /// the remaining input is rejected before allocating.
     fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T, DecodeError>,
@@ -594,7 +594,7 @@ impl Reader {
             let &byte = self.0.get(at).ok_or(DecodeError::Truncated)?;
             let bits = u64::from(byte & 0x7f);
             if bits.leading_zeros() < shift {
-                break; // a bit would fall off at the top
+                break; // overflow
             }
             number |= bits << shift;
             if byte & 0x80 == 0 {
@@ -613,6 +613,5 @@ impl Reader {
     }
 }
 
-/// A list of more items grows as they come in: what is reserved up front is paid for by a
-/// count alone, which costs the sender nothing.
+/// Limits preallocation for lists, because the count is untrusted.
 const LIST_RESERVE_MAX: usize = 1024;

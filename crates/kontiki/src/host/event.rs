@@ -1,4 +1,4 @@
-//! What a [`Replica`](crate::Replica) is told, and what it asks for.
+//! Inputs and outputs of a [`Replica`](crate::Replica).
 
 use std::{ops::RangeInclusive, sync::Arc};
 

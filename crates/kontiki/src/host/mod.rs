@@ -1,9 +1,8 @@
-//! What a node does beside the protocol, as steps that a caller drives.
+//! The deterministic node logic around the Raft core.
 //!
-//! A worker here has no thread, no clock, no channel and no socket: jobs go in, reports come out.
-//! Production puts a thread around each, the simulator its world's clock, so both run the same
-//! code. For the shell of this crate and for the simulator, not for users: it may change with
-//! each version.
+//! Workers take jobs and return events, without threads, clocks or sockets. The runtime drives them
+//! from threads and the simulator from its event queue, so both run the same code. This module is
+//! internal and has no stability guarantee.
 
 mod applied_hash;
 mod apply;

@@ -1,12 +1,11 @@
-//! A whole node, still without I/O: the core of the protocol and the requests of its host.
+//! The Raft core combined with request tracking, without I/O.
 //!
-//! [`Replica`] turns [`Event`]s into [`Action`]s. The core decides about terms, entries and
-//! commitment; this module adds what a host owes its clients: exactly one answer to each
-//! request, tries again while it is certain that nothing was appended, deadlines, and the rule
-//! that a read is served only from a state machine that has applied enough.
+//! [`Replica`] turns [`Event`]s into [`Action`]s. The core handles terms, entries and commitment.
+//! This module adds exactly one response per request, retries of proposals that were definitely not
+//! appended, deadlines, and delaying reads until their index is applied.
 //!
-//! Deterministic: no clock, no thread, no chance beside [`Config::seed`]. The simulator and the
-//! tokio shell run the same `Replica`.
+//! It is deterministic: its only randomness comes from [`Config::seed`]. The simulator and the
+//! runtime use the same `Replica`.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -19,7 +18,7 @@ use kontiki_raft::{
 
 use crate::{
     Action, Answer, Event, RequestId,
-    host::requests::{Answers, Requests, What},
+    host::requests::{Answers, Operation, Requests},
 };
 
 /// A whole node, still without I/O: events in, actions out.
@@ -28,21 +27,21 @@ pub struct Replica {
     id: NodeId,
     core: RaftCore,
     requests: Requests,
-    /// New proposals and those tried again: they go into the core as one batch.
+    /// New and retried proposals, submitted to the core as one batch.
     proposals: Vec<Proposal>,
-    /// To be given out by the next poll.
+    /// Returned by the next poll.
     answers: Answers,
-    /// The host was not told yet which membership is in force where the state machine is.
+    /// The membership at the applied index has not been reported to the host yet.
     lacks_membership: bool,
     /// The leader, as far as the core knows.
     leader: Option<NodeId>,
-    /// Handed to the state machine up to here.
+    /// Last index dispatched to the state machine.
     handed_index: Index,
-    /// Applied by the state machine up to here. At most `handed_index`.
+    /// Last index applied by the state machine. At most `handed_index`.
     applied_index: Index,
-    /// Waiting requests are tried again now: something that they waited for may be there.
+    /// A state change may have unblocked waiting requests.
     is_retry_due: bool,
-    /// Waiting requests are tried again at this time, for nothing may tell that it would help.
+    /// Time of the next periodic retry, since not every unblocking change is observable.
     retry_at: Option<Timestamp>,
     retry_interval: std::time::Duration,
     command_bytes_max: usize,
@@ -126,7 +125,7 @@ impl Replica {
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         match event {
             Event::Propose { id, command, is_session, deadline } => {
-                self.on_propose(id, What::Proposal { command, is_session }, deadline);
+                self.on_propose(id, Operation::Proposal { command, is_session }, deadline);
             }
             Event::Read { id, mode, deadline } => self.on_read(now, id, mode, deadline),
             Event::ChangeMembership { id, change, deadline } => {
@@ -170,12 +169,13 @@ impl Replica {
         }
         self.poll_core(now, actions);
         if self.is_retry_due {
-            // The poll has told of a leader. What is refused again waits for its time.
+            // The poll reported a leader. Requests that are rejected again wait for the retry
+            // timer.
             self.poll_core(now, actions);
             self.is_retry_due = false;
         }
         if self.requests.has_waiting() && self.is_removed() {
-            self.requests.refuse_waiting(&mut self.answers);
+            self.requests.reject_waiting(&mut self.answers);
         }
         if self.requests.has_waiting() {
             self.retry_at.get_or_insert(now + self.retry_interval);
@@ -202,7 +202,7 @@ impl Replica {
         self.core.status()
     }
 
-    /// Who it is.
+    /// The ID of this node.
     pub(crate) fn id(&self) -> NodeId {
         self.id
     }
@@ -213,9 +213,8 @@ impl Replica {
         self.core.stuck_in()
     }
 
-    /// The membership in force at the last entry that was handed out to be applied, and the entry
-    /// that it is from: once, as soon as the log tells. One that was damaged, or begins later, does
-    /// not tell at the start, and the state machine has to hear of it then.
+    /// Returns the membership at the last dispatched entry, once, as soon as the log provides it. A
+    /// corrupt or purged log may not provide it at startup.
     pub(crate) fn take_membership(&mut self) -> Option<(EntryId, Arc<Membership>)> {
         if !self.lacks_membership {
             return None;
@@ -225,7 +224,7 @@ impl Replica {
         found
     }
 
-    /// The newest membership that is committed and was handed out to be applied, if the log tells.
+    /// The latest committed membership dispatched to the state machine, if known.
     pub(crate) fn committed_membership(&self) -> Option<(EntryId, Arc<Membership>)> {
         self.core.committed_membership(self.handed_index)
     }
@@ -245,8 +244,8 @@ impl Replica {
         self.core.take_lost()
     }
 
-    fn on_propose(&mut self, id: RequestId, what: What, deadline: Timestamp) {
-        let What::Proposal { command, is_session } = &what else { return };
+    fn on_propose(&mut self, id: RequestId, what: Operation, deadline: Timestamp) {
+        let Operation::Proposal { command, is_session } = &what else { return };
         let proposal = proposal_of(id, command.clone(), *is_session);
         if self.admit(id, what, deadline) {
             self.proposals.push(proposal);
@@ -254,14 +253,14 @@ impl Replica {
     }
 
     fn on_change(&mut self, now: Timestamp, id: RequestId, change: ChangeSet, deadline: Timestamp) {
-        if self.admit(id, What::Change(change.clone()), deadline) {
+        if self.admit(id, Operation::Change(change.clone()), deadline) {
             let id = ProposalId(id.0);
             self.core.step(now, Input::ChangeMembership { id, change });
         }
     }
 
-    /// Takes in something to be appended, if there is room for it.
-    fn admit(&mut self, id: RequestId, what: What, deadline: Timestamp) -> bool {
+    /// Accepts a proposal or membership change if the queue has capacity.
+    fn admit(&mut self, id: RequestId, what: Operation, deadline: Timestamp) -> bool {
         if self.is_removed() {
             self.answers.push((id, Answer::Rejected(Rejection::Stopped)));
             return false;
@@ -275,13 +274,13 @@ impl Replica {
         true
     }
 
-    /// Whether this node was removed from the cluster. Then no leader listens to it, and what it
-    /// would pass on would get no answer.
+    /// Whether this node was removed from the cluster. Leaders ignore requests forwarded by removed
+    /// nodes.
     fn is_removed(&self) -> bool {
         !self.leads() && self.core.is_removed()
     }
 
-    /// Whether this node leads, as far as the last poll has told.
+    /// Whether this node was the leader at the last poll.
     fn leads(&self) -> bool {
         self.leader == Some(self.id)
     }
@@ -295,7 +294,7 @@ impl Replica {
             self.answers.push((id, Answer::Rejected(Rejection::Busy)));
             return;
         }
-        self.requests.open(id, deadline, What::Read(mode), self.leads());
+        self.requests.open(id, deadline, Operation::Read(mode), self.leads());
         self.core.step(now, Input::Read { id: ReadId(id.0), mode });
     }
 
@@ -311,27 +310,27 @@ impl Replica {
     }
 
     fn on_timeout(&mut self, now: Timestamp) {
-        // Our own deadlines are looked at by every poll.
+        // Request deadlines are checked on every poll.
         if self.core.next_deadline().is_some_and(|deadline| deadline <= now) {
             self.core.step(now, Input::Timeout);
         }
     }
 
-    /// Submits what is new or due, polls the core once, and translates what it asks for.
+    /// Submits new and due requests, polls the core once, and translates its effects.
     fn poll_core(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         if self.is_retry_due && self.leader.is_some() {
             self.retry_at = None;
             let leads = self.leads();
             let (core, proposals) = (&mut self.core, &mut self.proposals);
             self.requests.retry(leads, |id, what| match what {
-                What::Proposal { command, is_session } => {
+                Operation::Proposal { command, is_session } => {
                     proposals.push(proposal_of(id, command, is_session));
                 }
-                What::Change(change) => {
+                Operation::Change(change) => {
                     let id = ProposalId(id.0);
                     core.step(now, Input::ChangeMembership { id, change });
                 }
-                What::Read(mode) => core.step(now, Input::Read { id: ReadId(id.0), mode }),
+                Operation::Read(mode) => core.step(now, Input::Read { id: ReadId(id.0), mode }),
             });
         }
         self.is_retry_due = false;
@@ -350,8 +349,8 @@ impl Replica {
             });
         }
         actions.extend(effects.write.take().map(Action::Write));
-        // Proposals before applies: with one voter an entry can be applied in the poll that
-        // tells where it was appended.
+        // Handle proposal outcomes first: with one voter, an entry can be appended and applied in
+        // the same poll.
         for outcome in effects.proposals.drain(..) {
             self.on_proposal_outcome(outcome);
         }
@@ -384,7 +383,7 @@ impl Replica {
         let (requests, answers) = (&mut self.requests, &mut self.answers);
         match outcome {
             ProposalOutcome::Appended { id, at } if at.index <= self.handed_index => {
-                // The entry itself was faster than the leader's reply about it.
+                // The entry arrived before the leader's reply.
                 let id = RequestId(id.get());
                 match self.core.term_at(at.index) {
                     Some(term) if term != at.term => {
@@ -446,13 +445,12 @@ impl Replica {
             self.requests.add_unclaimed(entries, &mut waiters);
         }
         self.settle_changes();
-        // The first entry of a new leader may be among these: what was not ready may be now.
+        // These may include a new leader's no-op entry, which unblocks waiting requests.
         self.is_retry_due |= self.requests.has_waiting();
         actions.push(Action::Apply { what, waiters });
     }
 
-    /// The entries up to `meta.last` are skipped, and with them the answers of the state machine
-    /// to those who wait for them (pitfall M19).
+    /// A snapshot skips the entries up to `meta.last`, so they produce no responses (pitfall M19).
     fn on_apply_snapshot(&mut self, meta: &SnapshotMeta) {
         assert!(
             self.handed_index < meta.last.index,
@@ -466,7 +464,7 @@ impl Replica {
         self.is_retry_due |= self.requests.has_waiting();
     }
 
-    /// Answers the changes of the membership whose last step is committed.
+    /// Completes the membership changes whose final step is committed.
     fn settle_changes(&mut self) {
         if self.requests.has_changing() {
             let committed =

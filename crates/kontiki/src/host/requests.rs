@@ -1,8 +1,8 @@
-//! The requests of this host that have no answer yet, and what each of them waits for.
+//! Tracks the state of pending requests.
 //!
-//! A request has one number from the handle to the answer, the [`RequestId`] that its host gave
-//! it. The core gives one outcome for each input, and what leaves this node is numbered there, so
-//! a request can be submitted again under the same number once it was refused.
+//! A request keeps its [`RequestId`] until it completes. The core reports one outcome per input and
+//! numbers forwarded requests separately, so a rejected request can be resubmitted under the same
+//! ID.
 //!
 //! ```text
 //!              ┌───────────── rejected, certainly not appended ────────────┐
@@ -12,12 +12,11 @@
 //!              └──── deadline: rejected          └─────────────┴── deadline: unknown
 //! ```
 //!
-//! On a follower the entry can be applied before the leader's reply says that it is the one of
-//! this request. Then the request goes from submitted to *overtaken*: the state machine has
-//! responded, and the host has kept the response.
+//! A follower may apply an entry before the leader's reply matches it to a request. The request
+//! then moves from submitted to *overtaken*, and the host supplies the cached response.
 //!
-//! A change of the membership goes the same way, and is answered when the entry that completes
-//! it is about to be applied: its own, or the one that ends the joint membership.
+//! A membership change follows the same states. It completes when its own entry, or the entry that
+//! leaves the joint membership, is about to be applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,30 +30,28 @@ use kontiki_raft::{
 
 use crate::{Answer, RequestId};
 
-/// Answers that are to be given, in order.
+/// Responses to deliver, in order.
 pub(crate) type Answers = Vec<(RequestId, Answer)>;
 
-/// All open requests.
+/// All pending requests.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     open: BTreeMap<RequestId, Request>,
-    /// Every open request, by its deadline.
+    /// Pending requests ordered by deadline.
     deadlines: BTreeSet<(Timestamp, RequestId)>,
-    /// Refused for now, to be tried again.
+    /// Rejected requests that await a retry.
     waiting: BTreeSet<RequestId>,
-    /// Proposals that are with a leader elsewhere, by the checksum of their commands: an entry
-    /// with another checksum is none of them.
+    /// Proposals forwarded to the leader, keyed by command checksum to match them to entries.
     forwarded: BTreeSet<(u32, RequestId)>,
-    /// Proposals that stand in a log and are not applied, by place. An entry id names one entry,
-    /// so one proposal.
+    /// Appended but unapplied proposals, keyed by entry ID.
     appended: BTreeMap<(Index, Term), RequestId>,
-    /// Changes of the membership whose first step is committed, by its place.
+    /// Membership changes whose first step is committed, keyed by its index.
     changing: BTreeSet<(Index, RequestId)>,
     /// Reads that need the state machine to have applied an index.
     ready: BTreeSet<(Index, RequestId)>,
     /// Commands that are not in a log yet, in bytes.
     command_bytes: usize,
-    /// Open reads.
+    /// Number of pending reads.
     read_count: usize,
     /// See [`Replica::keep_responses`](crate::Replica::keep_responses). If not, a proposal is
     /// forgotten here when its entry is handed to the state machine.
@@ -64,24 +61,24 @@ pub(crate) struct Requests {
 #[derive(Debug)]
 struct Request {
     deadline: Timestamp,
-    what: What,
+    what: Operation,
     stage: Stage,
 }
 
-/// What is asked for.
+/// The requested operation.
 #[derive(Clone, Debug)]
-pub(crate) enum What {
-    /// To append this. Empty once it is appended: the log holds it then.
+pub(crate) enum Operation {
+    /// A command. Cleared once the log holds it.
     Proposal { command: Bytes, is_session: bool },
-    /// To change the membership.
+    /// A membership change.
     Change(ChangeSet),
-    /// To read what is committed.
+    /// A linearizable read.
     Read(ReadMode),
 }
 
-impl What {
-    /// What it takes of the room for commands that no log holds yet. Changes of members are few and
-    /// short, and may be what helps a cluster that has too much to do.
+impl Operation {
+    /// Size charged to the pending command limit. Membership changes are exempt: they are rare and
+    /// may be needed to relieve an overloaded cluster.
     pub(crate) fn byte_len(&self) -> usize {
         match self {
             Self::Proposal { command, .. } => command.len(),
@@ -98,66 +95,65 @@ impl What {
 
 #[derive(Debug)]
 enum Stage {
-    /// The core has it and will say what became of it. With a checksum if it may be on its way to
-    /// a leader elsewhere.
+    /// Awaiting an outcome from the core. Has a checksum if it may have been forwarded.
     Submitted(Option<u32>),
-    /// Refused for this reason, certainly without a trace.
+    /// Rejected, and definitely not appended.
     Waiting(Rejection),
-    /// Stands in a log under this id.
+    /// Appended with this entry ID.
     Appended(EntryId),
-    /// Its entry is with the state machine, and the host answers with what that says.
+    /// Dispatched to the state machine, whose response the host delivers.
     Applying(EntryId),
-    /// The same, but the state machine was given the entry before it was known whose it is.
+    /// Dispatched to the state machine before the entry was matched to this request.
     Overtaken(EntryId),
-    /// The first step of the change is committed at this place.
+    /// The first step of the membership change is committed at this entry.
     Changing(EntryId),
     /// May be served when this is applied.
     Ready(Index),
 }
 
 impl Requests {
-    /// Commands that no log holds yet, in bytes.
+    /// Total size of the commands that are not appended yet.
     pub(crate) fn command_bytes(&self) -> usize {
         self.command_bytes
     }
 
-    /// Reads without an answer.
+    /// Number of pending reads.
     pub(crate) fn read_count(&self) -> usize {
         self.read_count
     }
 
-    /// Whether a request waits to be tried again.
+    /// Whether a request awaits a retry.
     pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Whether a leader elsewhere may still name an entry as that of a request.
+    /// Whether a forwarded proposal awaits the leader's reply.
     pub(crate) fn has_forwarded(&self) -> bool {
         !self.forwarded.is_empty()
     }
 
-    /// Whether a change of the membership waits for its last step.
+    /// Whether a membership change awaits its final step.
     pub(crate) fn has_changing(&self) -> bool {
         !self.changing.is_empty()
     }
 
-    /// When the next request runs out of time.
+    /// The earliest request deadline.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         self.deadlines.first().map(|&(deadline, _)| deadline)
     }
 
-    /// Takes in a request that is about to be submitted, `here` if this node leads.
-    pub(crate) fn open(&mut self, id: RequestId, deadline: Timestamp, what: What, here: bool) {
+    /// Registers a request before submission. `here` is true on the leader.
+    pub(crate) fn open(&mut self, id: RequestId, deadline: Timestamp, what: Operation, here: bool) {
         self.deadlines.insert((deadline, id));
         self.command_bytes += what.byte_len();
-        self.read_count += usize::from(matches!(what, What::Read(_)));
+        self.read_count += usize::from(matches!(what, Operation::Read(_)));
         let stage = self.submitted(id, &what, here);
         let earlier = self.open.insert(id, Request { deadline, what, stage });
         assert!(earlier.is_none(), "a request has a number of its own: {id:?} is used twice");
     }
 
-    /// Submits every request that waits once more, oldest first.
-    pub(crate) fn retry(&mut self, here: bool, mut submit: impl FnMut(RequestId, What)) {
+    /// Resubmits all waiting requests, oldest first.
+    pub(crate) fn retry(&mut self, here: bool, mut submit: impl FnMut(RequestId, Operation)) {
         for id in std::mem::take(&mut self.waiting) {
             let Some(request) = self.open.get(&id) else { continue };
             let what = request.what.clone();
@@ -169,13 +165,13 @@ impl Requests {
         }
     }
 
-    fn submitted(&mut self, id: RequestId, what: &What, here: bool) -> Stage {
+    fn submitted(&mut self, id: RequestId, what: &Operation, here: bool) -> Stage {
         let checksum = if here || !self.keeps_responses { None } else { what.checksum() };
         self.forwarded.extend(checksum.map(|checksum| (checksum, id)));
         Stage::Submitted(checksum)
     }
 
-    /// A request of which the core has just said what became of it.
+    /// Returns a submitted request whose outcome the core has just reported.
     fn leave_submitted(&mut self, id: RequestId) -> Option<&mut Request> {
         let request = self.open.get_mut(&id)?;
         let Stage::Submitted(checksum) = &mut request.stage else { return None };
@@ -185,7 +181,7 @@ impl Requests {
         Some(request)
     }
 
-    /// The proposal stands in a log under `at`, which is still to be applied here.
+    /// Records that the proposal was appended at `at`, which is not applied locally yet.
     pub(crate) fn on_appended(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
         self.place(id, Stage::Appended(at), at, answers);
     }
@@ -195,22 +191,21 @@ impl Requests {
         request.stage = stage;
         let bytes = request.what.byte_len();
         match &mut request.what {
-            What::Proposal { command, .. } => command.clear(),
-            What::Change(change) => change.changes.clear(),
-            What::Read(_) => {}
+            Operation::Proposal { command, .. } => command.clear(),
+            Operation::Change(change) => change.changes.clear(),
+            Operation::Read(_) => {}
         }
         self.command_bytes -= bytes;
         if let Some(other) = self.appended.insert((at.index, at.term), id) {
-            // Two proposals in one place: a leader has told us nonsense. Nobody is promised
-            // anything.
+            // The leader reported the same entry for two proposals, so the outcome is unknown.
             self.close(other, Answer::Unknown { at: None }, answers);
             self.appended.insert((at.index, at.term), id);
         }
     }
 
-    /// The entry at `at`, which this request became, was handed to the state machine before it was
-    /// known whose it is. A change can be told what came of it; a proposal can if the host has
-    /// kept what the state machine said.
+    /// Handles a request whose entry was dispatched before it was matched. The outcome of a
+    /// membership change is known. That of a proposal is known only if the host cached the
+    /// response.
     pub(crate) fn on_overtaken(
         &mut self,
         id: RequestId,
@@ -219,7 +214,7 @@ impl Requests {
         answers: &mut Answers,
     ) {
         match self.open.get(&id).map(|request| &request.what) {
-            Some(What::Change(_)) => {
+            Some(Operation::Change(_)) => {
                 self.place(id, Stage::Appended(at), at, answers);
                 self.begin_change(id, at);
             }
@@ -238,7 +233,7 @@ impl Requests {
         self.changing.insert((at.index, id));
     }
 
-    /// The membership of `at` is committed: answers the changes that it completes.
+    /// Completes the changes that end with the membership committed at `at`.
     pub(crate) fn on_membership(
         &mut self,
         at: EntryId,
@@ -257,7 +252,7 @@ impl Requests {
         }
     }
 
-    /// The request was refused without a trace. Keeps it to be tried again where that may help.
+    /// Handles a definite rejection, and queues the request if it is retryable.
     pub(crate) fn on_rejected(&mut self, id: RequestId, why: Rejection, answers: &mut Answers) {
         let Some(request) = self.leave_submitted(id) else { return };
         match why {
@@ -280,22 +275,21 @@ impl Requests {
         }
     }
 
-    /// Gives the request its answer.
+    /// Completes the request with `answer`.
     pub(crate) fn close(&mut self, id: RequestId, answer: Answer, answers: &mut Answers) {
         if self.remove(id).is_some() {
             answers.push((id, answer));
         }
     }
 
-    /// The read may be served when `index` is applied, which it is not yet.
+    /// Delays the read until `index` is applied.
     pub(crate) fn on_ready(&mut self, id: RequestId, index: Index) {
         let Some(request) = self.open.get_mut(&id) else { return };
         request.stage = Stage::Ready(index);
         self.ready.insert((index, id));
     }
 
-    /// The state machine has applied everything up to `applied`. Answers the reads that waited for
-    /// that, and the proposals whose response the host has kept.
+    /// Completes the reads and overtaken proposals that waited for `applied`.
     pub(crate) fn on_applied(&mut self, applied: Index, answers: &mut Answers) {
         while let Some(&(index, id)) = self.ready.first()
             && index <= applied
@@ -314,8 +308,8 @@ impl Requests {
         }
     }
 
-    /// The entries from `first` to `last` are about to be applied. Returns those that answer one
-    /// of our proposals; a proposal whose place another entry has taken is lost for certain.
+    /// Matches the entries from `first` to `last` to local proposals before they are applied. A
+    /// proposal whose index holds a different entry has definitely failed.
     pub(crate) fn settle(
         &mut self,
         (first, last): (Index, Index),
@@ -332,7 +326,7 @@ impl Requests {
                 continue;
             }
             match self.open.get_mut(&id) {
-                Some(Request { what: What::Change(_), .. }) => self.begin_change(id, at),
+                Some(Request { what: Operation::Change(_), .. }) => self.begin_change(id, at),
                 Some(request) => {
                     waiters.push((index, id));
                     request.stage = Stage::Applying(at);
@@ -346,8 +340,8 @@ impl Requests {
         waiters
     }
 
-    /// Adds to `waiters` the entries that may be the ones of proposals which are with a leader
-    /// elsewhere: only its reply can tell.
+    /// Adds to `waiters` the entries that may belong to forwarded proposals. Only the leader's
+    /// reply can confirm a match.
     pub(crate) fn add_unclaimed(&self, entries: &[Entry], waiters: &mut Vec<(Index, RequestId)>) {
         if self.forwarded.is_empty() {
             return;
@@ -366,15 +360,15 @@ impl Requests {
         waiters.sort_unstable();
     }
 
-    /// The state machine is given a snapshot instead of the entries up to `last`. Whose entries
-    /// these were is not known, but for the last one.
+    /// Handles a snapshot that replaces the entries up to `last`. Only the last entry can still be
+    /// matched to a request.
     pub(crate) fn skip(&mut self, last: EntryId, answers: &mut Answers) {
         let places = ..=(last.index, Term(u64::MAX));
         let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (*at, *id)).collect();
         for ((index, term), id) in placed {
             let stage = self.open.get(&id).map(|request| &request.stage);
             if !matches!(stage, Some(Stage::Appended(_))) {
-                continue; // the state machine was given its entry before
+                continue; // already dispatched to the state machine
             }
             let at = EntryId { index, term };
             let answer = if index == last.index && term != last.term {
@@ -386,7 +380,7 @@ impl Requests {
         }
     }
 
-    /// Answers every request whose deadline has passed.
+    /// Fails every request whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Timestamp, answers: &mut Answers) {
         while let Some(&(deadline, id)) = self.deadlines.first()
             && deadline <= now
@@ -395,16 +389,14 @@ impl Requests {
         }
     }
 
-    /// Refuses every request that waits to be tried again: this node was removed, and no leader will
-    /// take it.
-    pub(crate) fn refuse_waiting(&mut self, answers: &mut Answers) {
+    /// Rejects all requests that await a retry, because this node was removed.
+    pub(crate) fn reject_waiting(&mut self, answers: &mut Answers) {
         for id in std::mem::take(&mut self.waiting) {
             self.close(id, Answer::Rejected(Rejection::Stopped), answers);
         }
     }
 
-    /// Answers every request but those that the state machine answers: the node takes part no
-    /// more.
+    /// Fails all requests when the node stops, except those dispatched to the state machine.
     pub(crate) fn stop(&mut self, answers: &mut Answers) {
         let is_open = |request: &Request| !matches!(request.stage, Stage::Applying(_));
         let open = self.open.iter_mut().filter(|(_, request)| is_open(request));
@@ -421,11 +413,11 @@ impl Requests {
         }
     }
 
-    /// Answers a request with what is certain about it.
+    /// Fails a request with the most precise outcome that is known.
     fn give_up(&mut self, id: RequestId, read: Rejection, answers: &mut Answers) {
         let Some(request) = self.remove(id) else { return };
         let answer = match (request.what, request.stage) {
-            (What::Read(_), _) => Answer::Rejected(read),
+            (Operation::Read(_), _) => Answer::Rejected(read),
             (_, Stage::Waiting(why)) => Answer::Rejected(why),
             (
                 _,
@@ -439,12 +431,12 @@ impl Requests {
         answers.push((id, answer));
     }
 
-    /// Forgets a request everywhere. `None` if it has had its answer before.
+    /// Removes a request from all indexes. Returns `None` if it already completed.
     fn remove(&mut self, id: RequestId) -> Option<Request> {
         let request = self.open.remove(&id)?;
         self.deadlines.remove(&(request.deadline, id));
         self.command_bytes -= request.what.byte_len();
-        self.read_count -= usize::from(matches!(request.what, What::Read(_)));
+        self.read_count -= usize::from(matches!(request.what, Operation::Read(_)));
         match request.stage {
             Stage::Submitted(checksum) => {
                 if let Some(checksum) = checksum {

@@ -1,9 +1,8 @@
 //! Client sessions: a command that is proposed twice is applied once (§8, thesis §6.3).
 //!
-//! A client opens a session and numbers its commands. Every node keeps the same table of
-//! sessions, as a part of the replicated state: which commands were applied, and what the state
-//! machine said to those whose answer may not have arrived. A command that comes again gets that
-//! answer, and does nothing.
+//! A client opens a session and numbers its commands. The replicated session table records which
+//! commands were applied and caches unacknowledged responses. A duplicate command returns the
+//! cached response and has no effect.
 //!
 //! ```text
 //!   sequence    1 2 3 │ 4 5 6 7 8
@@ -12,11 +11,10 @@
 //!                     lowest_unanswered: the client has the answers of all below
 //! ```
 //!
-//! The table is bounded, and what expires is decided by the log alone, never by a clock: when
-//! there are too many sessions, or too many bytes of answers, the session that was used least
-//! recently goes. A command of a session that is gone is refused, for it may have been applied.
-//! So the bounds have to be the same on every node: the entry that opens a session names them, if
-//! they are not those that everybody has by default.
+//! The table is bounded, and eviction depends only on the log. When the session count or the cache
+//! size exceeds its limit, the least recently used session is evicted. Commands of an evicted
+//! session are rejected, because they may have been applied. All nodes must use the same limits, so
+//! the entry that opens a session includes any non-default limits.
 //!
 //! I/O-free and deterministic: the apply thread and the simulator run the same table.
 
@@ -118,7 +116,7 @@ impl SessionCommand {
     }
 }
 
-/// What a command of a session has before what the state machine is given.
+/// Size of the session header that precedes the application's command.
 const COMMAND_HEAD: usize = 1 + 3 * 8;
 
 /// How much a table remembers. A part of the replicated state: the same on every node, always.
@@ -131,8 +129,8 @@ pub struct SessionLimits {
 }
 
 impl SessionLimits {
-    /// What is proposed to open a session in a cluster that has these limits. Version 0.1.0 has no
-    /// others than the default ones, and knows no entry that names some.
+    /// Encodes the command that opens a session with these limits. Version 0.1.0 only supports the
+    /// default limits and cannot decode explicit ones.
     pub(crate) fn encode_open(&self) -> Bytes {
         if *self == Self::default() {
             return SessionCommand::Open.encode();
@@ -154,14 +152,14 @@ impl SessionLimits {
     }
 
     fn take(rest: &mut &[u8]) -> Option<Self> {
-        // No table gets as large as what a smaller machine cannot count.
+        // Saturating is safe: a table cannot outgrow the address space.
         let mut number = || Some(usize::try_from(take_u64(rest)?).unwrap_or(usize::MAX));
         Some(Self { session_count_max: number()?, answer_bytes_max: number()? })
     }
 }
 
 impl Default for SessionLimits {
-    /// 4,096 sessions and 64 MiB of answers: guesses, for clients that hold a session each.
+    /// 4,096 sessions and 64 MiB of responses, an estimate for one session per client.
     fn default() -> Self {
         Self { session_count_max: 4_096, answer_bytes_max: 64 << 20 }
     }
@@ -220,7 +218,7 @@ impl std::error::Error for SessionRefusal {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionTable {
     limits: SessionLimits,
-    /// Whether an entry has named the limits. Then they are a part of the state.
+    /// Whether an entry set the limits, which makes them part of the replicated state.
     has_named_limits: bool,
     sessions: BTreeMap<SessionId, Session>,
     /// By the entry that used them last. Each entry uses one session at most.
@@ -286,7 +284,8 @@ impl SessionTable {
         let Some(open) = self.sessions.get_mut(&session) else { return };
         self.answer_bytes += answer_cost(&answer);
         open.answers.insert(sequence, answer);
-        // The session itself was used last, so it goes last: when its own answers are too large.
+        // This session is the most recently used, so it is evicted only if it exceeds the limit
+        // alone.
         self.expire_answers();
     }
 
@@ -332,7 +331,7 @@ impl SessionTable {
         }
     }
 
-    /// The session that was used least recently goes. `false` if there is none.
+    /// Evicts the least recently used session. Returns `false` if there is none.
     fn expire_one(&mut self) -> bool {
         let Some((_, &id)) = self.by_use.first_key_value() else { return false };
         self.remove(id);
@@ -420,7 +419,7 @@ impl SessionTable {
 const TABLE: u8 = 1;
 const TABLE_WITH_LIMITS: u8 = 2;
 
-/// What an answer takes of the limit.
+/// Size charged to the cache limit for a response.
 fn answer_cost(answer: &Bytes) -> usize {
     const ANSWER_OVERHEAD: usize = 32;
     ANSWER_OVERHEAD + answer.len()

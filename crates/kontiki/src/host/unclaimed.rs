@@ -1,23 +1,23 @@
-//! What the state machine has said to entries that may be those of this node's clients.
+//! Caches responses to entries that may belong to forwarded proposals.
 //!
 //! ```text
 //!   follower   propose ──►                     apply 7 ──► response kept     answer the client
 //!   leader                append as 7 ──► commit 7 ──►        "yours is 7" ──►
 //! ```
 //!
-//! The leader's reply and the entry travel separately, so either can come first. An entry may also
-//! be another node's, whose client has sent the very same command: then nobody claims the response.
+//! The leader's reply and the entry can arrive in either order. An entry may also hold an identical
+//! command from another node, in which case its response is never claimed.
 
 use std::collections::BTreeMap;
 
 use kontiki_raft::{EntryId, Index, Term, Timestamp};
 
-/// Responses by the entry that they belong to, each with the time at which it is dropped.
+/// Responses and their expiry times, keyed by entry ID.
 #[derive(Debug)]
 pub(crate) struct Unclaimed<R>(BTreeMap<(Index, Term), (Timestamp, R)>);
 
-/// When there are more, the oldest are forgotten, and their clients do not learn what became of
-/// their commands. As many requests wait for the node at most.
+/// Cache capacity, equal to that of the request queue. The oldest responses are evicted first, and
+/// their requests end with an unknown outcome.
 const RESPONSES_MAX: usize = 65_536;
 
 impl<R> Unclaimed<R> {
@@ -48,7 +48,7 @@ impl<R> Unclaimed<R> {
         }
     }
 
-    /// Nobody will ask for any of them.
+    /// Drops all cached responses.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

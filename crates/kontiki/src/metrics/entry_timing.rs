@@ -1,7 +1,7 @@
 //! When the entries of the log were written, durable, committed and applied at this node.
 //!
-//! Noted once for each batch, whoever waits for its entries. So where the time of one request has gone
-//! can be asked afterwards, and the others pay nothing for it.
+//! Times are recorded once per batch. A slow request can be analyzed afterwards without adding
+//! per-request overhead.
 
 use std::{
     collections::VecDeque,
@@ -10,9 +10,8 @@ use std::{
 
 use kontiki_raft::{Index, Timestamp};
 
-/// Notes of each kind that are kept. When there are more, the older half is thinned out: what is long
-/// ago is known less exactly.
-const NOTES_MAX: usize = 2048;
+/// Samples kept per stage. Beyond this, the older half is downsampled.
+const SAMPLES_MAX: usize = 2048;
 
 /// When one entry of the log has come how far at this node. What is not known, or has not happened yet,
 /// is `None`.
@@ -31,19 +30,19 @@ pub struct EntryTimes {
     pub applied: Option<Instant>,
 }
 
-/// How far the log had come when.
+/// Progress of the log over time, per stage.
 #[derive(Debug, Default)]
-pub(crate) struct Milestones {
-    pub(crate) written: Reached,
-    pub(crate) persisted: Reached,
-    pub(crate) committed: Reached,
-    pub(crate) applied: Reached,
+pub(crate) struct EntryTimeline {
+    pub(crate) written: Samples,
+    pub(crate) persisted: Samples,
+    pub(crate) committed: Samples,
+    pub(crate) applied: Samples,
 }
 
-impl Milestones {
+impl EntryTimeline {
     pub(crate) fn of(&self, index: Index, now: Timestamp) -> EntryTimes {
         let clock = Instant::now();
-        let when = |reached: &Reached| {
+        let when = |reached: &Samples| {
             let at = reached.when(index, Timestamp(0))?;
             clock.checked_sub(now - at)
         };
@@ -56,11 +55,11 @@ impl Milestones {
     }
 }
 
-/// Indexes that were reached, both they and the times ascending.
+/// Samples in ascending order of both index and time.
 #[derive(Debug, Default)]
-pub(crate) struct Reached(VecDeque<(Index, Timestamp)>);
+pub(crate) struct Samples(VecDeque<(Index, Timestamp)>);
 
-impl Reached {
+impl Samples {
     pub(crate) fn note(&mut self, upto: Index, now: Timestamp) {
         // Entries that another leader replaces are written again.
         while self.0.back().is_some_and(|(last, _)| upto < *last) {
@@ -69,12 +68,12 @@ impl Reached {
         if self.0.back().is_some_and(|(last, _)| *last == upto) {
             return;
         }
-        if self.0.len() == NOTES_MAX {
-            // Without a note the next one counts, which is a little later.
+        if self.0.len() == SAMPLES_MAX {
+            // Lookups of a dropped sample use the next one, which is slightly later.
             let mut place = 0;
             self.0.retain(|_| {
                 place += 1;
-                NOTES_MAX / 2 < place || place % 2 == 0
+                SAMPLES_MAX / 2 < place || place % 2 == 0
             });
         }
         self.0.push_back((upto, now));
@@ -87,7 +86,7 @@ impl Reached {
     }
 }
 
-/// How long ago something was that has just been heard of.
+/// Returns the timestamp `ago` before `now`.
 pub(crate) fn before(now: Timestamp, ago: Duration) -> Timestamp {
     Timestamp(0) + (now - Timestamp(0)).saturating_sub(ago)
 }
@@ -102,7 +101,7 @@ mod tests {
 
     #[test]
     fn an_entry_is_reached_with_its_batch() {
-        let mut reached = Reached::default();
+        let mut reached = Samples::default();
         for (upto, millis) in [(3, 10), (3, 11), (7, 20)] {
             reached.note(Index(upto), at(millis));
         }
@@ -116,7 +115,7 @@ mod tests {
 
     #[test]
     fn what_is_replaced_is_reached_again() {
-        let mut reached = Reached::default();
+        let mut reached = Samples::default();
         for (upto, millis) in [(5, 10), (9, 20), (6, 30), (9, 40)] {
             reached.note(Index(upto), at(millis));
         }
@@ -126,12 +125,12 @@ mod tests {
 
     #[test]
     fn what_is_long_ago_is_known_less_exactly() {
-        let mut reached = Reached::default();
-        let count = 20 * NOTES_MAX as u64;
+        let mut reached = Samples::default();
+        let count = 20 * SAMPLES_MAX as u64;
         for index in 1..=count {
             reached.note(Index(index), at(index));
         }
-        assert!(reached.0.len() <= NOTES_MAX);
+        assert!(reached.0.len() <= SAMPLES_MAX);
         assert_eq!(reached.when(Index(count - 100), at(0)), Some(at(count - 100)));
         let early = reached.when(Index(count / 2), at(0)).unwrap();
         assert!(at(count / 2) <= early && early < at(count), "{early:?}");

@@ -1,7 +1,7 @@
-//! What a node measures of itself, told through the `metrics` facade. Names: `docs/metrics.md`.
+//! Node metrics, reported through the `metrics` facade and listed in `docs/metrics.md`.
 //!
-//! Without a recorder nobody hears of it and it costs next to nothing: gauges are set once a
-//! second, and of the proposals one in [`SAMPLE`] is timed.
+//! The overhead is small: gauges are updated once per second, and one in [`SAMPLE`] proposals is
+//! timed.
 
 pub(crate) mod entry_timing;
 mod help;
@@ -13,37 +13,37 @@ use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
 
 use crate::{
     Lane, PeerBacklog, PeerTraffic, RequestId, Status,
-    metrics::entry_timing::{Milestones, before},
+    metrics::entry_timing::{EntryTimeline, before},
 };
 
-/// One proposal in so many is timed. A prime, so that clients that take turns are all met.
+/// Sampling interval for proposals. A prime, so that round-robin clients are all sampled.
 const SAMPLE: u64 = 61;
 
-/// Timed proposals that have no answer yet: more are not timed.
+/// Maximum number of sampled proposals in flight.
 const TIMED_MAX: usize = 1024;
 
-/// Gauges are set this often.
+/// Interval between gauge updates.
 pub(crate) const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long ago a peer took to answer is no news once it has been silent for so long.
+/// A peer's round-trip time is stale after this long without a response.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// What waits where, beside what [`Status`] tells.
+/// Queue depths that [`Status`] does not include.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Depths {
+pub(crate) struct QueueDepths {
     pub(crate) requests: usize,
     pub(crate) control: usize,
     pub(crate) append: usize,
     pub(crate) unanswered: usize,
 }
 
-/// What one node measures.
+/// The metrics of one node.
 #[derive(Debug)]
-pub(crate) struct Meters {
-    /// Of the node: each figure has them.
+pub(crate) struct NodeMetrics {
+    /// Labels attached to every metric.
     labels: Vec<Label>,
     timed: BTreeMap<RequestId, Timed>,
-    pub(crate) milestones: Milestones,
+    pub(crate) timeline: EntryTimeline,
     leader: Option<NodeId>,
     stages: [(Stage, Histogram); 4],
     leader_changes: Counter,
@@ -58,7 +58,7 @@ pub(crate) struct Timed {
     proposed: Timestamp,
 }
 
-/// How far a proposal has come. Each is timed from the proposal on.
+/// A stage of a proposal. Each is timed from submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Persisted,
@@ -67,11 +67,11 @@ enum Stage {
     Answered,
 }
 
-/// Whether a leader sends them in time.
+/// Detects late heartbeats on the leader.
 #[derive(Debug)]
 struct Heartbeats {
     interval: Duration,
-    /// There is somebody to send them to.
+    /// Whether there are followers to send heartbeats to.
     are_due: bool,
     turned_at: Timestamp,
     late: Counter,
@@ -104,12 +104,12 @@ struct Gauges {
     unanswered: Gauge,
 }
 
-/// What is known of one peer. Not a number: nothing.
+/// Per-peer metrics. NaN means unknown.
 #[derive(Debug)]
 struct PeerGauges {
     lag: Gauge,
     round_trip: Gauge,
-    /// Of control, entries and snapshots: how much waits, and its bytes.
+    /// Queued messages and bytes for control, entries and snapshots.
     lanes: [(Gauge, Gauge); 3],
     round_trips: Histogram,
     sent_bytes: Counter,
@@ -117,7 +117,7 @@ struct PeerGauges {
     unsent_messages: Counter,
     disconnections: Counter,
     is_connected: Gauge,
-    /// Of snapshots that went there, that did not, and that came from there.
+    /// Snapshots sent, failed and received.
     snapshots: [Counter; 3],
 }
 
@@ -148,12 +148,12 @@ impl PeerGauges {
     }
 }
 
-/// What the log thread of a node measures.
+/// The histogram of log sync durations.
 pub(crate) fn log_sync_seconds(id: NodeId, group: Option<&str>) -> Histogram {
     histogram!("kontiki_log_sync_seconds", labels_of(id, group))
 }
 
-/// The labels of everything that a node measures.
+/// The labels common to all metrics of a node.
 fn labels_of(id: NodeId, group: Option<&str>) -> Vec<Label> {
     let node = Label::new("node", id.get().to_string());
     let group = group.map(|group| Label::new("group", group.to_owned()));
@@ -164,7 +164,7 @@ fn with(labels: &[Label], more: &[&Label]) -> Vec<Label> {
     labels.iter().chain(more.iter().copied()).cloned().collect()
 }
 
-impl Meters {
+impl NodeMetrics {
     pub(crate) fn new(id: NodeId, group: Option<&str>, heartbeat_interval: Duration) -> Self {
         help::describe();
         let of_node = labels_of(id, group);
@@ -183,7 +183,7 @@ impl Meters {
         };
         Self {
             timed: BTreeMap::new(),
-            milestones: Milestones::default(),
+            timeline: EntryTimeline::default(),
             leader: None,
             stages: [
                 stage(Stage::Persisted, "persisted"),
@@ -226,19 +226,19 @@ impl Meters {
         }
     }
 
-    /// Somebody proposes something.
+    /// Records a new proposal.
     pub(crate) fn on_proposed(&mut self, now: Timestamp, id: RequestId) {
         if id.0.is_multiple_of(SAMPLE) && self.timed.len() < TIMED_MAX {
             self.timed.insert(id, Timed { proposed: now });
         }
     }
 
-    /// The log of this node is durable up to here.
+    /// Records that the local log is durable up to `upto`.
     pub(crate) fn on_persisted(&mut self, now: Timestamp, upto: Index) {
-        self.milestones.persisted.note(upto, now);
+        self.timeline.persisted.note(upto, now);
     }
 
-    /// The log is committed up to here, and durable here. These entries answer requests.
+    /// Records entries that are committed and locally durable, and the requests they complete.
     pub(crate) fn on_committed(
         &mut self,
         now: Timestamp,
@@ -246,26 +246,26 @@ impl Meters {
         waiters: &[(Index, RequestId)],
     ) {
         if let Some(upto) = upto {
-            self.milestones.committed.note(upto, now);
+            self.timeline.committed.note(upto, now);
         }
         if self.timed.is_empty() {
             return;
         }
         for (index, id) in waiters.iter().filter(|(_, id)| id.0.is_multiple_of(SAMPLE)) {
             let Some(&Timed { proposed }) = self.timed.get(id) else { continue };
-            if let Some(at) = self.milestones.persisted.when(*index, proposed) {
+            if let Some(at) = self.timeline.persisted.when(*index, proposed) {
                 self.record(Stage::Persisted, at - proposed);
             }
             self.record(Stage::Committed, now - proposed);
         }
     }
 
-    /// The state machine has applied the log up to here, so long ago.
+    /// Records when the state machine applied the entries up to `upto`.
     pub(crate) fn on_applied(&mut self, now: Timestamp, upto: Index, ago: Duration) {
-        self.milestones.applied.note(upto, before(now, ago));
+        self.timeline.applied.note(upto, before(now, ago));
     }
 
-    /// The node loop looks at what there is to do. A leader has to do so with each heartbeat.
+    /// Records an event loop iteration. A leader needs one per heartbeat interval.
     pub(crate) fn on_turn(&mut self, now: Timestamp) {
         let Heartbeats { interval, are_due, turned_at, late } = &mut self.heartbeats;
         if *are_due && 2 * *interval < now - *turned_at {
@@ -274,7 +274,7 @@ impl Meters {
         *turned_at = now;
     }
 
-    /// The state machine has answered `before` ago, and the answer is given.
+    /// Records the delivery of a response that the state machine produced `before` ago.
     pub(crate) fn on_answered(&mut self, now: Timestamp, id: RequestId, before: Duration) {
         if let Some(Timed { proposed }) = self.forget(id) {
             let answered = now - proposed;
@@ -283,7 +283,7 @@ impl Meters {
         }
     }
 
-    /// The request has its answer, and was not applied.
+    /// Stops timing a request.
     pub(crate) fn forget(&mut self, id: RequestId) -> Option<Timed> {
         if id.0.is_multiple_of(SAMPLE) { self.timed.remove(&id) } else { None }
     }
@@ -331,7 +331,7 @@ impl Meters {
     }
 
     /// Sets all gauges.
-    pub(crate) fn set(&mut self, status: &Status, depths: Depths) {
+    pub(crate) fn set(&mut self, status: &Status, depths: QueueDepths) {
         self.heartbeats.are_due = !status.progress.is_empty();
         let gauges = &self.gauges;
         gauges.term.set(number(status.soft_state.term.get()));
@@ -348,15 +348,15 @@ impl Meters {
         gauges.needs_snapshot.set(flag(status.needs_snapshot.is_some()));
         gauges.agreed.set(number(status.agreed_index.get()));
         gauges.has_conflict.set(flag(status.conflict.is_some()));
-        let Depths { requests, control, append, unanswered } = depths;
+        let QueueDepths { requests, control, append, unanswered } = depths;
         for (gauge, length) in gauges.queue.iter().zip([requests, control, append]) {
             gauge.set(size(length));
         }
         gauges.unanswered.set(size(unanswered));
     }
 
-    /// Sets the gauges of all peers. Who does not lead knows of no lag and no round trip, and
-    /// nothing waits for who is gone.
+    /// Updates the per-peer gauges. Only the leader reports lag and round-trip time. Removed peers
+    /// report empty queues.
     pub(crate) fn set_peers(&mut self, status: &Status, backlogs: &[PeerBacklog]) {
         let known = status.progress.iter().map(|progress| progress.id);
         for id in known.chain(backlogs.iter().map(|backlog| backlog.peer)) {
@@ -383,8 +383,8 @@ impl Meters {
     }
 }
 
-impl Meters {
-    /// Tells what has gone to the peers and come from them.
+impl NodeMetrics {
+    /// Updates the per-peer traffic counters.
     pub(crate) fn set_traffic(&mut self, traffic: &[PeerTraffic]) {
         for told in traffic {
             let peer = self.peer(told.peer);
@@ -533,7 +533,8 @@ mod tests {
     #[test]
     fn a_timed_proposal_tells_how_long_each_stage_took() {
         let notes = Notes::default();
-        let mut meters = with_local_recorder(&notes, || Meters::new(NodeId(3), None, HEARTBEAT));
+        let mut meters =
+            with_local_recorder(&notes, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
         let (timed, untimed) = (RequestId(SAMPLE), RequestId(SAMPLE + 1));
         meters.on_proposed(at(0), timed);
         meters.on_proposed(at(0), untimed);
@@ -553,7 +554,7 @@ mod tests {
 
     #[test]
     fn a_proposal_that_was_not_applied_is_forgotten() {
-        let mut meters = Meters::new(NodeId(1), None, HEARTBEAT);
+        let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
         meters.on_proposed(at(0), RequestId(0));
         assert!(meters.forget(RequestId(0)).is_some());
         assert!(meters.timed.is_empty());
@@ -562,7 +563,8 @@ mod tests {
     #[test]
     fn each_change_of_leader_counts_once() {
         let notes = Notes::default();
-        let mut meters = with_local_recorder(&notes, || Meters::new(NodeId(1), None, HEARTBEAT));
+        let mut meters =
+            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         let role = Role::Follower;
         for (term, leader) in [(1, Some(2)), (2, None), (3, Some(2)), (4, Some(3))] {
             let (term, leader) = (kontiki_raft::Term(term), leader.map(NodeId));
@@ -574,7 +576,8 @@ mod tests {
     #[test]
     fn a_leader_that_was_kept_from_its_heartbeats_counts_that() {
         let notes = Notes::default();
-        let mut meters = with_local_recorder(&notes, || Meters::new(NodeId(1), None, HEARTBEAT));
+        let mut meters =
+            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         meters.on_turn(at(1_000)); // nobody waits for them
         meters.heartbeats.are_due = true;
         for millis in [1_100, 1_290, 1_600, 1_700] {
@@ -595,7 +598,7 @@ mod tests {
             disconnections: 4,
         };
         with_local_recorder(&notes, || {
-            let mut meters = Meters::new(NodeId(1), None, HEARTBEAT);
+            let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             meters.set_traffic(&[traffic]);
             meters.on_snapshot_sent(NodeId(2), false);
         });
@@ -618,7 +621,7 @@ mod tests {
         let notes = Notes::default();
         with_local_recorder(&notes, || {
             for group in [Some("orders"), None] {
-                Meters::new(NodeId(1), group, HEARTBEAT).on_snapshot_sent(NodeId(2), true);
+                NodeMetrics::new(NodeId(1), group, HEARTBEAT).on_snapshot_sent(NodeId(2), true);
                 log_sync_seconds(NodeId(1), group).record(0.5);
             }
         });
@@ -666,7 +669,7 @@ mod tests {
 
         let notes = Notes::default();
         with_local_recorder(&notes, || {
-            let mut meters = Meters::new(node, None, HEARTBEAT);
+            let mut meters = NodeMetrics::new(node, None, HEARTBEAT);
             meters.set_peers(&leads, &[backlog]);
             meters.set_peers(&follows, &[backlog]);
             meters.set_peers(&follows, &[]);
@@ -701,7 +704,7 @@ mod tests {
     fn every_metric_is_described() {
         let notes = Notes::default();
         with_local_recorder(&notes, || {
-            let meters = Meters::new(NodeId(1), None, HEARTBEAT);
+            let meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             drop(PeerGauges::new(&meters.labels, NodeId(2)));
             drop(log_sync_seconds(NodeId(1), None));
         });

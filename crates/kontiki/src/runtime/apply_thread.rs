@@ -1,11 +1,10 @@
-//! The apply thread: drives the [`Applier`], which is all that knows the state machine.
+//! The apply thread drives the [`Applier`], which owns the state machine.
 //!
-//! It takes all that waits, one job after the other, then has it applied. What comes of that goes
-//! to the node; a frozen state goes to the thread that writes it to a file.
+//! It drains its queue, applies the batch and sends the results to the event loop. Frozen snapshots
+//! go to the snapshot writer thread.
 //!
-//! To wake up this thread, and then the node, takes ten times as long as a put. So commands that are
-//! [brief](StateMachine::is_brief) are applied by whoever hands them over, if this thread has nothing
-//! to do.
+//! Waking this thread and then the event loop takes ten times as long as a put. The caller
+//! therefore applies [brief](StateMachine::is_brief) commands inline while this thread is idle.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -24,34 +23,34 @@ use crate::{
     NodeIdentity, StateMachine,
     api::handle::applying_for,
     host::{Applier, ApplyEvent, ApplyJob, SpaceSource},
-    runtime::{event_loop::Internal, log_thread::Space},
+    runtime::{event_loop::WorkerEvent, log_thread::Space},
     storage::snapshots::Frozen,
 };
 
-/// What the node is told has panicked.
+/// Component name in panic reports.
 pub(crate) const PART: &str = "apply";
 
-/// A machine on disk is asked whether it is full at least this often.
+/// Maximum interval between free space checks of a persistent state machine.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// More commands than this are left to the thread, however brief they are.
+/// Larger batches are never applied inline.
 const BRIEF_COMMANDS_MAX: usize = 4;
 
-type Events<S> = UnboundedSender<Internal<<S as StateMachine>::Response>>;
+type Events<S> = UnboundedSender<WorkerEvent<<S as StateMachine>::Response>>;
 
-/// The state machine, and who hears what comes of its work.
+/// The applier and its output channels.
 pub(crate) struct ApplyWorker<S: StateMachine> {
     pub(crate) identity: NodeIdentity,
     pub(crate) applier: Applier<S>,
     pub(crate) events: Events<S>,
-    pub(crate) space: Arc<Space<Internal<S::Response>>>,
+    pub(crate) space: Arc<Space<WorkerEvent<S::Response>>>,
     /// Where snapshots are written.
     pub(crate) writer: Option<Sender<Frozen<S::Snapshot>>>,
-    /// A snapshot that has found no space is tried again then.
+    /// When to retry a snapshot that failed on a full disk.
     pub(crate) retry_at: Option<Instant>,
 }
 
-/// Where the node hands over jobs.
+/// The event loop's handle for submitting jobs.
 pub(crate) struct ApplyJobs<S: StateMachine> {
     jobs: Sender<ApplyJob<S>>,
     events: Events<S>,
@@ -67,14 +66,14 @@ pub(crate) struct ApplyThread<S: StateMachine> {
 struct Shared<S: StateMachine> {
     /// Locked while it works. `None` once the thread has ended.
     worker: Mutex<Option<ApplyWorker<S>>>,
-    /// Jobs that the thread was given and has not done.
+    /// Number of unfinished jobs sent to the thread.
     waiting: AtomicUsize,
 }
 
-/// There is nothing more to do: the node has stopped, or must.
+/// The node has stopped or must stop.
 struct Stop;
 
-/// The thread, and the way to it.
+/// Creates the apply thread's state and its job handle.
 pub(crate) fn apply_thread<S: StateMachine>(
     worker: ApplyWorker<S>,
 ) -> (ApplyJobs<S>, ApplyThread<S>) {
@@ -87,35 +86,35 @@ pub(crate) fn apply_thread<S: StateMachine>(
 }
 
 impl<S: StateMachine> ApplyJobs<S> {
-    /// Does what is brief, and leaves the rest to the thread.
-    pub(crate) fn hand_over(&self, job: ApplyJob<S>) {
-        // Only the caller adds to them. When there are none, there are none until this is done.
+    /// Runs a brief job inline, or queues the job for the thread.
+    pub(crate) fn submit(&self, job: ApplyJob<S>) {
+        // Only the caller adds jobs, so an empty queue stays empty during this call.
         if self.shared.waiting.load(Ordering::Acquire) == 0
             && let Ok(mut worker) = self.shared.worker.try_lock()
             && worker.as_ref().is_some_and(|worker| worker.is_brief(&job))
         {
-            // The lock goes with it: nobody gets a machine that has panicked.
+            // Moving the guard into the closure poisons the lock if the state machine panics.
             let turn = AssertUnwindSafe(move || Some(worker.as_mut()?.turn(Some(job), || None)));
             if catch_unwind(turn).is_err() {
-                drop(self.events.send(Internal::Panicked { part: PART }));
+                drop(self.events.send(WorkerEvent::Panicked { part: PART }));
             }
             return;
         }
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        drop(self.jobs.send(job)); // a thread that is gone has told why
+        drop(self.jobs.send(job)); // a thread that exited has reported its fault
     }
 }
 
 impl<S: StateMachine> ApplyThread<S> {
-    /// Runs until there is nobody left to ask, or the state machine has failed.
+    /// Runs until the channel closes or the state machine fails.
     pub(crate) fn run(self) {
         let Self { jobs, shared } = &self;
-        while let Ok(Some(pause)) =
-            shared.worker.lock().map(|it| it.as_ref().map(ApplyWorker::pause))
+        while let Ok(Some(idle_timeout)) =
+            shared.worker.lock().map(|it| it.as_ref().map(ApplyWorker::idle_timeout))
         {
-            let first = match pause {
+            let first = match idle_timeout {
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(pause) => jobs.recv_timeout(pause),
+                Some(idle_timeout) => jobs.recv_timeout(idle_timeout),
             };
             let first = match first {
                 Ok(job) => Some(job),
@@ -157,7 +156,7 @@ impl<S: StateMachine> ApplyWorker<S> {
             })
     }
 
-    /// Does a job, and those that follow it, until there is none.
+    /// Runs a job and all jobs queued behind it.
     fn turn(
         &mut self,
         first: Option<ApplyJob<S>>,
@@ -168,38 +167,37 @@ impl<S: StateMachine> ApplyWorker<S> {
         let mut job = first;
         while let Some(one) = job {
             self.applier.step(one, &mut done);
-            self.tell(&mut done)?;
+            self.send_events(&mut done)?;
             job = next();
         }
         if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.applier.retry(&mut done);
         }
         self.applier.flush(&mut done);
-        self.tell(&mut done)?;
-        if let Some(pause) = self.applier.retry_after() {
-            self.retry_at.get_or_insert_with(|| Instant::now() + pause);
+        self.send_events(&mut done)?;
+        if let Some(idle_timeout) = self.applier.retry_after() {
+            self.retry_at.get_or_insert_with(|| Instant::now() + idle_timeout);
         }
         self.space.set(SpaceSource::Machine, self.applier.is_storage_full());
         Ok(())
     }
 
-    /// How long it can be without work: something else may be due, to try again, or to look at the
-    /// disk of the machine, if it has one.
-    fn pause(&self) -> Option<Duration> {
+    /// Time until the next retry or free space check, if any.
+    fn idle_timeout(&self) -> Option<Duration> {
         match self.retry_at {
             Some(at) => Some(at.saturating_duration_since(Instant::now())),
             None => self.applier.machine().durable_applied().map(|_| SPACE_INTERVAL),
         }
     }
 
-    fn tell(&mut self, done: &mut Vec<ApplyEvent<S::Response>>) -> Result<(), Stop> {
+    fn send_events(&mut self, done: &mut Vec<ApplyEvent<S::Response>>) -> Result<(), Stop> {
         if let (Some(frozen), Some(writer)) = (self.applier.take_frozen(), &self.writer) {
-            // A writer that is gone has panicked, and has told.
+            // The writer only exits early by panicking, which it reports.
             drop(writer.send(frozen));
         }
         for event in done.drain(..) {
             let has_failed = matches!(event, ApplyEvent::Failed(_));
-            self.events.send(Internal::Apply(event, Instant::now())).map_err(|_| Stop)?;
+            self.events.send(WorkerEvent::Apply(event, Instant::now())).map_err(|_| Stop)?;
             if has_failed {
                 return Err(Stop);
             }

@@ -1,4 +1,4 @@
-//! Time, as the node sees it: a monotonic clock, and a way to wait for it.
+//! The monotonic clock and timers of a node.
 
 use std::{
     fmt,
@@ -27,11 +27,10 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn sleep_until(&self, at: Timestamp) -> BoxFuture<'static, ()>;
 }
 
-/// What the clocks of a cluster may drift apart at least, in millionths: Linux lets a time service
-/// speed a clock up or slow it down by a tenth, and some do.
+/// Minimum assumed clock drift in ppm. Linux lets time services slew the clock by 10%, and some do.
 const DRIFT_PPM_MIN: u32 = 100_000;
 
-/// The drift that a lease allows for, where `ppm_max` was asked for; 0 is no lease.
+/// The effective drift bound for a configured `ppm_max`. 0 disables leases.
 pub(crate) fn lease_drift(ppm_max: u32) -> u32 {
     if ppm_max == 0 { 0 } else { ppm_max.max(DRIFT_PPM_MIN) }
 }
@@ -44,14 +43,14 @@ pub struct MonotonicClock {
     suspended: Arc<Suspended>,
 }
 
-/// [`Instant`] stands still while the machine is suspended. A leader that wakes up would take its
-/// lease for valid, though another was elected long ago.
+/// Tracks system suspend, which [`Instant`] excludes. Otherwise a resumed leader would trust an
+/// expired lease.
 #[derive(Debug)]
 struct Suspended {
-    /// How long it was suspended since it was started, in nanoseconds; possibly a little less.
+    /// Returns a lower bound of the time suspended since boot, in nanoseconds.
     read: fn() -> u64,
     at_start: u64,
-    /// The most that was ever read, so that time never goes back.
+    /// The highest reading so far, which keeps the clock monotonic.
     most: AtomicU64,
 }
 
@@ -73,13 +72,13 @@ fn suspended_nanos() -> u64 {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
     let nanos = |time: Timespec| Duration::try_from(time).unwrap_or_default().as_nanos();
-    // In this order, so that what passes between the two is not taken for a suspension.
+    // This order avoids counting the time between the two calls as suspension.
     let with_suspension = nanos(clock_gettime(ClockId::Boottime));
     let without = nanos(clock_gettime(ClockId::Monotonic));
     u64::try_from(with_suspension.saturating_sub(without)).unwrap_or(u64::MAX)
 }
 
-/// Other systems do not say.
+/// Not available on other systems.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const fn suspended_nanos() -> u64 {
     0

@@ -1,6 +1,6 @@
-//! The log thread, and the threads that help it: reading old entries, and upkeep.
+//! The threads that write the log, read old entries and run log maintenance.
 //!
-//! They never hold up the protocol: a disk that stalls delays acknowledgements and nothing else.
+//! They never block the protocol: a stalled disk only delays acknowledgements.
 
 use std::{
     ops::RangeInclusive,
@@ -24,10 +24,10 @@ use crate::{
     targets,
 };
 
-/// Upkeep is asked for after this much was written. A fraction of a segment.
+/// Bytes written between maintenance runs. A fraction of a segment.
 const UPKEEP_BYTES: usize = 4 << 20;
 
-/// Tells the node whether the disk is full.
+/// Reports to the event loop whether the disk is full.
 #[derive(Debug)]
 pub(crate) struct Space<E> {
     events: UnboundedSender<E>,
@@ -39,18 +39,18 @@ impl<E: From<LogEvent>> Space<E> {
         Self { events, sources: Mutex::default() }
     }
 
-    /// Tells the node, if it makes a difference.
+    /// Sends an event if the combined state changes.
     pub(crate) fn set(&self, source: SpaceSource, is_full: bool) {
-        // Nobody panics while holding it.
+        // No code panics while holding the lock.
         let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(is_full) = sources.set(source, is_full) {
-            // A node that has stopped does not mind.
+            // The node may have stopped.
             drop(self.events.send(E::from(LogEvent::Space { is_full })));
         }
     }
 }
 
-/// The log thread: gives a [`LogWorker`] its jobs, and the node what it reports.
+/// The log thread: feeds jobs to a [`LogWorker`] and forwards its events.
 #[derive(Debug)]
 pub(crate) struct LogLoop<E> {
     pub(crate) log: Box<dyn LogWriter>,
@@ -63,7 +63,7 @@ pub(crate) struct LogLoop<E> {
 }
 
 impl<E: From<LogEvent>> LogLoop<E> {
-    /// Runs until there is nobody left to ask, or the log has failed.
+    /// Runs until the channel closes or the log fails.
     pub(crate) fn run(self) {
         let Self { log, jobs, events, space, upkeep, syncs } = self;
         let mut worker = LogWorker::new(TimedLog { log, syncs });
@@ -78,7 +78,7 @@ impl<E: From<LogEvent>> LogLoop<E> {
                 LogNext::Retry => match jobs.recv_timeout(FULL_RETRY) {
                     Ok(job) => Some(job),
                     Err(RecvTimeoutError::Timeout) => None,
-                    // The node stops, and what waits for space was never acknowledged.
+                    // Shutting down. Writes that wait for space were never acknowledged.
                     Err(RecvTimeoutError::Disconnected) => return,
                 },
                 LogNext::Sync => None,
@@ -95,7 +95,7 @@ impl<E: From<LogEvent>> LogLoop<E> {
             for report in reports.drain(..) {
                 match report {
                     LogEvent::Space { is_full } => space.set(SpaceSource::Log, is_full),
-                    // Nobody to tell: the node has stopped, and all that waits is still written.
+                    // Queued writes are completed even if the node has stopped.
                     report => drop(events.send(E::from(report))),
                 }
             }
@@ -144,7 +144,7 @@ impl LogWriter for TimedLog {
     }
 }
 
-/// Reads old entries until there is nobody left to ask.
+/// Reads old entries until the channel closes.
 pub(crate) fn run_stored_reads<E>(
     log: &Arc<dyn LogReader>,
     jobs: &Receiver<StoredRead>,
@@ -159,8 +159,7 @@ pub(crate) fn run_stored_reads<E>(
     }
 }
 
-/// Runs upkeep at the start and whenever it is asked for. While the disk is full it tries again
-/// by itself.
+/// Runs maintenance at startup and on request. Retries automatically while the disk is full.
 pub(crate) fn run_upkeep<E: From<LogEvent>>(
     mut upkeep: Box<dyn Upkeep>,
     wakes: &Receiver<()>,
@@ -172,7 +171,7 @@ pub(crate) fn run_upkeep<E: From<LogEvent>>(
             space.set(SpaceSource::Upkeep, next == UpkeepNext::Retry);
         }
         let woken = match next {
-            // Between two pieces of work: the node may have stopped.
+            // Check for shutdown between steps.
             UpkeepNext::Again => match wakes.try_recv() {
                 Err(TryRecvError::Disconnected) => return,
                 Ok(()) | Err(TryRecvError::Empty) => continue,

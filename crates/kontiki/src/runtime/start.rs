@@ -1,5 +1,4 @@
-//! How a node starts: what its disk holds is read back, the state machine is brought to where
-//! the log goes on, and the threads are started.
+//! Node startup: recovers the log and the state machine, then starts the threads.
 
 use std::{
     collections::BTreeSet,
@@ -21,12 +20,12 @@ use crate::{
     Builder, Clock, Discovered, FileLog, Inbox, KnownStores, Local, LogStore, MonotonicClock,
     NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, SnapshotStore, StartError, StateMachine,
     Transport,
-    api::handle::{HandleParts, Phase, Room},
+    api::handle::{HandleParts, Phase, QueueBudget},
     host::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
     metrics::log_sync_seconds,
     runtime::{
         apply_thread::{self, ApplyWorker, apply_thread},
-        event_loop::{Internal, LoopParts, NodeLoop, Sources, Threads},
+        event_loop::{EventLoop, LoopParts, Sources, Threads, WorkerEvent},
         log_thread::{LogLoop, Space, run_stored_reads, run_upkeep},
     },
     storage::{
@@ -36,8 +35,8 @@ use crate::{
     targets,
     transport::{
         group_span,
-        isolation::severable,
-        tcp::{Hints, TcpWith},
+        isolation::with_isolation,
+        tcp::{ConfiguredTcp, Hints},
     },
 };
 
@@ -67,15 +66,15 @@ impl<S: StateMachine> Builder<S> {
             self.log_options.seed = random()?;
         }
         let sessions = self.check_sessions()?;
-        // A node that joins has no say in them: it takes those that the log names.
+        // A joining node adopts the limits recorded in the log.
         let limits =
             if self.join.is_some() { SessionLimits::default() } else { self.session_limits };
         let session_limits = sessions.is_some().then_some(limits);
         self.config.keeps_sessions = sessions.is_some();
         let others = self.join.clone().unwrap_or_default();
-        let protection = std::mem::take(&mut self.protection);
-        let hints = Hints { advertised: self.advertise.clone(), others, protection };
-        let mut tcp = TcpWith { socket: self.socket.take(), hints };
+        let encryption = std::mem::take(&mut self.encryption);
+        let hints = Hints { advertised: self.advertise.clone(), others, encryption };
+        let mut tcp = ConfiguredTcp { socket: self.socket.take(), hints };
         let mut custom = self.transport.take();
         let asked: &mut dyn Transport = match &mut custom {
             Some(custom) => &mut **custom,
@@ -87,12 +86,12 @@ impl<S: StateMachine> Builder<S> {
             && let Some(dir) = self.data_dir.clone()
             && identity_of(Arc::clone(&self.disk), dir).await?.is_none()
         {
-            // Nothing is on the disk yet: whoever fails here founds no cluster, and may be told of
-            // other members the next time. What is wrong with an old directory is told first.
+            // Fail before writing anything, so that the next attempt may bootstrap with different
+            // members. For an existing directory, storage errors are reported first.
             return Err(StartError::Listen { address: listen, source });
         }
         let transport = custom.unwrap_or_else(|| Box::new(tcp));
-        let transport = severable(transport, self.isolation);
+        let transport = with_isolation(transport, self.isolation);
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
         let settings = NodeSettings {
@@ -111,7 +110,7 @@ impl<S: StateMachine> Builder<S> {
             log_store: self.log_store,
             log_options: self.log_options,
         };
-        // Recovery blocks for as long as it takes, so it is done beside the runtime.
+        // Recovery may block for a long time, so it runs on the blocking pool.
         let (machine, within) = (self.machine, span.clone());
         let open = move || within.in_scope(|| disks.open(&request, machine, sessions));
         let opened = tokio::task::spawn_blocking(open)
@@ -122,8 +121,8 @@ impl<S: StateMachine> Builder<S> {
         ready.start(transport).await
     }
 
-    /// Who this node is, and where it listens. Borrowed to change, though nothing is changed: so
-    /// the future can be sent to another thread, as what is only shared could not.
+    /// Determines the node's identity and listen address. Takes `&mut self` so that the future is
+    /// `Send` without requiring `Sync`.
     async fn introduce(
         &mut self,
         transport: &mut dyn Transport,
@@ -135,7 +134,8 @@ impl<S: StateMachine> Builder<S> {
         let SessionLimits { session_count_max, answer_bytes_max } = self.session_limits;
         let mut token = self.cluster_token.clone();
         if self.session_limits != SessionLimits::default() {
-            // Tables with different limits would grow apart: such nodes are of different clusters.
+            // Session tables with different limits would diverge, so the limits are part of the
+            // cluster ID.
             write!(token, "\0{session_count_max}\0{answer_bytes_max}").unwrap_or_default();
         }
         let request = IdentityRequest {
@@ -147,7 +147,7 @@ impl<S: StateMachine> Builder<S> {
         Ok((request, listen))
     }
 
-    /// A node that has joined knows who it is; one that is new asks the others.
+    /// Uses the stored identity, or discovers it from peers on the first start.
     async fn ask_to_join(
         &mut self,
         transport: &mut dyn Transport,
@@ -167,7 +167,7 @@ impl<S: StateMachine> Builder<S> {
             return Ok((IdentityRequest { cluster, node, genesis, new_store }, listen));
         }
         let address = self.advertise.as_ref().unwrap_or(&listen);
-        let found = transport.discover(peers, address, JOIN_PATIENCE);
+        let found = transport.discover(peers, address, JOIN_TIMEOUT);
         let Discovered { cluster, id, membership } = found.await.map_err(StartError::Join)?;
         tracing::info!(
             target: targets::START,
@@ -177,7 +177,7 @@ impl<S: StateMachine> Builder<S> {
         Ok((IdentityRequest { cluster, node: id, genesis, new_store }, listen))
     }
 
-    /// The first membership, and where to listen.
+    /// Returns the initial membership and the listen address.
     fn check_members(&self) -> Result<(Membership, String), StartError> {
         let id = self.config.id;
         let ids: BTreeSet<u64> = self.bootstrap.iter().map(|(id, _)| *id).collect();
@@ -207,7 +207,7 @@ impl<S: StateMachine> Builder<S> {
     }
 }
 
-/// Whose directory this is. `None` if it is new.
+/// Reads the identity of a data directory. Returns `None` for a new one.
 async fn identity_of(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Option<Identity>, StartError> {
     tokio::task::spawn_blocking(move || Identity::of_dir(&*disk, &dir))
         .await
@@ -215,20 +215,20 @@ async fn identity_of(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Option<Identit
         .map_err(|error| StartError::Log(error.into()))
 }
 
-/// A node that joins is told of by an operator, about when it is started.
-const JOIN_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a joining node waits for an operator to add it.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Everything that a node is made of, read back and checked, before it is at work.
+/// A recovered and validated node that is not running yet.
 struct Ready<S: StateMachine> {
     config: Config,
     settings: NodeSettings,
     clock: Arc<dyn Clock>,
     listen: String,
     opened: Opened<S>,
-    /// What this node says when it opens a session, if it keeps any.
+    /// The limits proposed when opening a session. `None` if sessions are disabled.
     session_limits: Option<SessionLimits>,
     group: Option<Arc<str>>,
-    /// Of the group, for all that this node logs.
+    /// The group span for all of the node's log events.
     span: Span,
 }
 
@@ -241,7 +241,7 @@ impl<S: StateMachine> Ready<S> {
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
         let has_had_peers = !known_stores.is_empty();
         let bytes_max = config.uncommitted_bytes_max;
-        let room = Arc::new(Room { bytes: AtomicUsize::new(0), bytes_max });
+        let room = Arc::new(QueueBudget { bytes: AtomicUsize::new(0), bytes_max });
         let (inbox, outlet) = Inbox::new();
         let local = Local {
             id: identity.id,
@@ -255,8 +255,8 @@ impl<S: StateMachine> Ready<S> {
                 .map(|snapshots| Arc::new(DirSnapshots(snapshots)) as Arc<dyn SnapshotStore>),
             message_bytes_max: message_bytes_max(&config),
         };
-        say_damaged(identity.id, &recovered);
-        say_bereft(identity.id, &recovered);
+        log_corruption(identity.id, &recovered);
+        log_needs_snapshot(identity.id, &recovered);
         let heartbeat_interval = config.heartbeat_interval;
         let replica = Replica::restore(config, recovered, has_had_peers, clock.now())
             .map_err(StartError::Restore)?;
@@ -269,14 +269,14 @@ impl<S: StateMachine> Ready<S> {
         let soft_state = replica.status().soft_state;
         let node = Node::new(replica, state.start.clone(), settings, clock.now());
         let (events_of, group_of, joins) = (&events, group.as_deref(), Vec::new());
-        let starter = Starter { identity, group: group_of, span: &span, events: events_of, joins };
+        let starter = Spawner { identity, group: group_of, span: &span, events: events_of, joins };
         let threads = starter
-            .start(state, LogEnds { writer, reader, upkeep }, snapshots.clone())
+            .start(state, LogHandles { writer, reader, upkeep }, snapshots.clone())
             .map_err(StartError::System)?;
         let (requests, request_source) = mpsc::channel(REQUESTS_MAX);
         let (soft_state, soft_state_source) = watch::channel(soft_state);
         let (phase, phase_source) = watch::channel(Phase::Running);
-        let node_loop = NodeLoop::new(LoopParts {
+        let node_loop = EventLoop::new(LoopParts {
             node,
             identity,
             clock,
@@ -297,7 +297,7 @@ impl<S: StateMachine> Ready<S> {
     }
 }
 
-fn say_damaged(id: NodeId, recovered: &Recovered) {
+fn log_corruption(id: NodeId, recovered: &Recovered) {
     if let Some(damaged) = &recovered.damaged {
         let (first, last) = (damaged.start(), damaged.end());
         tracing::error!(
@@ -309,7 +309,7 @@ fn say_damaged(id: NodeId, recovered: &Recovered) {
     }
 }
 
-fn say_bereft(id: NodeId, recovered: &Recovered) {
+fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
     let Recovered { applied, log_start, .. } = recovered;
     if *applied < log_start.index {
         tracing::error!(
@@ -321,7 +321,7 @@ fn say_bereft(id: NodeId, recovered: &Recovered) {
     }
 }
 
-/// Where a node keeps what must survive it.
+/// The storage configuration of a node.
 struct Disks {
     disk: Arc<dyn Disk>,
     dir: Option<PathBuf>,
@@ -329,7 +329,7 @@ struct Disks {
     log_options: LogOptions,
 }
 
-/// What was read back from the disk.
+/// The state recovered from disk.
 struct Opened<S: StateMachine> {
     log: OpenedLog,
     known_stores: Arc<KnownStores>,
@@ -337,7 +337,7 @@ struct Opened<S: StateMachine> {
     state: State<S>,
 }
 
-/// The state machine, and how it begins.
+/// The state machine and its startup settings.
 struct State<S: StateMachine> {
     machine: S,
     sessions: Option<Sessions<S::Response>>,
@@ -345,8 +345,7 @@ struct State<S: StateMachine> {
 }
 
 impl Disks {
-    /// Opens everything in the data directory, and brings the state machine to where the log
-    /// goes on.
+    /// Opens the data directory and restores the state machine to a position covered by the log.
     fn open<S: StateMachine>(
         self,
         request: &IdentityRequest,
@@ -378,33 +377,33 @@ impl Disks {
     }
 }
 
-/// Requests of the handles that wait in the inbox, beside the bound in bytes.
+/// Capacity of the request queue, which also has a byte limit.
 const REQUESTS_MAX: usize = 65_536;
 
-/// The log, in parts for the threads that use it.
-struct LogEnds {
+/// The log handles for the worker threads.
+struct LogHandles {
     writer: Box<dyn crate::LogWriter>,
     reader: Arc<dyn crate::LogReader>,
     upkeep: Option<Box<dyn crate::Upkeep>>,
 }
 
-/// Starts threads that tell the node if they panic.
-struct Starter<'a, R> {
+/// Spawns threads that report panics to the event loop.
+struct Spawner<'a, R> {
     identity: NodeIdentity,
     group: Option<&'a str>,
     span: &'a Span,
-    events: &'a mpsc::UnboundedSender<Internal<R>>,
+    events: &'a mpsc::UnboundedSender<WorkerEvent<R>>,
     joins: Vec<JoinHandle<()>>,
 }
 
-impl<R: Send + 'static> Starter<'_, R> {
+impl<R: Send + 'static> Spawner<'_, R> {
     fn start<S: StateMachine<Response = R>>(
         mut self,
         state: State<S>,
-        log_ends: LogEnds,
+        log_ends: LogHandles,
         snapshots: Option<Snapshots>,
     ) -> io::Result<Threads<S>> {
-        let LogEnds { writer, reader, upkeep } = log_ends;
+        let LogHandles { writer, reader, upkeep } = log_ends;
         let (log, jobs) = std_mpsc::channel();
         let (stored, stored_jobs) = std_mpsc::channel();
 
@@ -450,7 +449,7 @@ impl<R: Send + 'static> Starter<'_, R> {
     }
 
     fn spawn(&mut self, part: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let alarm = Alarm { part, events: self.events.clone() };
+        let alarm = PanicGuard { part, events: self.events.clone() };
         let name = format!("kontiki-{}-{part}", self.identity.id);
         let span = self.span.clone();
         self.joins.push(std::thread::Builder::new().name(name).spawn(move || {
@@ -461,17 +460,17 @@ impl<R: Send + 'static> Starter<'_, R> {
     }
 }
 
-/// Says so when its thread panics.
-struct Alarm<R> {
+/// Reports a panic of its thread when dropped.
+struct PanicGuard<R> {
     part: &'static str,
-    events: mpsc::UnboundedSender<Internal<R>>,
+    events: mpsc::UnboundedSender<WorkerEvent<R>>,
 }
 
-impl<R> Drop for Alarm<R> {
+impl<R> Drop for PanicGuard<R> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // A node that has stopped cannot stop again.
-            drop(self.events.send(Internal::Panicked { part: self.part }));
+            // The node may have stopped already.
+            drop(self.events.send(WorkerEvent::Panicked { part: self.part }));
         }
     }
 }
@@ -481,15 +480,15 @@ fn newest_membership(recovered: &Recovered) -> Result<Arc<Membership>, StartErro
     newest.ok_or(StartError::Restore(RestoreError::NoVoters))
 }
 
-/// An encoded message is never larger: all proposals that may wait in one, or a message full of
-/// entries and one entry more, and what surrounds them.
+/// Upper bound of an encoded message: all pending proposals, or a full batch plus one entry, with
+/// encoding overhead.
 fn message_bytes_max(config: &Config) -> usize {
     let entries = config.append_bytes_max.saturating_add(config.entry_bytes_max);
-    // What surrounds a tiny command is larger than the command.
+    // The overhead of a tiny command exceeds its payload.
     2 * config.uncommitted_bytes_max.max(entries) + (1 << 20)
 }
 
-/// Tells one cluster from another (FNV-1a). Not a secret: it protects from mistakes.
+/// Derives the cluster ID (FNV-1a). It guards against misconfiguration and is not a secret.
 fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut mix = |bytes: &[u8]| {

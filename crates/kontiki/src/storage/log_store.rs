@@ -1,5 +1,4 @@
-//! Where entries and hard state are kept: the traits that a log implements, and the default one
-//! on segment files.
+//! Storage traits for entries and hard state, and the default implementation on segment files.
 
 use std::{fmt, ops::RangeInclusive, path::PathBuf, sync::Arc};
 
@@ -205,7 +204,7 @@ impl LogReader for kontiki_log::LogReader {
     }
 }
 
-/// Makes zero-filled segments before they are needed.
+/// Preallocates zero-filled segments.
 impl Upkeep for SpareMaker {
     fn run(&mut self) -> Result<bool, LogFailure> {
         Ok(self.fill()?)

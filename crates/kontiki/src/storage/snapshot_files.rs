@@ -1,4 +1,4 @@
-//! The snapshot files in the data directory, as the transport uses them.
+//! Gives the transport access to the snapshot files in the data directory.
 
 use std::io;
 
@@ -48,7 +48,7 @@ impl SnapshotSource for Source {
 
     fn chunk(&mut self, number: u64) -> io::Result<Bytes> {
         self.source.chunk(number).map_err(|error| {
-            // A file that rots must not be offered again and again.
+            // A corrupt file must not be offered repeatedly.
             if let Err(error) = self.snapshots.verify(self.offer.meta.last) {
                 tracing::error!(
                     target: targets::SNAPSHOT_FILES,

@@ -1,13 +1,12 @@
-//! Snapshots of the state machine: what their stream holds, who writes it, and who reads it back.
+//! Encodes, writes and restores state machine snapshots.
 //!
 //! ```text
 //!   length │ sessions │ state …        `length` of the sessions: 8 bytes, little-endian;
 //!                                      0 when this cluster keeps none
 //! ```
 //!
-//! The state machine freezes a view on its own thread, which is quick; the view is written to a
-//! file on another, while commands are applied on. A file counts only when it is whole and
-//! durable.
+//! The apply thread freezes a view of the state. Another thread writes the view to a file while
+//! commands continue to apply. A file is used only once it is complete and durable.
 
 use std::{
     fmt,
@@ -69,12 +68,12 @@ impl<R> Sessions<R> {
         self.table.step(at.index, content)
     }
 
-    /// What the state machine said to a fresh command.
+    /// Caches the response to a new command.
     pub(crate) fn record(&mut self, session: crate::SessionId, sequence: u64, response: &R) {
         self.table.record(session, sequence, (self.codec.to_bytes)(response));
     }
 
-    /// The response that was kept as `bytes`.
+    /// Decodes a cached response.
     pub(crate) fn response(&self, bytes: &Bytes) -> Option<R> {
         (self.codec.from_bytes)(bytes)
     }
@@ -105,7 +104,7 @@ impl<W: SnapshotWriter> Frozen<W> {
     }
 }
 
-/// Writes snapshots until there is nobody left to ask.
+/// Writes snapshots until the channel closes.
 pub(crate) fn run_snapshots<W, E>(
     snapshots: &Snapshots,
     jobs: &Receiver<Frozen<W>>,
@@ -130,7 +129,7 @@ fn write<W: SnapshotWriter>(snapshots: &Snapshots, frozen: Frozen<W>) -> io::Res
     Ok(())
 }
 
-/// State machines write small pieces; files take large ones.
+/// Buffer size for coalescing the state machine's small writes.
 const WRITE_BYTES: usize = 64 << 10;
 
 /// Replaces the state of `machine`, and of its sessions, by that of a snapshot.
@@ -165,7 +164,7 @@ pub(crate) fn restore<S: StateMachine>(
     Ok(())
 }
 
-/// Whether there was no room to write, so that to try again may help.
+/// Whether the error is a retryable lack of disk space.
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

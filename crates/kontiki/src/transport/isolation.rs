@@ -1,4 +1,4 @@
-//! Cutting a node off from its peers on purpose, to show or to test what the others do then.
+//! Partitions a node from its peers, for demonstrations and tests.
 
 use std::{
     io,
@@ -33,24 +33,24 @@ impl Isolation {
     }
 }
 
-/// The transport with the switch, if there is one.
-pub(crate) fn severable(
+/// Wraps the transport if an isolation switch is configured.
+pub(crate) fn with_isolation(
     transport: Box<dyn Transport>,
     isolation: Option<Isolation>,
 ) -> Box<dyn Transport> {
     match isolation {
-        Some(isolation) => Box::new(Severable { transport, isolation }),
+        Some(isolation) => Box::new(IsolatingTransport { transport, isolation }),
         None => transport,
     }
 }
 
 #[derive(Debug)]
-struct Severable {
+struct IsolatingTransport {
     transport: Box<dyn Transport>,
     isolation: Isolation,
 }
 
-impl Transport for Severable {
+impl Transport for IsolatingTransport {
     fn start(
         self: Box<Self>,
         local: Local,
@@ -65,7 +65,7 @@ impl Transport for Severable {
     }
 }
 
-/// Links that lose everything while the switch is on. What comes in is dropped by the [`Inbox`].
+/// Drops outgoing messages while isolated. The [`Inbox`] drops incoming ones.
 #[derive(Debug)]
 struct Isolated {
     links: Box<dyn Links>,

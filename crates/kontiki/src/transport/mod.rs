@@ -1,7 +1,7 @@
-//! How messages reach other nodes: the traits that a transport implements, and what it is given.
+//! The transport traits, and the inbox through which a transport delivers messages.
 //!
-//! Messages may be lost, late, repeated or overtaken. They must not be altered, and must not
-//! reach a node that they are not for.
+//! Messages may be lost, delayed, duplicated or reordered. They must not be altered or delivered to
+//! the wrong node.
 
 use std::{
     collections::BTreeMap,
@@ -31,13 +31,13 @@ use crate::{
     AppliedHash, BoxFuture, DiscoverError, Discovered, Fault, Isolation, error::with_causes,
 };
 
-/// The span of all that the nodes of a group log.
+/// The span for all log events of a group.
 pub(crate) fn group_span(group: &str) -> Span {
     tracing::error_span!("kontiki", group)
 }
 
-/// The span of the group whose node runs here, for what outlives this call. Any other span is of a
-/// caller, who may be gone soon.
+/// Returns the current span if it is a group span. Long-lived tasks must not inherit a caller's
+/// span.
 pub(crate) fn current_group() -> Span {
     let span = Span::current();
     let is_group = span.metadata().is_some_and(|of| of.target() == module_path!());
@@ -222,8 +222,8 @@ impl KnownStores {
         }
     }
 
-    /// Forgets the peers that `membership`, which is committed, has removed. `own` is this node. It
-    /// may write to the disk, and so block.
+    /// Drops the peers removed by the committed `membership`. `own` is this node. May block on disk
+    /// I/O.
     pub(crate) fn follow(&self, own: NodeId, membership: &Membership) {
         match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Registry::File(peers) => {
@@ -249,7 +249,7 @@ impl KnownStores {
     /// the first time, durably before this returns: so it may block.
     #[must_use]
     pub fn check(&self, id: NodeId, found: StoreId) -> StoreCheck {
-        // A change that panicked half-way has remembered nothing yet.
+        // An update that panicked has not changed the registry.
         match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Registry::File(peers) => match peers.check_or_remember(id, found) {
                 Ok(()) => StoreCheck::Same,
@@ -335,20 +335,20 @@ pub struct Inbox {
     append: mpsc::Sender<Delivery>,
     append_bytes: Arc<Semaphore>,
     notices: mpsc::UnboundedSender<Notice>,
-    /// While it is on, nothing is heard.
+    /// Incoming messages are dropped while this is on.
     pub(crate) isolation: Isolation,
 }
 
-/// A message that has arrived, and the room that it takes in the inbox.
+/// A received message and its share of the inbox capacity.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) from: NodeId,
     pub(crate) message: Message,
-    /// Given back when this is dropped.
+    /// Released on drop.
     pub(crate) _room: Option<OwnedSemaphorePermit>,
 }
 
-/// What a transport has to say beside messages.
+/// A transport event other than a Raft message.
 #[derive(Debug)]
 pub(crate) enum Notice {
     Unreachable(NodeId),
@@ -362,21 +362,21 @@ pub(crate) enum Notice {
 
 /// The node's end of an [`Inbox`].
 #[derive(Debug)]
-pub(crate) struct Outlet {
+pub(crate) struct InboxReceiver {
     pub(crate) control: mpsc::Receiver<Delivery>,
     pub(crate) append: mpsc::Receiver<Delivery>,
     pub(crate) notices: mpsc::UnboundedReceiver<Notice>,
 }
 
-/// Messages of the control lane that wait for the node. They are small: a megabyte at most.
+/// Capacity of the control queue. Its messages total at most a megabyte.
 const CONTROL_MAX: usize = 4096;
-/// Messages of the append lane that wait for the node, beside the bound in bytes.
+/// Capacity of the append queue in messages.
 const APPEND_MAX: usize = 4096;
-/// Bytes of the append lane that wait for the node: room for two full windows.
+/// Capacity of the append queue in bytes: two full replication windows.
 const APPEND_BYTES_MAX: u32 = 32 << 20;
 
 impl Inbox {
-    pub(crate) fn new() -> (Self, Outlet) {
+    pub(crate) fn new() -> (Self, InboxReceiver) {
         let (control, control_outlet) = mpsc::channel(CONTROL_MAX);
         let (append, append_outlet) = mpsc::channel(APPEND_MAX);
         let (notices, notices_outlet) = mpsc::unbounded_channel();
@@ -384,8 +384,11 @@ impl Inbox {
         let append_bytes = Arc::new(Semaphore::new(bytes));
         let isolation = Isolation::default();
         let inbox = Self { control, append, append_bytes, notices, isolation };
-        let outlet =
-            Outlet { control: control_outlet, append: append_outlet, notices: notices_outlet };
+        let outlet = InboxReceiver {
+            control: control_outlet,
+            append: append_outlet,
+            notices: notices_outlet,
+        };
         (inbox, outlet)
     }
 
@@ -399,7 +402,7 @@ impl Inbox {
     /// When the node has stopped.
     pub async fn deliver(&self, from: NodeId, message: Message) -> Result<(), Closed> {
         if self.isolation.is_on() {
-            return Ok(()); // lost, as on a network that is gone
+            return Ok(()); // dropped, as in a network partition
         }
         let (lane, room) = match Lane::of(&message) {
             Lane::Control => (&self.control, None),
@@ -418,7 +421,7 @@ impl Inbox {
     /// A connection to this peer broke, or a message to it was dropped. A hint: the protocol
     /// sends again sooner than it would otherwise.
     pub fn unreachable(&self, id: NodeId) {
-        // A node that has stopped has no use for the hint.
+        // The node may have stopped.
         drop(self.notices.send(Notice::Unreachable(id)));
     }
 
@@ -427,34 +430,34 @@ impl Inbox {
     /// answered. Other messages are repeated anyway, and need not be spoken of.
     pub fn not_sent(&self, to: NodeId, message: Message) {
         if message.body.purpose() == Purpose::Propose {
-            // A node that has stopped has answered its clients.
+            // A stopped node has already failed its requests.
             drop(self.notices.send(Notice::NotSent(Envelope { to, message })));
         }
     }
 
     /// A peer knows this node by another data directory. The node stops.
     pub fn refused(&self, fault: Fault) {
-        // A node that has stopped cannot stop again.
+        // The node may have stopped already.
         drop(self.notices.send(Notice::Fault(fault)));
     }
 
     /// A snapshot from this peer is whole, verified and durable in [`Local::snapshots`].
     pub fn snapshot_received(&self, from: NodeId, meta: SnapshotMeta) {
-        // A node that has stopped finds it when it starts again.
+        // A stopped node finds the snapshot when it restarts.
         drop(self.notices.send(Notice::SnapshotReceived { from, meta }));
     }
 
     /// The transfer of this session has ended: `sent` is the last entry of the snapshot if the
     /// peer has all of it, durably.
     pub fn snapshot_sent(&self, to: NodeId, session: Session, sent: Option<EntryId>) {
-        // A node that has stopped sends nothing any more.
+        // The node may have stopped.
         drop(self.notices.send(Notice::SnapshotSent { to, session, sent }));
     }
 
     /// This peer has told what it has made of the log, by [`Links::tell_hashes`].
     pub fn hashes(&self, from: NodeId, hashes: Vec<AppliedHash>) {
         if !self.isolation.is_on() {
-            // A node that has stopped compares nothing.
+            // The node may have stopped.
             drop(self.notices.send(Notice::Hashes { from, hashes }));
         }
     }
@@ -462,7 +465,7 @@ impl Inbox {
     /// A peer was met with this data directory. Told for each new connection, until the
     /// membership says which one it is.
     pub fn peer_store(&self, id: NodeId, store: StoreId) {
-        // A node that has stopped binds nothing.
+        // The node may have stopped.
         drop(self.notices.send(Notice::PeerStore { id, store }));
     }
 }

@@ -69,14 +69,14 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
             Entry::new(EntryId::new(index, 1), payload)
         };
         let what = Apply::Entries(commands.iter().map(entry).collect());
-        port.hand_over(ApplyJob::Apply { what, waiters: Vec::new() });
+        port.submit(ApplyJob::Apply { what, waiters: Vec::new() });
     }
     drop(port);
     let thread = thread::Builder::new().name(PART.to_owned()).spawn(|| thread.run());
     thread.unwrap().join().unwrap();
     let mut applied = Index(0);
     while let Ok(event) = told.try_recv() {
-        let Internal::Apply(ApplyEvent::Applied { upto, .. }, _) = event else { continue };
+        let WorkerEvent::Apply(ApplyEvent::Applied { upto, .. }, _) = event else { continue };
         assert!(applied < upto);
         applied = upto;
     }

@@ -1,4 +1,4 @@
-//! How the node loop carries out the actions of its node.
+//! Executes the actions returned by the node.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use kontiki_raft::{Apply, Index, Role, SoftState, Timestamp, WriteBatch};
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use super::NodeLoop;
+use super::EventLoop;
 use crate::{
     Answer, Applied, Fault, ProposeError, ReadError, RequestId, StateMachine,
     api::{
@@ -18,7 +18,7 @@ use crate::{
     targets,
 };
 
-/// Who waits for the answer to a request.
+/// The reply channel of a request.
 pub(crate) enum Waiter<S: StateMachine> {
     Propose { reply: oneshot::Sender<ProposeResult<S>>, span: Span },
     Session(oneshot::Sender<SessionResult<S>>),
@@ -27,19 +27,19 @@ pub(crate) enum Waiter<S: StateMachine> {
     Snapshot(SnapshotReply),
 }
 
-impl<S: StateMachine> NodeLoop<S> {
-    /// A thread that is gone has told why, or will have before the next turn; and whoever has asked
-    /// may have gone.
-    pub(super) fn carry_out(&mut self, now: Timestamp, action: NodeAction<S, Waiter<S>>) {
+impl<S: StateMachine> EventLoop<S> {
+    /// Ignores send errors: a thread that exited reports its own fault, and callers may have been
+    /// cancelled.
+    pub(super) fn execute(&mut self, now: Timestamp, action: NodeAction<S, Waiter<S>>) {
         match action {
             NodeAction::Send(envelope) => self.links.send(envelope),
-            NodeAction::Log(job) => self.hand_to_log(now, job),
+            NodeAction::Log(job) => self.submit_to_log(now, job),
             NodeAction::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
                     self.meters.on_committed(now, last_of(what), waiters);
                     self.trace_committed(waiters);
                 }
-                self.threads.apply.hand_over(job);
+                self.threads.apply.submit(job);
             }
             NodeAction::ReadStored(read) => drop(self.threads.stored.send(read)),
             NodeAction::SendSnapshot(transfer) => {
@@ -67,7 +67,7 @@ impl<S: StateMachine> NodeLoop<S> {
             }
             NodeAction::SoftState(soft_state) => self.on_soft_state(soft_state),
             NodeAction::Respond { id, waiter, at, reply } => {
-                // One that the state machine has just answered was measured then.
+                // Responses that come directly from the state machine are already recorded.
                 self.meters.on_answered(now, id, Duration::ZERO);
                 match (waiter, reply) {
                     (Waiter::Propose { reply, span }, Reply::Response(response)) => {
@@ -83,7 +83,7 @@ impl<S: StateMachine> NodeLoop<S> {
             }
             NodeAction::Answer { id, waiter, answer } => {
                 self.meters.forget(id);
-                give(waiter, answer);
+                respond(waiter, answer);
             }
             NodeAction::Unfinished { waiter, at, .. } => {
                 if let Waiter::Change(reply) = waiter {
@@ -108,15 +108,15 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    fn hand_to_log(&mut self, now: Timestamp, job: LogJob) {
-        self.announce(&job);
+    fn submit_to_log(&mut self, now: Timestamp, job: LogJob) {
+        self.log_repair(&job);
         if let LogJob::Write(write) = &job {
             self.follow_log(now, &write.batch);
         }
         drop(self.threads.log.send(job));
     }
 
-    /// Keeps track of how far the log goes, and of what is cut from its end.
+    /// Tracks the last log index and truncations.
     fn follow_log(&mut self, now: Timestamp, batch: &WriteBatch) {
         if let Some(snapshot) = &batch.reset_to {
             self.log_end = snapshot.last.index;
@@ -124,8 +124,8 @@ impl<S: StateMachine> NodeLoop<S> {
         let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) else {
             return;
         };
-        self.meters.milestones.written.note(last.id.index, now);
-        // What was damaged is written anew as it was.
+        self.meters.timeline.written.note(last.id.index, now);
+        // Repair rewrites the same entries, so it is not a truncation.
         let is_refilled = || batch.is_repaired || self.node.status().damaged.is_some();
         if first.id.index <= self.log_end && !is_refilled() {
             let cut = first.id.index..=self.log_end;
@@ -139,8 +139,8 @@ impl<S: StateMachine> NodeLoop<S> {
         self.log_end = last.id.index;
     }
 
-    /// Tells operators of a log that has lost something, and of one that has it back.
-    fn announce(&self, job: &LogJob) {
+    /// Logs the loss and repair of log entries.
+    fn log_repair(&self, job: &LogJob) {
         let id = self.identity.id;
         match job {
             LogJob::Write(write) if write.batch.is_repaired => {
@@ -195,7 +195,7 @@ impl<S: StateMachine> NodeLoop<S> {
         self.status_at = Timestamp(0);
     }
 
-    /// Tells the spans of proposals that they are committed, if anyone listens.
+    /// Records the commit in the proposals' spans if debug tracing is enabled.
     fn trace_committed(&self, waiters: &[(Index, RequestId)]) {
         if !tracing::enabled!(target: targets::NODE_ACTIONS, tracing::Level::DEBUG) {
             return;
@@ -212,7 +212,7 @@ impl<S: StateMachine> NodeLoop<S> {
     }
 }
 
-/// Up to where the log is applied with this.
+/// The last index that `what` applies.
 fn last_of(what: &Apply) -> Option<Index> {
     match what {
         Apply::Entries(entries) => entries.last().map(|entry| entry.id.index),
@@ -221,8 +221,8 @@ fn last_of(what: &Apply) -> Option<Index> {
     }
 }
 
-/// Gives a request the answer of the node itself.
-fn give<S: StateMachine>(waiter: Waiter<S>, answer: Answer) {
+/// Delivers a response that does not come from the state machine.
+fn respond<S: StateMachine>(waiter: Waiter<S>, answer: Answer) {
     match (waiter, answer) {
         (Waiter::ReadBarrier(reply), Answer::ReadReady { index }) => drop(reply.send(Ok(index))),
         (Waiter::ReadBarrier(reply), Answer::Rejected(why)) => {

@@ -1,18 +1,18 @@
-//! What the handles of the node ask of it.
+//! Dispatches requests from handles, and reports status and metrics.
 
 use std::sync::{Arc, atomic::Ordering};
 
 use kontiki_raft::{Index, Timestamp};
 
-use super::{NodeLoop, Waiter};
+use super::{EventLoop, Waiter};
 use crate::{
     Event, Fault, ProposeError, StateMachine, Status,
     api::handle::{Proposed, Request},
-    metrics::Depths,
+    metrics::QueueDepths,
     targets,
 };
 
-impl<S: StateMachine> NodeLoop<S> {
+impl<S: StateMachine> EventLoop<S> {
     pub(super) fn on_request(&mut self, now: Timestamp, request: Request<S>) {
         let node = &mut self.node;
         match request {
@@ -48,14 +48,14 @@ impl<S: StateMachine> NodeLoop<S> {
             Request::ReadStale(serve) => node.read_stale(serve),
             Request::Snapshot(reply) => node.save(Waiter::Snapshot(reply)),
             Request::EntryTimes { index, reply } => {
-                let times = self.meters.milestones.of(index, self.clock.now());
-                reply.send(times).unwrap_or_default(); // whoever asked may have gone
+                let times = self.meters.timeline.of(index, self.clock.now());
+                reply.send(times).unwrap_or_default(); // the caller may have been cancelled
             }
             Request::WatchStatus(reply) => {
                 self.status.send_replace(self.status_now());
                 drop(reply.send(self.status.subscribe()));
             }
-            // Whoever asked may have gone.
+            // The caller may have been cancelled.
             Request::Status(reply) => drop(reply.send(self.status_now())),
             Request::Campaign => node.handle(now, Event::Campaign),
             Request::Transfer { to } => node.handle(now, Event::TransferLeadership { to }),
@@ -84,8 +84,8 @@ impl<S: StateMachine> NodeLoop<S> {
         status
     }
 
-    /// Tells operators of members that have come to different states.
-    fn announce_conflict(&mut self, conflict: Option<Index>) {
+    /// Logs the start and end of a divergence between members.
+    fn log_divergence(&mut self, conflict: Option<Index>) {
         let id = self.identity.id;
         match conflict {
             Some(at) if !self.has_conflict => tracing::error!(
@@ -106,11 +106,11 @@ impl<S: StateMachine> NodeLoop<S> {
         self.has_conflict = conflict.is_some();
     }
 
-    /// Forgets the data directories of members that were removed for good.
+    /// Drops the store IDs of members whose removal is committed.
     fn forget_removed(&mut self, status: &Status) {
         let at = status.membership_at;
         let is_settled = at.index <= status.commit_index && status.damaged.is_none();
-        let is_busy = self.forgetting.as_ref().is_some_and(|task| !task.is_finished());
+        let is_busy = self.stores_write.as_ref().is_some_and(|task| !task.is_finished());
         if !is_settled || is_busy || self.known_stores_at == Some(at) {
             return;
         }
@@ -118,13 +118,13 @@ impl<S: StateMachine> NodeLoop<S> {
         let (stores, own) = (Arc::clone(&self.known_stores), self.identity.id);
         let membership = status.membership.clone();
         let follow = move || stores.follow(own, &membership);
-        self.forgetting = Some(tokio::task::spawn_blocking(follow));
+        self.stores_write = Some(tokio::task::spawn_blocking(follow));
     }
 
-    /// Sets the gauges, and says when what was damaged is whole again.
+    /// Updates the gauges and logs changes of health.
     pub(super) fn measure(&mut self) {
         let status = self.status_now();
-        let depths = Depths {
+        let depths = QueueDepths {
             requests: self.sources.requests.len(),
             control: self.sources.outlet.control.len(),
             append: self.sources.outlet.append.len(),
@@ -133,7 +133,7 @@ impl<S: StateMachine> NodeLoop<S> {
         self.meters.set(&status, depths);
         self.meters.set_peers(&status, &self.links.backlogs());
         self.meters.set_traffic(&self.links.traffic());
-        self.announce_conflict(status.conflict);
+        self.log_divergence(status.conflict);
         self.forget_removed(&status);
         let is_damaged = status.damaged.is_some();
         if self.is_damaged && !is_damaged {

@@ -1,10 +1,10 @@
-//! What the node loop hears from its own threads and from the transport.
+//! Handles events from the worker threads and the transport.
 
 use std::{io, time::Instant};
 
 use kontiki_raft::{SnapshotMeta, Timestamp};
 
-use super::{Internal, NodeLoop};
+use super::{EventLoop, WorkerEvent};
 use crate::{
     Event, RequestId, StateMachine,
     error::with_causes,
@@ -13,17 +13,17 @@ use crate::{
     transport::{Delivery, Notice},
 };
 
-impl<S: StateMachine> NodeLoop<S> {
-    pub(super) fn on_internal(&mut self, now: Timestamp, event: Internal<S::Response>) {
+impl<S: StateMachine> EventLoop<S> {
+    pub(super) fn on_internal(&mut self, now: Timestamp, event: WorkerEvent<S::Response>) {
         match event {
-            Internal::Log(event) => self.on_log(now, event),
-            Internal::Stored(event) => self.node.on_stored(now, event),
-            Internal::Apply(event, done) => self.on_apply(now, event, done),
-            Internal::Snapshot(result) => {
+            WorkerEvent::Log(event) => self.on_log(now, event),
+            WorkerEvent::Stored(event) => self.node.on_stored(now, event),
+            WorkerEvent::Apply(event, done) => self.on_apply(now, event, done),
+            WorkerEvent::Snapshot(result) => {
                 self.note_snapshot(result.as_ref());
                 self.node.on_snapshot(now, result);
             }
-            Internal::Panicked { part } => self.node.fail(crate::Fault::Panicked { part }),
+            WorkerEvent::Panicked { part } => self.node.fail(crate::Fault::Panicked { part }),
         }
     }
 
@@ -70,7 +70,7 @@ impl<S: StateMachine> NodeLoop<S> {
         self.node.on_apply(now, event);
     }
 
-    /// A snapshot is durable, or there is none.
+    /// Logs and counts the result of writing a snapshot.
     fn note_snapshot(&self, result: Result<&SnapshotMeta, &io::Error>) {
         let id = self.identity.id;
         match result {

@@ -1,10 +1,10 @@
-//! The node loop: one task that owns the [`Node`], and the only place from which it changes.
+//! The event loop: the single task that owns and mutates the [`Node`].
 //!
-//! Everything that waits is taken in, then the node is polled once and its actions are handed
-//! out: to the log thread, the apply thread, the transport, and those who asked. So one
-//! `fdatasync`, one message to each follower and one wake-up pay for all that came together.
+//! Each iteration drains the input queues, polls the node once, and dispatches its actions to the
+//! log thread, the apply thread, the transport and callers. A whole batch thus shares one
+//! `fdatasync`, one message per follower and one wakeup.
 //!
-//! Nothing here blocks. What could waits on a thread of its own, behind a queue.
+//! The loop never blocks. Blocking work runs on dedicated threads.
 
 mod actions;
 mod dispatch;
@@ -24,22 +24,22 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     BoxFuture, Clock, Fault, Inbox, KnownStores, Links, NodeIdentity, StateMachine, Status,
-    api::handle::{Phase, Request, Room},
+    api::handle::{Phase, QueueBudget, Request},
     host::{
         ApplyEvent, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead, remove_snapshots,
     },
-    metrics::{GAUGE_INTERVAL, Meters},
+    metrics::{GAUGE_INTERVAL, NodeMetrics},
     runtime::apply_thread::ApplyJobs,
-    transport::Outlet,
+    transport::InboxReceiver,
 };
 
 pub(crate) use actions::Waiter;
 
-/// What the threads of the node tell it.
-pub(crate) enum Internal<R> {
+/// An event from a worker thread.
+pub(crate) enum WorkerEvent<R> {
     Log(LogEvent),
     Stored(StoredEvent),
-    /// With the time when that was done.
+    /// Includes the completion time.
     Apply(ApplyEvent<R>, Instant),
     Snapshot(io::Result<SnapshotMeta>),
     Panicked {
@@ -47,25 +47,25 @@ pub(crate) enum Internal<R> {
     },
 }
 
-impl<R> From<LogEvent> for Internal<R> {
+impl<R> From<LogEvent> for WorkerEvent<R> {
     fn from(event: LogEvent) -> Self {
         Self::Log(event)
     }
 }
 
-impl<R> From<StoredEvent> for Internal<R> {
+impl<R> From<StoredEvent> for WorkerEvent<R> {
     fn from(event: StoredEvent) -> Self {
         Self::Stored(event)
     }
 }
 
-impl<R> From<io::Result<SnapshotMeta>> for Internal<R> {
+impl<R> From<io::Result<SnapshotMeta>> for WorkerEvent<R> {
     fn from(result: io::Result<SnapshotMeta>) -> Self {
         Self::Snapshot(result)
     }
 }
 
-/// Where the loop sends work. When it is dropped the threads finish what they have and end.
+/// Job queues of the worker threads. Dropping them lets the threads drain and exit.
 pub(crate) struct Threads<S: StateMachine> {
     pub(crate) log: Sender<LogJob>,
     pub(crate) apply: ApplyJobs<S>,
@@ -73,17 +73,17 @@ pub(crate) struct Threads<S: StateMachine> {
     pub(crate) joins: Vec<JoinHandle<()>>,
 }
 
-/// Where the loop hears from the world.
+/// The input queues.
 pub(crate) struct Sources<S: StateMachine> {
-    pub(crate) internal: mpsc::UnboundedReceiver<Internal<S::Response>>,
-    pub(crate) outlet: Outlet,
+    pub(crate) internal: mpsc::UnboundedReceiver<WorkerEvent<S::Response>>,
+    pub(crate) outlet: InboxReceiver,
     pub(crate) requests: mpsc::Receiver<Request<S>>,
     /// Kept so that the channels stay open when a thread or the transport has gone.
-    pub(crate) _keep: (mpsc::UnboundedSender<Internal<S::Response>>, Inbox),
+    pub(crate) _keep: (mpsc::UnboundedSender<WorkerEvent<S::Response>>, Inbox),
 }
 
-/// The node loop and all that it owns.
-pub(crate) struct NodeLoop<S: StateMachine> {
+/// The state of the event loop.
+pub(crate) struct EventLoop<S: StateMachine> {
     node: Node<S, Waiter<S>>,
     identity: NodeIdentity,
     clock: Arc<dyn Clock>,
@@ -93,42 +93,42 @@ pub(crate) struct NodeLoop<S: StateMachine> {
     actions: Vec<NodeAction<S, Waiter<S>>>,
     snapshots: Option<Snapshots>,
     known_stores: Arc<KnownStores>,
-    /// The entry of the committed membership that they follow.
+    /// The committed membership that `known_stores` reflects.
     known_stores_at: Option<EntryId>,
-    /// The end of the log, with all that was handed out to be written.
+    /// The last log index, including pending writes.
     log_end: Index,
-    /// What was cut from it last.
+    /// The most recently truncated range.
     last_cut: Option<RangeInclusive<Index>>,
-    /// They are being written.
-    forgetting: Option<tokio::task::JoinHandle<()>>,
-    room: Arc<Room>,
+    /// The write of `known_stores` that is in flight.
+    stores_write: Option<tokio::task::JoinHandle<()>>,
+    room: Arc<QueueBudget>,
     soft_state: watch::Sender<SoftState>,
-    /// Kept up to date while somebody looks.
+    /// Updated only while there are subscribers.
     status: watch::Sender<Status>,
-    /// It is due then.
+    /// Time of the next status update.
     status_at: Timestamp,
-    meters: Meters,
-    /// The gauges are to be set then.
+    meters: NodeMetrics,
+    /// Time of the next gauge update.
     measure_at: Timestamp,
-    /// The log was damaged when the gauges were set.
+    /// Whether the log was corrupt at the last gauge update.
     is_damaged: bool,
-    /// Nothing committed then, though a quorum answered.
+    /// Whether commits were stalled despite a responsive quorum at the last gauge update.
     is_stuck: bool,
-    /// The members had different states then.
+    /// Whether members had diverged at the last gauge update.
     has_conflict: bool,
     phase: watch::Sender<Phase>,
     timer: Option<Timer>,
-    /// The node has stopped.
+    /// Set when the node has stopped.
     fault: Option<Fault>,
 }
 
-/// A wait that is under way.
+/// An armed timer.
 struct Timer {
     at: Timestamp,
     sleep: BoxFuture<'static, ()>,
 }
 
-/// What a node loop is made of.
+/// Constructor arguments of the event loop.
 pub(crate) struct LoopParts<S: StateMachine> {
     pub(crate) node: Node<S, Waiter<S>>,
     pub(crate) identity: NodeIdentity,
@@ -138,20 +138,20 @@ pub(crate) struct LoopParts<S: StateMachine> {
     pub(crate) sources: Sources<S>,
     pub(crate) snapshots: Option<Snapshots>,
     pub(crate) known_stores: Arc<KnownStores>,
-    pub(crate) room: Arc<Room>,
+    pub(crate) room: Arc<QueueBudget>,
     pub(crate) soft_state: watch::Sender<SoftState>,
     pub(crate) phase: watch::Sender<Phase>,
     pub(crate) group: Option<Arc<str>>,
     pub(crate) heartbeat_interval: Duration,
 }
 
-/// Taken from one source in one turn, so that no source waits for long behind another.
+/// Maximum inputs per queue and iteration, so that no queue starves the others.
 const TURN_MAX: usize = 4096;
 
-/// Who watches the status is told of changes this often.
+/// Minimum interval between status updates.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
-impl<S: StateMachine> NodeLoop<S> {
+impl<S: StateMachine> EventLoop<S> {
     pub(crate) fn new(parts: LoopParts<S>) -> Self {
         let LoopParts { node, identity, clock, links, threads, sources, snapshots, .. } = parts;
         let log_end = node.status().last.index;
@@ -169,12 +169,12 @@ impl<S: StateMachine> NodeLoop<S> {
             known_stores_at: None,
             log_end,
             last_cut: None,
-            forgetting: None,
+            stores_write: None,
             room: parts.room,
             soft_state: parts.soft_state,
             status,
             status_at: Timestamp(0),
-            meters: Meters::new(identity.id, parts.group.as_deref(), parts.heartbeat_interval),
+            meters: NodeMetrics::new(identity.id, parts.group.as_deref(), parts.heartbeat_interval),
             measure_at: Timestamp(0),
             is_damaged: false,
             is_stuck: false,
@@ -185,9 +185,9 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Runs until the node is stopped or fails, and then until nothing is left of it.
+    /// Runs until the node stops or fails, then releases its resources.
     pub(crate) async fn run(mut self) {
-        let _end = End(self.phase.clone());
+        let _end = ExitGuard(self.phase.clone());
         let fault = loop {
             self.turn();
             if let Some(fault) = self.fault.take() {
@@ -196,8 +196,7 @@ impl<S: StateMachine> NodeLoop<S> {
             if self.sources.is_empty() {
                 self.wait().await;
             } else {
-                // Whoever else is on this thread goes first: what they have to say makes the
-                // next batch larger, and messages of this turn get on their way.
+                // Let other tasks send this iteration's messages and enlarge the next batch.
                 tokio::task::yield_now().await;
             }
         };
@@ -214,7 +213,7 @@ impl<S: StateMachine> NodeLoop<S> {
                 None => std::future::pending().await,
             }
         };
-        // Dropping the branches that lose loses nothing: `recv` is cancel safe.
+        // `recv` is cancel safe.
         tokio::select! {
             biased;
             Some(event) = internal.recv() => self.on_internal(self.clock.now(), event),
@@ -229,8 +228,8 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Sets the timer for the next deadline. A timer that fires too early costs a turn, one
-    /// that is set anew for every message costs more; so an earlier one is left alone.
+    /// Arms the timer for the next deadline. An earlier timer is kept, because a spurious wakeup is
+    /// cheaper than rearming for every message.
     fn arm_timer(&mut self) {
         let status_at = (0 < self.status.receiver_count()).then_some(self.status_at);
         let Some(at) = self.node.next_deadline().into_iter().chain(status_at).min() else {
@@ -242,20 +241,20 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Handles all that waits, polls once, and hands the actions out.
+    /// Handles the queued inputs, polls the node once, and executes its actions.
     fn turn(&mut self) {
         let now = self.clock.now();
         self.meters.on_turn(now);
-        self.take_all(now, |sources| sources.internal.try_recv().ok(), Self::on_internal);
-        self.take_all(now, |sources| sources.outlet.notices.try_recv().ok(), Self::on_notice);
-        self.take_all(now, |sources| sources.outlet.control.try_recv().ok(), Self::on_message);
-        self.take_all(now, |sources| sources.outlet.append.try_recv().ok(), Self::on_message);
-        self.take_all(now, |sources| sources.requests.try_recv().ok(), Self::on_request);
+        self.drain(now, |sources| sources.internal.try_recv().ok(), Self::on_internal);
+        self.drain(now, |sources| sources.outlet.notices.try_recv().ok(), Self::on_notice);
+        self.drain(now, |sources| sources.outlet.control.try_recv().ok(), Self::on_message);
+        self.drain(now, |sources| sources.outlet.append.try_recv().ok(), Self::on_message);
+        self.drain(now, |sources| sources.requests.try_recv().ok(), Self::on_request);
 
         let mut actions = std::mem::take(&mut self.actions);
         self.node.poll(now, &mut actions);
         for action in actions.drain(..) {
-            self.carry_out(now, action);
+            self.execute(now, action);
         }
         self.actions = actions;
         self.maybe_publish(now);
@@ -265,8 +264,8 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Takes what is there from one source, without waiting.
-    fn take_all<T>(
+    /// Drains one queue without waiting.
+    fn drain<T>(
         &mut self,
         now: Timestamp,
         next: impl Fn(&mut Sources<S>) -> Option<T>,
@@ -278,7 +277,7 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Who watches the status is told of it, if not too often.
+    /// Publishes the status to subscribers if an update is due.
     fn maybe_publish(&mut self, now: Timestamp) {
         if self.status_at <= now && 0 < self.status.receiver_count() {
             self.status.send_replace(self.status_now());
@@ -286,18 +285,18 @@ impl<S: StateMachine> NodeLoop<S> {
         }
     }
 
-    /// Tells everyone, and leaves nothing behind.
+    /// Publishes the fault, closes the transport and joins the threads.
     async fn stop(self, fault: Fault) {
-        // Before anyone sees that there will be no answer: they will ask why.
+        // Publish first: callers look up the fault when their reply channel closes.
         self.phase.send_replace(Phase::Stopping(fault.clone()));
         drop((self.sources, self.node, self.status));
         self.links.close().await;
-        if let Some(forgetting) = self.forgetting {
+        if let Some(stores_write) = self.stores_write {
             // A panic was printed, and nothing else depends on it.
-            drop(forgetting.await);
+            drop(stores_write.await);
         }
         let Threads { log, apply, stored, joins } = self.threads;
-        drop((log, apply, stored)); // the threads write and apply what they have, and end
+        drop((log, apply, stored)); // the threads drain their queues and exit
         let diverged = self.snapshots.filter(|_| matches!(fault, Fault::Diverged { .. }));
         let joined = tokio::task::spawn_blocking(move || {
             for join in joins {
@@ -311,11 +310,11 @@ impl<S: StateMachine> NodeLoop<S> {
     }
 }
 
-/// Says why the node loop has ended, if it did so without a word. Dropped before the node is:
-/// whoever then finds that there will be no answer asks for the reason.
-struct End(watch::Sender<Phase>);
+/// Publishes a fault if the event loop panics or is cancelled. Dropped before the node, because
+/// callers look up the fault when their reply channel closes.
+struct ExitGuard(watch::Sender<Phase>);
 
-impl Drop for End {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         self.0.send_if_modified(|phase| {
             let is_sudden = matches!(phase, Phase::Running);

@@ -1,8 +1,7 @@
-//! The receiving half: a task that accepts connections, and one for each of them that hands what
-//! arrives to the node.
+//! Accepts peer connections and delivers their messages to the node, with one task per connection.
 //!
-//! Anyone can connect. Until the handshake is done nobody has said who they are, so it is
-//! bounded in time, bytes and number; after it a broken frame ends the connection.
+//! Connections are unidentified until the handshake completes, so handshakes are limited in time,
+//! size and number. Afterwards, an invalid frame closes the connection.
 
 use std::{
     collections::BTreeMap,
@@ -27,8 +26,10 @@ use tracing::Instrument;
 
 use super::{
     Shared, bulk,
-    handshake::{self, Channel, FirstWord, HandshakeError, Hello, Introduction, Refusal, Reply},
-    lane::{Aside, WayBack, tune},
+    handshake::{
+        self, Channel, HandshakeError, HandshakeRequest, Hello, Introduction, Refusal, Reply,
+    },
+    lane::{LinkFrame, ReversePath, tune},
     stream::{Stream, split},
 };
 use crate::{
@@ -41,7 +42,7 @@ use crate::{
     transport::current_group,
 };
 
-/// The connections over which peers send to us, at most one for each of their channels.
+/// Inbound connections, at most one per peer and channel.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
     connections: BTreeMap<(NodeId, Channel), Connection>,
@@ -51,9 +52,9 @@ pub(super) struct Incoming {
 #[derive(Debug)]
 struct Connection {
     serial: u64,
-    life: u64,
-    /// When something arrived last, in milliseconds of [`Shared::uptime_ms`].
-    heard_ms: Arc<AtomicU64>,
+    incarnation: u64,
+    /// Time of the last received data, as [`Shared::uptime_ms`].
+    last_active_ms: Arc<AtomicU64>,
     /// Dropped to end the connection.
     _keep: oneshot::Sender<()>,
 }
@@ -62,19 +63,19 @@ struct Connection {
 #[derive(Debug)]
 struct Registration {
     serial: u64,
-    heard_ms: Arc<AtomicU64>,
+    last_active_ms: Arc<AtomicU64>,
     /// Resolves when a newer connection takes over.
     replaced: oneshot::Receiver<()>,
 }
 
-/// Connections at a time: three for each of a handful of peers, and room for strangers.
+/// Connection limit: three per peer, with headroom for non-members.
 const CONNECTIONS_MAX: usize = 256;
-/// A handshake takes at most this long.
+/// Time limit for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A second process with the same id is refused while the first was heard of within this time.
-/// A node that was cut off and came back as a new process may have to wait for it.
-const HEARD_LATELY_MS: u64 = 1000;
-/// A read asks for this much room, so that one system call brings many messages.
+/// A second process with the same ID is rejected if the first was active within this time. A node
+/// that restarts during a partition may have to wait this long.
+const RECENTLY_ACTIVE_MS: u64 = 1000;
+/// Read buffer size, large enough to receive many messages per system call.
 const READ_BYTES: usize = 64 << 10;
 
 /// Why a connection has ended.
@@ -99,7 +100,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
-        while connections.try_join_next().is_some() {} // forget those that have ended
+        while connections.try_join_next().is_some() {} // reap finished tasks
         let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, address)) => {
@@ -111,7 +112,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
                 connections.spawn(connection.instrument(current_group()));
             }
             Err(error) => {
-                // Out of file handles, most likely. Others need time to give some back.
+                // Most likely out of file descriptors. Back off until some are released.
                 tracing::warn!(target: targets::TCP_ACCEPT, %error, "cannot accept a connection");
                 sleep(Duration::from_millis(100)).await;
             }
@@ -119,28 +120,28 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-/// A peer that was let in. Off the table again when this is dropped.
+/// An accepted peer connection. Unregisters itself on drop.
 #[derive(Debug)]
-struct Guest {
+struct AcceptedPeer {
     shared: Arc<Shared>,
     hello: Hello,
     serial: u64,
 }
 
-impl Guest {
+impl AcceptedPeer {
     fn enter(
         shared: &Arc<Shared>,
         hello: Hello,
         address: SocketAddr,
     ) -> Result<(Self, Registration), Refusal> {
         let registration = shared.table().incoming.register(&hello, shared.uptime_ms())?;
-        let guest = Self { shared: Arc::clone(shared), hello, serial: registration.serial };
-        shared.meet(&guest.hello, address.ip())?;
-        Ok((guest, registration))
+        let accepted = Self { shared: Arc::clone(shared), hello, serial: registration.serial };
+        shared.meet(&accepted.hello, address.ip())?;
+        Ok((accepted, registration))
     }
 }
 
-impl Drop for Guest {
+impl Drop for AcceptedPeer {
     fn drop(&mut self) {
         self.shared.part(&self.hello, self.serial);
     }
@@ -150,23 +151,23 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     let mut received = BytesMut::new();
     let welcome = async {
         tune(&stream)?;
-        let mut stream = shared.protection.accept(stream).await?;
-        let guest = welcome(&mut stream, address, &mut received, shared).await?;
-        Ok(guest.map(|guest| (stream, guest)))
+        let mut stream = shared.encryption.accept(stream).await?;
+        let accepted = welcome(&mut stream, address, &mut received, shared).await?;
+        Ok(accepted.map(|accepted| (stream, accepted)))
     };
-    let (stream, (guest, registration)) = match timeout(HANDSHAKE_TIMEOUT, welcome).await {
-        Ok(Ok(Some(guest))) => guest,
-        Ok(Ok(None)) => return, // it has been told who it is
+    let (stream, (accepted, registration)) = match timeout(HANDSHAKE_TIMEOUT, welcome).await {
+        Ok(Ok(Some(accepted))) => accepted,
+        Ok(Ok(None)) => return, // a discovery request was served
         Ok(Err(error)) => return shared.report_refused(address.ip(), &error),
         Err(_) => {
             let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "no handshake in time");
             return shared.report_refused(address.ip(), &error.into());
         }
     };
-    let (from, channel) = (guest.hello.from, guest.hello.channel);
+    let (from, channel) = (accepted.hello.from, accepted.hello.channel);
     tracing::debug!(target: targets::TCP_ACCEPT, peer = %from, %channel, %address, "accepted");
     shared.table().wake_lanes(from);
-    let Registration { heard_ms, replaced, .. } = registration;
+    let Registration { last_active_ms, replaced, .. } = registration;
     let end = tokio::select! {
         biased;
         _ = replaced => End::Replaced,
@@ -175,16 +176,16 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
                 Channel::Messages(lane) => {
                     let (mut reader, writer) = split(stream);
                     let (_keep, ended) = oneshot::channel::<()>();
-                    let mut way_back = Some(WayBack { writer, ended });
-                    let mut aside = |word| {
-                        if let Aside::Listens { level } = word
-                            && let Some(way_back) = way_back.take()
+                    let mut reverse_path = Some(ReversePath { writer, ended });
+                    let mut on_frame = |frame| {
+                        if let LinkFrame::Listens { level } = frame
+                            && let Some(reverse_path) = reverse_path.take()
                         {
-                            shared.table().offer(from, lane, way_back, level);
+                            shared.table().offer(from, lane, reverse_path, level);
                         }
                     };
                     let mut received = received;
-                    receive(&mut reader, &mut received, from, &heard_ms, shared, &mut aside).await
+                    receive(&mut reader, &mut received, from, &last_active_ms, shared, &mut on_frame).await
                 }
                 Channel::Snapshot => {
                     bulk::receive(stream, received, from, shared).await;
@@ -197,7 +198,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
             }
         } => end,
     };
-    drop(guest);
+    drop(accepted);
     match end {
         End::Frame(_) | End::Decode(_) => {
             let error = with_causes(&end);
@@ -216,19 +217,18 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     }
 }
 
-/// Does the handshake. Returns a peer that may talk to us, or nothing if all it wanted to know
-/// was who it is.
+/// Performs the handshake. Returns the accepted peer, or `None` after a discovery request.
 async fn welcome(
     stream: &mut Stream,
     address: SocketAddr,
     received: &mut BytesMut,
     shared: &Arc<Shared>,
-) -> Result<Option<(Guest, Registration)>, HandshakeError> {
+) -> Result<Option<(AcceptedPeer, Registration)>, HandshakeError> {
     let hello = match handshake::listen(stream, received).await? {
-        FirstWord::Hello(hello) => hello,
-        FirstWord::WhoAmI { address } => {
+        HandshakeRequest::Hello(hello) => hello,
+        HandshakeRequest::WhoAmI { address } => {
             let introduction = match shared.table().introduce(shared.local.cluster, &address) {
-                // It was seen, though the membership does not say so yet.
+                // Its store ID is known locally, but not recorded in the membership yet.
                 Introduction::Member { cluster, id, .. }
                     if shared.local.known_stores.known(id).is_some() =>
                 {
@@ -245,14 +245,14 @@ async fn welcome(
         }
     };
     let admitted = match shared.admit(&hello).await {
-        Ok(()) => Guest::enter(shared, hello, address),
+        Ok(()) => AcceptedPeer::enter(shared, hello, address),
         Err(refusal) => Err(refusal),
     };
     match admitted {
-        Ok(guest) => {
+        Ok(accepted) => {
             let reply = Reply::Welcome { store: shared.local.store, level: handshake::LEVEL };
             handshake::answer(stream, &reply).await?;
-            Ok(Some(guest))
+            Ok(Some(accepted))
         }
         Err(refusal) => {
             handshake::answer(stream, &Reply::Refused(refusal.clone())).await?;
@@ -261,17 +261,17 @@ async fn welcome(
     }
 }
 
-/// Hands what arrives to the node, until there is nothing more to expect. `aside` hears what
-/// is no message.
+/// Delivers messages to the node until the connection ends. Passes transport-level frames to
+/// `on_frame`.
 pub(super) async fn receive<R: AsyncRead + Unpin>(
     stream: &mut R,
     received: &mut BytesMut,
     from: NodeId,
-    heard_ms: &AtomicU64,
+    last_active_ms: &AtomicU64,
     shared: &Shared,
-    aside: &mut (dyn FnMut(Aside) + Send),
+    on_frame: &mut (dyn FnMut(LinkFrame) + Send),
 ) -> End {
-    match receive_all(stream, received, from, heard_ms, shared, aside).await {
+    match receive_all(stream, received, from, last_active_ms, shared, on_frame).await {
         Ok(end) | Err(end) => end,
     }
 }
@@ -280,15 +280,15 @@ async fn receive_all<R: AsyncRead + Unpin>(
     stream: &mut R,
     received: &mut BytesMut,
     from: NodeId,
-    heard_ms: &AtomicU64,
+    last_active_ms: &AtomicU64,
     shared: &Shared,
-    aside: &mut (dyn FnMut(Aside) + Send),
+    on_frame: &mut (dyn FnMut(LinkFrame) + Send),
 ) -> Result<End, End> {
     let counts = shared.traffic.with(from);
     loop {
         while let Some(payload) = take_frame(received, shared.local.message_bytes_max)? {
-            if let Some(word) = Aside::decode(&payload) {
-                aside(word);
+            if let Some(frame) = LinkFrame::decode(&payload) {
+                on_frame(frame);
                 continue;
             }
             if codec::is_hashes(&payload) {
@@ -298,34 +298,39 @@ async fn receive_all<R: AsyncRead + Unpin>(
             let message = codec::decode(payload)?;
             shared.inbox.deliver(from, message).await.map_err(|_| End::Closed)?;
         }
-        // Never the whole frame at once: a length costs a stranger nothing, memory costs us.
+        // Grow incrementally, because the frame length is untrusted.
         received.reserve(READ_BYTES);
         match stream.read_buf(received).await? {
             0 => return Ok(End::Eof),
             bytes => counts.received(bytes),
         }
-        heard_ms.store(shared.uptime_ms(), Ordering::Relaxed);
+        last_active_ms.store(shared.uptime_ms(), Ordering::Relaxed);
     }
 }
 
 impl Incoming {
-    /// Enters a connection, in place of an older one of the same process.
+    /// Registers a connection, replacing an older one from the same process.
     fn register(&mut self, hello: &Hello, now_ms: u64) -> Result<Registration, Refusal> {
         for other in self.of(hello.from) {
-            if other.life != hello.life
-                && now_ms.saturating_sub(other.heard_ms.load(Ordering::Relaxed)) < HEARD_LATELY_MS
+            if other.incarnation != hello.incarnation
+                && now_ms.saturating_sub(other.last_active_ms.load(Ordering::Relaxed))
+                    < RECENTLY_ACTIVE_MS
             {
                 return Err(Refusal::AlreadyConnected { id: hello.from });
             }
         }
         let serial = self.next_serial;
         self.next_serial += 1;
-        let heard_ms = Arc::new(AtomicU64::new(now_ms));
+        let last_active_ms = Arc::new(AtomicU64::new(now_ms));
         let (keep, replaced) = oneshot::channel();
-        let connection =
-            Connection { serial, life: hello.life, heard_ms: Arc::clone(&heard_ms), _keep: keep };
+        let connection = Connection {
+            serial,
+            incarnation: hello.incarnation,
+            last_active_ms: Arc::clone(&last_active_ms),
+            _keep: keep,
+        };
         self.connections.insert((hello.from, hello.channel), connection);
-        Ok(Registration { serial, heard_ms, replaced })
+        Ok(Registration { serial, last_active_ms, replaced })
     }
 
     /// Whether this node is connected to us.
@@ -338,7 +343,7 @@ impl Incoming {
         self.connections.iter().filter(move |((from, _), _)| *from == id).map(|(_, it)| it)
     }
 
-    /// Forgets a connection that has ended, unless another one has taken its place.
+    /// Unregisters a closed connection unless it has been replaced.
     pub(super) fn remove(&mut self, from: NodeId, channel: Channel, serial: u64) {
         if self.connections.get(&(from, channel)).is_some_and(|other| other.serial == serial) {
             self.connections.remove(&(from, channel));
@@ -352,13 +357,13 @@ mod tests {
     use crate::Lane;
     use kontiki_raft::StoreId;
 
-    fn hello(life: u64, lane: Lane) -> Hello {
+    fn hello(incarnation: u64, lane: Lane) -> Hello {
         Hello {
             cluster: 1,
             from: NodeId(2),
             to: NodeId(1),
             store: StoreId(3),
-            life,
+            incarnation,
             channel: Channel::Messages(lane),
             listen: "".into(),
         }
@@ -380,7 +385,7 @@ mod tests {
     fn a_second_process_is_refused_while_the_first_is_heard_of() {
         let mut incoming = Incoming::default();
         let first = incoming.register(&hello(7, Lane::Control), 0).unwrap();
-        first.heard_ms.store(5_000, Ordering::Relaxed);
+        first.last_active_ms.store(5_000, Ordering::Relaxed);
         let refusal = incoming.register(&hello(8, Lane::Append), 5_500).unwrap_err();
         assert_eq!(refusal, Refusal::AlreadyConnected { id: NodeId(2) });
         // It has fallen silent: a host that died takes no leave.

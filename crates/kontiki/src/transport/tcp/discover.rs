@@ -1,4 +1,4 @@
-//! A node that has been added asks the others who it is: it knows no cluster and no id yet.
+//! Discovery: a newly added node learns its cluster and node IDs from its peers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -9,9 +9,9 @@ use tokio::{
 };
 
 use super::{
+    addresses::PeerAddresses,
     handshake::{self, HandshakeError, Introduction},
-    places::Places,
-    stream::Protection,
+    stream::Encryption,
 };
 use crate::{error::with_causes, targets};
 
@@ -41,7 +41,7 @@ impl Discovered {
         address: &str,
     ) -> Result<Self, DiscoverError> {
         let here = || membership.members.iter().rev().filter(|member| *member.address == *address);
-        // The newest first: an older one at the same address is the one that it replaces.
+        // Prefer the newest member: an older one at the same address is being replaced.
         if let Some(member) = here().find(|member| member.store.is_none()) {
             return Ok(Self { cluster, id: member.id, membership: Arc::clone(membership) });
         }
@@ -67,7 +67,7 @@ impl Discovered {
         own_addresses: &[String],
         patience: Duration,
     ) -> Result<(Self, String), DiscoverError> {
-        discover_any(peers, own_addresses, patience, &Protection::default()).await
+        discover_any(peers, own_addresses, patience, &Encryption::default()).await
     }
 
     /// As [`by_any`](Self::by_any), over connections with TLS.
@@ -86,8 +86,8 @@ impl Discovered {
         patience: Duration,
         tls: &kontiki_tls::Tls,
     ) -> Result<(Self, String), DiscoverError> {
-        let protection = Protection { tls: Some(tls.clone()) };
-        discover_any(peers, own_addresses, patience, &protection).await
+        let encryption = Encryption { tls: Some(tls.clone()) };
+        discover_any(peers, own_addresses, patience, &encryption).await
     }
 }
 
@@ -129,10 +129,10 @@ pub enum DiscoverError {
     Clusters(u64, u64),
 }
 
-/// One question, and so a round of them, takes at most this long.
+/// Time limit for one round of concurrent requests.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a round that has brought nothing.
-const ROUND_PAUSE: Duration = Duration::from_millis(250);
+/// Delay after an unsuccessful round.
+const ROUND_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Asks `peers` who is at `own_address`. A member that was just added may not be known to all of
 /// them yet, so they are asked again until `patience` ends, once at least; of several answers the newest id counts.
@@ -151,7 +151,7 @@ pub async fn discover(
     patience: Duration,
 ) -> Result<Discovered, DiscoverError> {
     let own = [own_address.to_owned()];
-    let found = discover_any(peers, &own, patience, &Protection::default()).await;
+    let found = discover_any(peers, &own, patience, &Encryption::default()).await;
     found.map(|(discovered, _)| discovered)
 }
 
@@ -159,19 +159,20 @@ pub(super) async fn discover_any(
     peers: &[String],
     own_addresses: &[String],
     patience: Duration,
-    protection: &Protection,
+    encryption: &Encryption,
 ) -> Result<(Discovered, String), DiscoverError> {
     let end = Instant::now() + patience;
-    // Kept from round to round: a name server may take longer than one.
-    let places: Vec<_> = peers.iter().map(|peer| Places::new(peer, std::iter::empty())).collect();
+    // Reused across rounds, because a DNS lookup may outlast a round.
+    let addresses: Vec<_> =
+        peers.iter().map(|peer| PeerAddresses::new(peer, std::iter::empty())).collect();
     let mut told = String::new();
     loop {
-        let error = match round(peers, &places, own_addresses, protection).await {
+        let error = match round(peers, &addresses, own_addresses, encryption).await {
             Err(error @ DiscoverError::Clusters(..)) => return Err(error),
             Err(error) => error,
             Ok(discovered) => return Ok(discovered),
         };
-        if end <= Instant::now() + ROUND_PAUSE {
+        if end <= Instant::now() + ROUND_BACKOFF {
             return Err(error);
         }
         let text = with_causes(&error);
@@ -182,24 +183,25 @@ pub(super) async fn discover_any(
             );
             told = text;
         }
-        sleep(ROUND_PAUSE).await;
+        sleep(ROUND_BACKOFF).await;
     }
 }
 
-/// Asks everyone once, at the same time.
+/// Queries all peers concurrently.
 async fn round(
     peers: &[String],
-    places: &[Arc<Places>],
+    addresses: &[Arc<PeerAddresses>],
     own_addresses: &[String],
-    protection: &Protection,
+    encryption: &Encryption,
 ) -> Result<(Discovered, String), DiscoverError> {
     let mut questions = JoinSet::new();
-    for (places, address) in places.iter().flat_map(|at| own_addresses.iter().map(move |a| (at, a)))
+    for (addresses, address) in
+        addresses.iter().flat_map(|at| own_addresses.iter().map(move |a| (at, a)))
     {
-        let (places, address) = (Arc::clone(places), address.clone());
-        let protection = protection.clone();
+        let (addresses, address) = (Arc::clone(addresses), address.clone());
+        let encryption = encryption.clone();
         questions.spawn(async move {
-            let asked = timeout(ROUND_TIMEOUT, ask(&places, &address, &protection)).await;
+            let asked = timeout(ROUND_TIMEOUT, ask(&addresses, &address, &encryption)).await;
             let timed_out = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into());
             (address, asked.unwrap_or_else(|_| timed_out()))
         });
@@ -210,19 +212,19 @@ async fn round(
         match answer {
             Ok((address, Ok(introduction))) => answers.push((address, introduction)),
             Ok((_, Err(error))) => why = with_causes(&error),
-            Err(_) => {} // it panicked, and said so
+            Err(_) => {} // the panic was already printed
         }
     }
     let unreachable = || DiscoverError::Unreachable { peers: peers.join(", "), why };
     conclude(answers, own_addresses).unwrap_or_else(|| Err(unreachable()))
 }
 
-/// What the answers mean, if there are any.
+/// Combines the responses of one round.
 fn conclude(
     mut answers: Vec<(String, Introduction)>,
     own_addresses: &[String],
 ) -> Option<Result<(Discovered, String), DiscoverError>> {
-    // Whoever was left behind in an old cluster knows nothing of who was added to the new one.
+    // A leftover node of an old cluster does not know the members added to the new one.
     let is_member =
         |(_, answer): &(String, Introduction)| matches!(answer, Introduction::Member { .. });
     if answers.iter().any(is_member) {
@@ -247,7 +249,7 @@ fn conclude(
         }
     }
     Some(match (found, bound) {
-        // Who knows a later one at this address knows better.
+        // The response with the newer member at this address wins.
         (Some(found), bound) if bound.as_ref().is_none_or(|(id, _)| *id < found.0.id) => Ok(found),
         (_, Some((id, address))) => Err(DiscoverError::Bound { address, id }),
         _ => Err(DiscoverError::NotAMember { address: own_addresses.join(" or ") }),
@@ -255,11 +257,11 @@ fn conclude(
 }
 
 async fn ask(
-    places: &Arc<Places>,
+    addresses: &Arc<PeerAddresses>,
     address: &str,
-    protection: &Protection,
+    encryption: &Encryption,
 ) -> Result<Introduction, HandshakeError> {
-    let mut race = places.race();
+    let mut race = addresses.race();
     let mut refused = None;
     loop {
         let (at, stream) = match race.next().await {
@@ -267,12 +269,12 @@ async fn ask(
             Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
         };
         let asked = async {
-            let mut stream = protection.connect(stream, places).await?;
+            let mut stream = encryption.connect(stream, addresses).await?;
             handshake::ask(&mut stream, address).await
         };
         match asked.await {
             Ok(introduction) => {
-                places.found(at);
+                addresses.found(at);
                 return Ok(introduction);
             }
             Err(error) => refused = Some(error),

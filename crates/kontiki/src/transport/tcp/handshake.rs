@@ -1,10 +1,9 @@
-//! The first words on a connection: who are you, and are we to talk?
+//! The connection handshake, which identifies and validates both peers.
 //!
-//! The node that connects says [`Hello`]; the other one answers with its own store id, or with
-//! the reason why not, and closes. Both ends then log the same reason. A node that does not know
-//! who it is yet asks instead ([`FirstWord::WhoAmI`]), and is told ([`Introduction`]). The magic
-//! number and the version come first in every version of the protocol, so that two versions can
-//! at least tell each other so.
+//! The connecting node sends [`Hello`]. The peer replies with its store ID, or with a rejection
+//! that both sides log. A node without an identity sends [`HandshakeRequest::WhoAmI`] instead and receives
+//! an [`Introduction`]. Every protocol version starts with the magic number and the version, so
+//! that a mismatch can be reported.
 
 use std::{fmt, io, sync::Arc};
 
@@ -24,47 +23,46 @@ use crate::{
 
 const MAGIC: [u8; 8] = *b"kontiki\0";
 
-/// The version of the peer protocol: of these words and of all messages after them.
+/// The peer protocol version, which covers the handshake and all later messages.
 pub(crate) const VERSION: u8 = 3;
 
-/// What this node does beyond version 3, which a peer may rely on. Told in the welcome, in a place
-/// where servers before it say 0 and read nothing.
+/// The supported extensions of version 3. Sent in a field of the welcome that older nodes set to 0
+/// and ignore.
 ///
-/// 1: it answers its clients though it applies an entry before it hears that the entry is theirs,
-/// so one [`Body::ProposeReply`](kontiki_raft::Body::ProposeReply) is enough.
-/// 2: it compares its state with that of others, so it is told [theirs](crate::AppliedHash).
-/// 3: it can answer on a connection that was made to it, once it is told that somebody
-/// [listens](super::lane::LISTENS) there.
-/// 4: it [fetches](super::lane::FETCH) a snapshot from a peer that cannot connect to it.
+/// Level 1 caches responses to entries applied before the leader's reply, so one
+/// [`Body::ProposeReply`](kontiki_raft::Body::ProposeReply) is enough. Level 2 compares [state
+/// hashes](crate::AppliedHash). Level 3 can send on an inbound connection whose peer
+/// [listens](super::lane::LISTENS). Level 4 [fetches](super::lane::FETCH) snapshots from peers that
+/// cannot connect to it.
 pub(crate) const LEVEL: u64 = 4;
 
-/// No first word is as large, and no reply to a hello.
-const WORD_BYTES_MAX: usize = 512;
-/// No introduction is larger: it holds a membership, with what the application says of members.
+/// Maximum size of a handshake request or of the reply to a hello.
+const HANDSHAKE_BYTES_MAX: usize = 512;
+/// Maximum size of an introduction, which includes a membership with application contexts.
 const INTRODUCTION_BYTES_MAX: usize = 1 << 20;
-/// Longer addresses are not told. A DNS name is shorter.
+/// Longer addresses are omitted. Any DNS name fits.
 const ADDRESS_BYTES_MAX: usize = 300;
 
-/// What is said first on a connection.
+/// The first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum FirstWord {
-    /// A node that knows who it is wants to talk.
+pub(crate) enum HandshakeRequest {
+    /// Opens a channel from a node with an identity.
     Hello(Hello),
-    /// A node that has just been added wants to know its cluster and its id.
+    /// Requests the cluster and node IDs of a newly added node.
     WhoAmI {
-        /// Where it listens.
+        /// The node's peer address.
         address: Arc<str>,
     },
 }
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Channel {
     /// Messages, one frame each.
     Messages(Lane),
     /// One snapshot.
     Snapshot,
-    /// One snapshot, from the node that was connected to, which has asked for this.
+    /// One snapshot in the reverse direction, at the invitation of the accepting node.
     Fetch,
 }
 
@@ -78,32 +76,32 @@ impl fmt::Display for Channel {
     }
 }
 
-/// What the node that connects says.
+/// Identifies the connecting node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) cluster: u64,
     pub(crate) from: NodeId,
-    /// Who is expected at this address.
+    /// The node expected at this address.
     pub(crate) to: NodeId,
     /// The data directory of `from`.
     pub(crate) store: StoreId,
-    /// Random, made when the process started: tells a reconnect from a second process.
-    pub(crate) life: u64,
+    /// Random per process, to distinguish a reconnect from a second process.
+    pub(crate) incarnation: u64,
     pub(crate) channel: Channel,
-    /// Where `from` can be reached, for those whose membership does not name it.
+    /// The address of `from`, for peers whose membership does not include it.
     pub(crate) listen: Arc<str>,
 }
 
-/// What the other one answers.
+/// The response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// Go on. This is my data directory, and my [`LEVEL`].
+    /// Accepted. Contains the responder's store ID and [`LEVEL`].
     Welcome { store: StoreId, level: u64 },
-    /// No, for this reason.
+    /// Rejected.
     Refused(Refusal),
 }
 
-/// What is answered to "who am I?".
+/// The response to a discovery request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Introduction {
     /// The newest member at that address that has no data directory yet.
@@ -114,7 +112,7 @@ pub(crate) enum Introduction {
     Bound { cluster: u64, id: NodeId },
 }
 
-/// Why two nodes do not talk. Said to both, so it speaks of neither as "this node".
+/// Why a connection was rejected. Both sides log it, so the text avoids "this node".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
@@ -148,7 +146,7 @@ pub(crate) enum Refusal {
     Unrecorded,
 }
 
-/// Why a handshake came to nothing.
+/// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("the connection failed")]
@@ -168,14 +166,13 @@ pub(crate) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether it is to be expected while a member is replaced by a new one at its address.
-    pub(crate) fn is_passing(&self) -> bool {
+    /// Whether the error is expected while a member is replaced at the same address.
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Refused(Refusal::WrongNode { .. }))
     }
 }
 
-/// Says `hello` and returns the data directory and the level of the other node. What that one says
-/// after its welcome stays in `received`.
+/// Sends `hello` and returns the peer's store ID and level. Further input remains in `received`.
 pub(crate) async fn greet<S>(
     stream: &mut S,
     hello: &Hello,
@@ -184,73 +181,73 @@ pub(crate) async fn greet<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    write_word(stream, |buf| hello.encode(buf)).await?;
-    match Reply::decode(read_word(stream, received, WORD_BYTES_MAX).await?)? {
+    write_handshake(stream, |buf| hello.encode(buf)).await?;
+    match Reply::decode(read_handshake(stream, received, HANDSHAKE_BYTES_MAX).await?)? {
         Reply::Welcome { store, level } => Ok((store, level)),
         Reply::Refused(refusal) => Err(HandshakeError::Refused(refusal)),
     }
 }
 
-/// Asks who is at `address`.
+/// Requests the identity of the member at `address`.
 pub(crate) async fn ask<S>(stream: &mut S, address: &str) -> Result<Introduction, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    write_word(stream, |buf| {
+    write_handshake(stream, |buf| {
         put_version(buf);
         buf.push(WHO_AM_I);
         put_address(buf, address);
     })
     .await?;
-    let word = read_word(stream, &mut BytesMut::new(), INTRODUCTION_BYTES_MAX).await?;
+    let word = read_handshake(stream, &mut BytesMut::new(), INTRODUCTION_BYTES_MAX).await?;
     Ok(Introduction::decode(word)?)
 }
 
-/// Waits for the other node's first word. What it sends after stays in `received`.
+/// Reads the handshake request. Further input remains in `received`.
 ///
-/// A word of another version is answered here: the reply needs nothing but our version.
+/// Replies to a version mismatch directly.
 pub(crate) async fn listen<S>(
     stream: &mut S,
     received: &mut BytesMut,
-) -> Result<FirstWord, HandshakeError>
+) -> Result<HandshakeRequest, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let word = read_word(stream, received, WORD_BYTES_MAX).await;
+    let word = read_handshake(stream, received, HANDSHAKE_BYTES_MAX).await;
     if let Err(HandshakeError::Version { .. }) = &word {
-        write_word(stream, put_version).await?;
+        write_handshake(stream, put_version).await?;
     }
-    Ok(FirstWord::decode(word?)?)
+    Ok(HandshakeRequest::decode(word?)?)
 }
 
-/// Answers a hello.
+/// Replies to a hello.
 pub(crate) async fn answer<S>(stream: &mut S, reply: &Reply) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
 {
-    write_word(stream, |buf| reply.encode(buf)).await
+    write_handshake(stream, |buf| reply.encode(buf)).await
 }
 
-/// Answers "who am I?".
+/// Replies to a discovery request.
 pub(crate) async fn introduce<S>(stream: &mut S, introduction: &Introduction) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
 {
-    write_word(stream, |buf| introduction.encode(buf)).await
+    write_handshake(stream, |buf| introduction.encode(buf)).await
 }
 
-async fn write_word<S>(stream: &mut S, encode: impl FnOnce(&mut Vec<u8>)) -> io::Result<()>
+async fn write_handshake<S>(stream: &mut S, encode: impl FnOnce(&mut Vec<u8>)) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
 {
-    let mut out = Vec::with_capacity(WORD_BYTES_MAX);
+    let mut out = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
     put_frame(&mut out, encode);
     stream.write_all(&out).await?;
     stream.flush().await
 }
 
 /// Reads one frame and returns what follows magic number and version.
-async fn read_word<S>(
+async fn read_handshake<S>(
     stream: &mut S,
     received: &mut BytesMut,
     bytes_max: usize,
@@ -260,7 +257,7 @@ where
 {
     loop {
         if let Some(payload) = take_frame(received, bytes_max)? {
-            return open_word(payload);
+            return check_preamble(payload);
         }
         if stream.read_buf(received).await? == 0 {
             return Err(HandshakeError::Io(io::ErrorKind::UnexpectedEof.into()));
@@ -268,7 +265,7 @@ where
     }
 }
 
-fn open_word(payload: Bytes) -> Result<Reader, HandshakeError> {
+fn check_preamble(payload: Bytes) -> Result<Reader, HandshakeError> {
     let mut reader = Reader(payload);
     if reader.array()? != MAGIC {
         return Err(HandshakeError::Magic);
@@ -287,7 +284,7 @@ fn put_version(buf: &mut Vec<u8>) {
 const HELLO: u8 = 0;
 const WHO_AM_I: u8 = 1;
 
-impl FirstWord {
+impl HandshakeRequest {
     fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
         let word = match reader.u8()? {
             HELLO => Self::Hello(Hello::decode(&mut reader)?),
@@ -303,7 +300,9 @@ impl Hello {
     fn encode(&self, buf: &mut Vec<u8>) {
         put_version(buf);
         buf.push(HELLO);
-        for number in [self.cluster, self.from.get(), self.to.get(), self.store.get(), self.life] {
+        for number in
+            [self.cluster, self.from.get(), self.to.get(), self.store.get(), self.incarnation]
+        {
             put(buf, number);
         }
         buf.push(match self.channel {
@@ -321,7 +320,7 @@ impl Hello {
             from: NodeId(reader.number()?),
             to: NodeId(reader.number()?),
             store: StoreId(reader.number()?),
-            life: reader.number()?,
+            incarnation: reader.number()?,
             channel: match reader.u8()? {
                 0 => Channel::Messages(Lane::Control),
                 1 => Channel::Messages(Lane::Append),
@@ -334,7 +333,7 @@ impl Hello {
     }
 }
 
-/// One that is too long is as good as none: nobody could connect to it.
+/// Omits an overlong address, which would be unusable anyway.
 fn put_address(buf: &mut Vec<u8>, address: &str) {
     let told = if address.len() <= ADDRESS_BYTES_MAX { address } else { "" };
     put_bytes(buf, told.as_bytes());
@@ -349,7 +348,7 @@ fn address(reader: &mut Reader) -> Result<Arc<str>, DecodeError> {
 }
 
 impl Introduction {
-    /// The cluster of the node that answers.
+    /// The responder's cluster ID.
     pub(crate) fn cluster(&self) -> u64 {
         match self {
             Self::Member { cluster, .. }
@@ -452,14 +451,16 @@ mod tests {
             from: NodeId(1),
             to: NodeId(2),
             store: StoreId(0xfeed),
-            life: 77,
+            incarnation: 77,
             channel,
             listen: "n1.example:7001".into(),
         }
     }
 
     /// What a dialer is told when the acceptor answers `reply`, and what the acceptor heard.
-    async fn converse(reply: &Reply) -> (Result<(StoreId, u64), HandshakeError>, FirstWord) {
+    async fn run_connection(
+        reply: &Reply,
+    ) -> (Result<(StoreId, u64), HandshakeError>, HandshakeRequest) {
         let hello = hello(Channel::Messages(Lane::Append));
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
         let serve = async {
@@ -473,9 +474,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_welcome_names_the_other_store_and_its_level() {
-        let (greeted, heard) = converse(&Reply::Welcome { store: StoreId(5), level: 9 }).await;
+        let (greeted, heard) =
+            run_connection(&Reply::Welcome { store: StoreId(5), level: 9 }).await;
         assert_eq!(greeted.unwrap(), (StoreId(5), 9));
-        assert_eq!(heard, FirstWord::Hello(hello(Channel::Messages(Lane::Append))));
+        assert_eq!(heard, HandshakeRequest::Hello(hello(Channel::Messages(Lane::Append))));
     }
 
     #[tokio::test]
@@ -493,7 +495,7 @@ mod tests {
                 heard
             };
             let (answer, heard) = tokio::join!(ask(&mut dialer, "here:1"), serve);
-            assert_eq!(heard, FirstWord::WhoAmI { address: "here:1".into() });
+            assert_eq!(heard, HandshakeRequest::WhoAmI { address: "here:1".into() });
             assert_eq!(answer.unwrap(), told);
         }
     }
@@ -502,7 +504,10 @@ mod tests {
     #[test]
     fn damaged_words_are_refused() {
         for channel in [Channel::Messages(Lane::Control), Channel::Snapshot] {
-            damage(|buf| hello(channel).encode(buf), |reader| FirstWord::decode(reader).is_ok());
+            damage(
+                |buf| hello(channel).encode(buf),
+                |reader| HandshakeRequest::decode(reader).is_ok(),
+            );
         }
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
         for told in [
@@ -516,7 +521,8 @@ mod tests {
     fn damage(encode: impl Fn(&mut Vec<u8>), is_word: impl Fn(Reader) -> bool) {
         let mut word = Vec::new();
         encode(&mut word);
-        let is_word = |bytes: &[u8]| open_word(Bytes::copy_from_slice(bytes)).is_ok_and(&is_word);
+        let is_word =
+            |bytes: &[u8]| check_preamble(Bytes::copy_from_slice(bytes)).is_ok_and(&is_word);
         assert!(is_word(&word));
         for len in 0..word.len() {
             assert!(!is_word(&word[..len]), "cut to {len}");
@@ -541,7 +547,7 @@ mod tests {
             Refusal::Unrecorded,
             Refusal::TooManyStrangers { id },
         ] {
-            let (greeted, _) = converse(&Reply::Refused(refusal.clone())).await;
+            let (greeted, _) = run_connection(&Reply::Refused(refusal.clone())).await;
             match greeted {
                 Err(HandshakeError::Refused(told)) => assert_eq!(told, refusal),
                 other => panic!("{refusal}: {other:?}"),
@@ -553,7 +559,7 @@ mod tests {
     #[tokio::test]
     async fn another_version_is_told_so_on_both_sides() {
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
-        write_word(&mut dialer, |buf| {
+        write_handshake(&mut dialer, |buf| {
             buf.extend_from_slice(&MAGIC);
             buf.extend_from_slice(b"\x09whatever version nine says");
         })

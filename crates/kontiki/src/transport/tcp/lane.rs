@@ -1,8 +1,7 @@
-//! The sending half: one task for each peer and lane, which connects, sends what is queued in as
-//! few writes as possible, and connects again when the connection breaks.
+//! Outbound connections. One task per peer and lane connects, batches queued messages into writes,
+//! and reconnects after failures.
 //!
-//! While there is no connection nothing is queued: messages that wait for a peer to come back
-//! are stale when it does, and the protocol sends better ones.
+//! Nothing is queued while disconnected, because the messages would be stale on reconnect.
 
 use std::{
     io,
@@ -27,9 +26,10 @@ use tokio::{
 };
 
 use super::{
-    Shared, accept, bulk,
+    Shared, accept,
+    addresses::PeerAddresses,
+    bulk,
     handshake::{self, Channel, HandshakeError, Refusal},
-    places::Places,
     stream::{Reader, Stream, Writer, split},
     traffic::PeerCounts,
 };
@@ -39,29 +39,29 @@ use crate::{
     message_bytes, targets,
 };
 
-/// The queue of one lane, as the node loop sees it.
+/// The event loop's end of a lane's queue.
 #[derive(Debug)]
 pub(super) struct LaneSender {
     queue: mpsc::Sender<Message>,
     hashes: mpsc::Sender<Bytes>,
-    gauge: Arc<Gauge>,
+    gauge: Arc<LaneState>,
     queue_bytes_max: usize,
 }
 
-/// What both ends of a queue know.
+/// State shared by both ends of the queue.
 #[derive(Debug, Default)]
-pub(super) struct Gauge {
+pub(super) struct LaneState {
     is_connected: AtomicBool,
     queued_bytes: AtomicUsize,
-    /// Wakes the task when the peer has been heard of: it need not wait any longer.
+    /// Ends the reconnect backoff when the peer is known to be up.
     peer_is_up: Notify,
-    /// The newest connection of the peer on which it listens, for when it cannot be reached.
-    way_back: Mutex<Option<WayBack>>,
+    /// The latest inbound connection on which the peer listens. Used if dialing fails.
+    reverse_path: Mutex<Option<ReversePath>>,
 }
 
-/// The other direction of a connection that the peer has made.
+/// The write half of an inbound connection.
 #[derive(Debug)]
-pub(super) struct WayBack {
+pub(super) struct ReversePath {
     pub(super) writer: Writer,
     /// Its sender is dropped when the connection has ended.
     pub(super) ended: oneshot::Receiver<()>,
@@ -70,10 +70,10 @@ pub(super) struct WayBack {
 /// Why a message was not queued. It was not sent.
 #[derive(Debug)]
 pub(super) enum NotQueued {
-    /// There is no connection. The node was told when it broke: to tell it again for each message
-    /// would make it send again, for nothing.
+    /// Disconnected. This was already reported; reporting it per message would trigger useless
+    /// retransmissions.
     Unconnected(Message),
-    /// There is no room.
+    /// The queue is full.
     Full(Message),
 }
 
@@ -83,48 +83,48 @@ pub(super) struct LaneTask {
     shared: Arc<Shared>,
     peer: NodeId,
     address: String,
-    places: Arc<Places>,
+    addresses: Arc<PeerAddresses>,
     lane: Lane,
     queue: mpsc::Receiver<Message>,
-    /// What this node has made of the log, encoded.
+    /// Encoded state hashes.
     hashes: mpsc::Receiver<Bytes>,
-    gauge: Arc<Gauge>,
+    gauge: Arc<LaneState>,
     counts: Arc<PeerCounts>,
-    /// Encoded frames on their way into one write.
+    /// Encoded frames for the next write.
     out: Vec<u8>,
-    /// The last reason for having no connection, so that it is said once and not every second.
+    /// The last connection error, to avoid logging it repeatedly.
     last_error: String,
-    /// It was said that the peer cannot be reached and is answered.
+    /// Whether the fallback to the inbound connection has been logged.
     has_warned: bool,
     backoff: Backoff,
 }
 
-/// A peer from this level on answers on a connection that was made to it …
-pub(super) const WAY_BACK_LEVEL: u64 = 3;
-/// … when it was told this, in a frame of its own, which is no message. From [`FETCH_LEVEL`] on the
-/// level of who listens follows.
+/// The level from which a peer can send on inbound connections.
+pub(super) const REVERSE_PATH_LEVEL: u64 = 3;
+/// A transport-level frame: the sender also reads from this connection. From [`FETCH_LEVEL`] on,
+/// the sender's level follows.
 pub(super) const LISTENS: &[u8] = b"listens";
-/// A peer from this level on connects to us for a snapshot …
+/// The level from which a peer can fetch snapshots.
 const FETCH_LEVEL: u64 = 4;
-/// … when it hears this on its own connection.
+/// A transport-level frame that asks the peer to connect and fetch a snapshot.
 pub(super) const FETCH: &[u8] = b"fetch";
-/// Messages that wait in one lane. Above the window of the protocol.
+/// Queue capacity per lane. Larger than the replication window.
 const QUEUE_MAX: usize = 1024;
-/// Encoded hashes that wait. There are some every second, and what is lost is made up for.
+/// Queue capacity for state hashes. They are sent periodically, so drops are harmless.
 const HASHES_MAX: usize = 4;
-/// A peer below this level does not know what hashes are.
+/// The level from which a peer accepts state hashes.
 const HASHES_LEVEL: u64 = 2;
-/// Bytes that wait in one lane, beside a single larger message: two windows of the protocol.
+/// Byte limit per lane: two replication windows. A single larger message is also accepted.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// One write takes as much as has been encoded when this is passed. A socket buffer's worth.
+/// Flush threshold, about the size of a socket buffer.
 const WRITE_BYTES: usize = 256 << 10;
-/// Who accepts a connection says who they are within this time.
+/// Time limit for the handshake reply.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after the first failed attempt; it doubles up to [`BACKOFF_MAX`].
+/// The initial backoff. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Data that the peer has not acknowledged for this long ends the connection. Without it the
-/// kernel would go on for a quarter of an hour, at ever longer intervals.
+/// Closes a connection whose data stays unacknowledged this long. By default the kernel retransmits
+/// for 15 minutes.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 
@@ -132,17 +132,17 @@ impl LaneSender {
     pub(super) fn new(
         shared: &Arc<Shared>,
         peer: NodeId,
-        (address, places): (&str, &Arc<Places>),
+        (address, addresses): (&str, &Arc<PeerAddresses>),
         lane: Lane,
     ) -> (Self, LaneTask) {
-        let gauge = Arc::new(Gauge::default());
+        let gauge = Arc::new(LaneState::default());
         let (queue, outlet) = mpsc::channel(QUEUE_MAX);
         let (hashes, hashes_outlet) = mpsc::channel(HASHES_MAX);
         let task = LaneTask {
             shared: Arc::clone(shared),
             peer,
             address: address.to_owned(),
-            places: Arc::clone(places),
+            addresses: Arc::clone(addresses),
             lane,
             queue: outlet,
             hashes: hashes_outlet,
@@ -151,28 +151,31 @@ impl LaneSender {
             out: Vec::new(),
             last_error: String::new(),
             has_warned: false,
-            backoff: Backoff::new(shared.life ^ peer.get()),
+            backoff: Backoff::new(shared.incarnation ^ peer.get()),
         };
         let queue_bytes_max = QUEUE_BYTES_MAX.min(2 * shared.local.message_bytes_max);
         (Self { queue, hashes, gauge, queue_bytes_max }, task)
     }
 
-    /// Connects at once, if the task waits before it tries again.
+    /// Ends the reconnect backoff.
     pub(super) fn wake(&self) {
         self.gauge.peer_is_up.notify_one();
     }
 
-    /// The peer listens on a connection that it has made.
-    pub(super) fn offer(&self, way_back: WayBack) {
-        *lock(&self.gauge.way_back) = Some(way_back);
+    /// Registers an inbound connection on which the peer listens.
+    pub(super) fn offer(&self, reverse_path: ReversePath) {
+        *lock(&self.gauge.reverse_path) = Some(reverse_path);
         self.wake();
     }
 
-    /// Lets go of a connection that has ended.
+    /// Releases the inbound connection if it has closed.
     pub(super) fn withdraw(&self) {
-        let mut way_back = lock(&self.gauge.way_back);
-        if way_back.as_mut().is_some_and(|way| way.ended.try_recv() == Err(TryRecvError::Closed)) {
-            *way_back = None;
+        let mut reverse_path = lock(&self.gauge.reverse_path);
+        if reverse_path
+            .as_mut()
+            .is_some_and(|way| way.ended.try_recv() == Err(TryRecvError::Closed))
+        {
+            *reverse_path = None;
         }
     }
 
@@ -180,7 +183,7 @@ impl LaneSender {
         self.gauge.is_connected.load(Ordering::Relaxed)
     }
 
-    /// What waits for the task.
+    /// The current queue size.
     pub(super) fn backlog(&self) -> Backlog {
         let count = self.queue.max_capacity() - self.queue.capacity();
         let bytes = self.gauge.queued_bytes.load(Ordering::Relaxed);
@@ -188,21 +191,21 @@ impl LaneSender {
         Backlog { count, bytes }
     }
 
-    /// Queues encoded hashes if there is a connection, and room.
+    /// Queues encoded hashes unless the lane is disconnected or full.
     pub(super) fn send_hashes(&self, encoded: Bytes) {
         if self.gauge.is_connected.load(Ordering::Relaxed) {
             drop(self.hashes.try_send(encoded));
         }
     }
 
-    /// Asks a peer of this level to connect to us for a snapshot, if there is a way to ask it.
+    /// Asks a peer at `level` to fetch a snapshot. Returns `false` if that is not possible.
     pub(super) fn ask_to_fetch(&self, level: u64) -> bool {
         FETCH_LEVEL <= level
             && self.gauge.is_connected.load(Ordering::Relaxed)
             && self.hashes.try_send(Bytes::from_static(FETCH)).is_ok()
     }
 
-    /// Queues a message, or gives it back.
+    /// Queues a message, or returns it on failure.
     pub(super) fn send(&self, message: Message) -> Result<(), NotQueued> {
         if !self.gauge.is_connected.load(Ordering::Relaxed) {
             return Err(NotQueued::Unconnected(message));
@@ -229,14 +232,14 @@ impl LaneTask {
             let end = match self.connect().await {
                 Ok((reader, writer, received)) => {
                     let ended = listen(Arc::clone(&self.shared), self.peer, reader, received);
-                    self.converse(writer, pin!(ended)).await
+                    self.run_connection(writer, pin!(ended)).await
                 }
                 Err(error) => {
                     self.report(&error);
                     self.answer().await
                 }
             };
-            if matches!(end, Err(Gone)) || self.queue.is_closed() {
+            if matches!(end, Err(LaneClosed)) || self.queue.is_closed() {
                 return;
             }
             let pause = self.backoff.next();
@@ -247,10 +250,10 @@ impl LaneTask {
         }
     }
 
-    /// Sends on a connection that the peer has made, if it listens there: a firewall may let it reach
-    /// us, and not us the peer.
-    async fn answer(&mut self) -> Result<(), Gone> {
-        let Some(WayBack { writer, ended }) = lock(&self.gauge.way_back).take() else {
+    /// Sends on an inbound connection if the peer listens on it. A firewall may allow connections
+    /// in one direction only.
+    async fn answer(&mut self) -> Result<(), LaneClosed> {
+        let Some(ReversePath { writer, ended }) = lock(&self.gauge.reverse_path).take() else {
             return Ok(());
         };
         if !std::mem::replace(&mut self.has_warned, true) {
@@ -263,15 +266,15 @@ impl LaneTask {
             );
         }
         let ended = async { drop(ended.await) };
-        self.converse(writer, pin!(ended)).await
+        self.run_connection(writer, pin!(ended)).await
     }
 
     /// Sends until the connection ends.
-    async fn converse(
+    async fn run_connection(
         &mut self,
         writer: Writer,
         ended: Pin<&mut (dyn Future<Output = ()> + Send)>,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), LaneClosed> {
         self.backoff.reset();
         let (peer, lane) = (self.peer, self.lane);
         tracing::debug!(target: targets::TCP_LANE, %peer, %lane, "connected");
@@ -284,7 +287,7 @@ impl LaneTask {
         }
         self.discard();
         match end {
-            Ok(()) => return Err(Gone),
+            Ok(()) => return Err(LaneClosed),
             Err(error) => tracing::debug!(
                 target: targets::TCP_LANE,
                 %peer, %lane, %error, "connection lost",
@@ -296,9 +299,10 @@ impl LaneTask {
 
     async fn connect(&self) -> Result<(Reader, Writer, BytesMut), HandshakeError> {
         let channel = Channel::Messages(self.lane);
-        let (mut stream, received) = dial(&self.shared, self.peer, &self.places, channel).await?;
+        let (mut stream, received) =
+            dial(&self.shared, self.peer, &self.addresses, channel).await?;
         let level = self.shared.table().level(self.peer);
-        if WAY_BACK_LEVEL <= level {
+        if REVERSE_PATH_LEVEL <= level {
             let mut out = Vec::new();
             frame::put_frame(&mut out, |out| {
                 out.extend_from_slice(LISTENS);
@@ -313,7 +317,7 @@ impl LaneTask {
         Ok((reader, writer, received))
     }
 
-    /// Sends what is queued until the connection breaks. `Ok` when there is no sender any more.
+    /// Sends queued messages until the connection fails. Returns `Ok` when the queue closes.
     async fn pump(
         &mut self,
         mut writer: Writer,
@@ -365,10 +369,10 @@ impl LaneTask {
         }
     }
 
-    /// Drops what the broken connection has left behind.
+    /// Discards the messages queued for a failed connection.
     fn discard(&mut self) {
         self.out.clear();
-        // Taken off one by one: the node may be adding at this very moment.
+        // Account for each message separately, because the node may be enqueuing concurrently.
         while let Ok(message) = self.queue.try_recv() {
             self.gauge.queued_bytes.fetch_sub(message_bytes(&message), Ordering::Relaxed);
             self.counts.unsent();
@@ -376,7 +380,7 @@ impl LaneTask {
         }
     }
 
-    /// Says once why there is no connection. If we are the reason, the node stops.
+    /// Logs a connection error once. Stops the node if the error is its own fault.
     fn report(&mut self, error: &HandshakeError) {
         let (peer, local) = (self.peer, &self.shared.local);
         if let HandshakeError::Refused(Refusal::StoreChanged { id, known, found }) = error
@@ -397,7 +401,7 @@ impl LaneTask {
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect, trying on",
             );
-        } else if error.is_passing() {
+        } else if error.is_transient() {
             tracing::warn!(
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot talk to a peer yet",
@@ -412,23 +416,23 @@ impl LaneTask {
     }
 }
 
-/// The node has parted from the peer.
-struct Gone;
+/// The lane has been closed.
+struct LaneClosed;
 
-fn lock(way_back: &Mutex<Option<WayBack>>) -> MutexGuard<'_, Option<WayBack>> {
-    way_back.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(reverse_path: &Mutex<Option<ReversePath>>) -> MutexGuard<'_, Option<ReversePath>> {
+    reverse_path.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is said between messages, and not to the node.
+/// A transport-level frame that is not delivered to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Aside {
+pub(super) enum LinkFrame {
     /// See [`LISTENS`].
     Listens { level: u64 },
     /// See [`FETCH`].
     Fetch,
 }
 
-impl Aside {
+impl LinkFrame {
     pub(super) fn decode(payload: &Bytes) -> Option<Self> {
         if *payload == *FETCH {
             return Some(Self::Fetch);
@@ -437,23 +441,23 @@ impl Aside {
             return None;
         }
         let mut told = codec::Reader(payload.slice(LISTENS.len()..));
-        Some(Self::Listens { level: told.number().unwrap_or(WAY_BACK_LEVEL) })
+        Some(Self::Listens { level: told.number().unwrap_or(REVERSE_PATH_LEVEL) })
     }
 }
 
-/// Hands what the peer says on our connection to the node, until it ends. It says something there
-/// only if it cannot reach us.
+/// Delivers messages received on an outbound connection. The peer sends them only if it cannot
+/// connect to this node.
 async fn listen(shared: Arc<Shared>, peer: NodeId, mut reader: Reader, mut received: BytesMut) {
-    let heard_ms = AtomicU64::new(0);
-    let mut aside = |word| match word {
-        Aside::Fetch => bulk::start_fetch(&shared, peer),
-        Aside::Listens { .. } => {} // we know: the connection is ours
+    let last_active_ms = AtomicU64::new(0);
+    let mut on_frame = |frame| match frame {
+        LinkFrame::Fetch => bulk::start_fetch(&shared, peer),
+        LinkFrame::Listens { .. } => {} // irrelevant on an outbound connection
     };
-    accept::receive(&mut reader, &mut received, peer, &heard_ms, &shared, &mut aside).await;
+    accept::receive(&mut reader, &mut received, peer, &last_active_ms, &shared, &mut on_frame)
+        .await;
 }
 
-/// Pauses between attempts: longer and longer, and never quite the same, so that nodes that lost
-/// each other at the same moment do not meet again and again at the same moment.
+/// Exponential backoff with jitter, so that nodes do not reconnect in lockstep.
 #[derive(Debug)]
 pub(super) struct Backoff {
     pause: Duration,
@@ -465,14 +469,14 @@ impl Backoff {
         Self { pause: BACKOFF_MIN, random: seed }
     }
 
-    /// An attempt has succeeded.
+    /// Resets the delay after a successful attempt.
     pub(super) fn reset(&mut self) {
         self.pause = BACKOFF_MIN;
     }
 
-    /// How long to wait: between half of the pause and all of it.
+    /// Returns a delay between 50% and 100% of the current backoff.
     pub(super) fn next(&mut self) -> Duration {
-        // xorshift64: what is asked of it is only to be different.
+        // xorshift64 is sufficient for jitter.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
@@ -483,16 +487,15 @@ impl Backoff {
     }
 }
 
-/// Connects to a peer and makes sure that it is the right one. Returns what it has said already,
-/// beside its welcome.
+/// Connects to a peer and verifies its identity. Also returns any input that followed the welcome.
 pub(super) async fn dial(
     shared: &Shared,
     peer: NodeId,
-    places: &Arc<Places>,
+    addresses: &Arc<PeerAddresses>,
     channel: Channel,
 ) -> Result<(Stream, BytesMut), HandshakeError> {
     let hello = shared.hello(peer, channel);
-    let mut race = places.race();
+    let mut race = addresses.race();
     let mut refused = None;
     loop {
         let (at, stream) = match race.next().await {
@@ -502,25 +505,25 @@ pub(super) async fn dial(
         tune(&stream)?;
         let mut received = BytesMut::new();
         let greeted = timeout(HANDSHAKE_TIMEOUT, async {
-            let mut stream = shared.protection.connect(stream, places).await?;
+            let mut stream = shared.encryption.connect(stream, addresses).await?;
             let (store, level) = handshake::greet(&mut stream, &hello, &mut received).await?;
             Ok((stream, store, level))
         });
         match greeted.await {
             Ok(Ok((stream, store, level))) => {
-                places.found(at);
+                addresses.found(at);
                 shared.check_store(peer, store).await.map_err(HandshakeError::Refused)?;
                 shared.table().set_level(peer, level);
                 return Ok((stream, received));
             }
-            // Another place may be the right one. If none is, this says more than a closed port.
+            // Try the other addresses. If all fail, a rejection is the most informative error.
             Ok(Err(error)) => refused = Some(error),
             Err(_) => refused = refused.or(Some(io::Error::from(io::ErrorKind::TimedOut).into())),
         }
     }
 }
 
-/// Small messages leave at once, and a peer that is silently gone is noticed.
+/// Disables Nagle's algorithm and enables dead peer detection.
 pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     #[cfg(target_os = "linux")]

@@ -1,22 +1,21 @@
 //! The default transport: framed messages over TCP.
 //!
-//! Each node connects twice to each of its peers, once for each [`Lane`], and only sends on
-//! these connections; what it receives comes over those that its peers have made. So no queue is
-//! shared between what is urgent and what is large, and each side repairs its own sending. A
-//! snapshot has a connection of its own, made for it and closed after it. Who cannot connect to a
-//! peer that is connected to it sends on the peer's connections, and has it make one for a snapshot.
-//! What is said on each of them: `docs/peer-protocol.md`.
+//! Each node opens one connection per peer and [`Lane`] for sending, and receives on the
+//! connections that its peers open. Urgent messages thus never queue behind large ones, and each
+//! side reconnects independently. Each snapshot uses a dedicated connection. With one-way
+//! connectivity, a node sends on its inbound connections and asks the peer to fetch snapshots.
+//! `docs/peer-protocol.md` specifies the wire format.
 //!
-//! Without `Builder::tls` nothing is encrypted, and whoever can reach the peer port can speak as a
-//! peer: it belongs on a network of its own.
+//! Without `Builder::tls`, traffic is neither encrypted nor authenticated, so the peer port must be
+//! on a private network.
 
 mod accept;
+mod addresses;
 mod bulk;
 mod discover;
 mod handshake;
 mod lane;
 mod peers;
-mod places;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -47,7 +46,7 @@ use lane::NotQueued;
 use peers::Table;
 use traffic::Traffic;
 
-pub(crate) use stream::Protection;
+pub(crate) use stream::Encryption;
 
 pub use discover::{DiscoverError, Discovered, discover};
 
@@ -77,26 +76,25 @@ impl Transport for TcpTransport {
     }
 }
 
-/// The default transport with what the builder was told beside.
+/// The TCP transport with additional settings from the builder.
 #[derive(Debug)]
-pub(crate) struct TcpWith {
-    /// Bound already.
+pub(crate) struct ConfiguredTcp {
+    /// A listener that is already bound.
     pub(crate) socket: Option<std::net::TcpListener>,
     pub(crate) hints: Hints,
 }
 
-/// What the membership cannot say: where nodes are that may have moved, and how connections are
-/// protected.
+/// Settings that the membership does not provide: alternative addresses and TLS.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hints {
-    /// Where peers are told to find this node, whatever the membership says.
+    /// The address advertised to peers, regardless of the membership.
     pub(crate) advertised: Option<String>,
-    /// Where peers may be that are not where the membership says.
+    /// Fallback addresses for peers that may have moved.
     pub(crate) others: Vec<String>,
-    pub(crate) protection: Protection,
+    pub(crate) encryption: Encryption,
 }
 
-impl TcpWith {
+impl ConfiguredTcp {
     /// Binds the socket, if it is not bound already.
     pub(crate) async fn bind(&mut self, address: &str) -> io::Result<()> {
         if self.socket.is_none() {
@@ -106,7 +104,7 @@ impl TcpWith {
     }
 }
 
-impl Transport for TcpWith {
+impl Transport for ConfiguredTcp {
     fn start(
         mut self: Box<Self>,
         local: Local,
@@ -128,59 +126,59 @@ impl Transport for TcpWith {
     ) -> BoxFuture<'a, Result<Discovered, DiscoverError>> {
         let own = [address.to_owned()];
         Box::pin(async move {
-            let protection = &self.hints.protection;
-            let found = discover::discover_any(peers, &own, patience, protection).await;
+            let encryption = &self.hints.encryption;
+            let found = discover::discover_any(peers, &own, patience, encryption).await;
             found.map(|(discovered, _)| discovered)
         })
     }
 }
 
-/// What all tasks of one transport share.
+/// State shared by all tasks of a transport.
 #[derive(Debug)]
 struct Shared {
     local: Local,
     inbox: Inbox,
-    /// Where this node says that it is, if it was told to say something.
+    /// The advertised address, if configured.
     advertised: Option<Arc<str>>,
     /// See [`Hints`].
     others: Vec<String>,
-    protection: Protection,
-    /// Where the listener is, for those whose membership does not name this node.
+    encryption: Encryption,
+    /// The listener's address, for peers whose membership does not include this node.
     bound: String,
-    /// Random: tells this process from another one with the same id.
-    life: u64,
+    /// Random, to distinguish this process from another with the same node ID.
+    incarnation: u64,
     started_at: Instant,
-    times: Times,
+    times: Timeouts,
     table: Mutex<Table>,
     traffic: Traffic,
     receiving: bulk::Receiving,
     invited: bulk::Invited,
     /// All tasks but those of incoming connections. `None` when the transport is closed.
     tasks: Mutex<Option<JoinSet<()>>>,
-    /// Who was refused and why, so that it is said once.
+    /// Rejections that have been logged.
     refused: Mutex<BTreeSet<(IpAddr, String)>>,
 }
 
-/// How long things take.
+/// Timeouts and intervals.
 #[derive(Clone, Copy, Debug)]
-struct Times {
-    /// The lanes to a former member are kept for this long: it may have to be told that it is
-    /// one, and to be sent what it lacks until then. A guess; a few round trips would do.
+struct Timeouts {
+    /// How long lanes to a removed member stay open, so that it can catch up and learn of its
+    /// removal. A few round trips would suffice.
     grace: Duration,
-    /// A snapshot transfer on which nothing happens for this long is broken off.
+    /// Idle timeout of a snapshot transfer.
     idle: Duration,
-    /// While a receiver of a snapshot is busy it says so this often. Well below `idle`.
+    /// Keepalive interval of a busy snapshot receiver. Well below `idle`.
     alive: Duration,
 }
 
-const TIMES: Times = Times {
+const TIMEOUTS: Timeouts = Timeouts {
     grace: Duration::from_secs(5),
     idle: Duration::from_secs(30),
     alive: Duration::from_secs(5),
 };
 
 impl Shared {
-    /// What this node says first to `to`.
+    /// Builds the handshake request for `to`.
     fn hello(&self, to: NodeId, channel: Channel) -> Hello {
         let Local { id, cluster, store, .. } = self.local;
         let table = self.table();
@@ -189,10 +187,10 @@ impl Shared {
             (None, Some(member)) => Arc::clone(&member.address),
             (None, None) => self.bound.as_str().into(),
         };
-        Hello { cluster, from: id, to, store, life: self.life, channel, listen }
+        Hello { cluster, from: id, to, store, incarnation: self.incarnation, channel, listen }
     }
 
-    /// Whether the node that says `hello` may talk to us.
+    /// Validates a peer's handshake request.
     async fn admit(&self, hello: &Hello) -> Result<(), Refusal> {
         let local = &self.local;
         if hello.cluster != local.cluster {
@@ -208,9 +206,9 @@ impl Shared {
         self.check_store(hello.from, hello.store).await
     }
 
-    /// Whether `id` has the data directory that it always had. The membership knows best. Of a
-    /// member that it does not know of we remember what we see: that is a write to the disk, so
-    /// it is done beside the other tasks. What a stranger says is only compared.
+    /// Checks that the store ID of `id` has not changed. The membership is authoritative. If it has
+    /// no store ID for a member, the first one seen is persisted on the blocking pool. Store IDs of
+    /// non-members are compared but not persisted.
     async fn check_store(&self, id: NodeId, found: StoreId) -> Result<(), Refusal> {
         let (is_replica, bound) = {
             let table = self.table();
@@ -255,15 +253,14 @@ impl Shared {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(tasks) = &mut *tasks {
-            while tasks.try_join_next().is_some() {} // forget those that have ended
+            while tasks.try_join_next().is_some() {} // reap finished tasks
             tasks.spawn(task.instrument(current_group()));
         }
     }
 
-    /// Says why a connection was refused, once for the same reason: who is refused tries again
-    /// every second.
+    /// Logs a rejection once per address and reason, because rejected peers retry every second.
     fn report_refused(&self, address: IpAddr, error: &HandshakeError) {
-        /// Reasons that are remembered. When there are more they are all said again.
+        /// Number of logged rejections to remember. The set is cleared when full.
         const REFUSED_MAX: usize = 64;
         let text = with_causes(error);
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
@@ -272,7 +269,7 @@ impl Shared {
         }
         if !refused.insert((address, text.clone())) {
             tracing::debug!(target: targets::TCP, %address, error = text, "connection refused");
-        } else if error.is_passing() {
+        } else if error.is_transient() {
             tracing::warn!(
                 target: targets::TCP,
                 %address, error = text, "connection refused for now",
@@ -283,14 +280,14 @@ impl Shared {
     }
 }
 
-/// The transport at work.
+/// The running transport.
 struct TcpLinks {
     shared: Arc<Shared>,
-    /// The snapshots that are being sent, or were.
+    /// The latest snapshot transfer to each peer.
     transfers: BTreeMap<NodeId, Transfer>,
 }
 
-/// A snapshot on its way.
+/// An outgoing snapshot transfer.
 struct Transfer {
     session: Session,
     unsent: Arc<bulk::Unsent>,
@@ -311,16 +308,16 @@ impl TcpLinks {
         inbox: Inbox,
         hints: Hints,
     ) -> io::Result<Box<dyn Links>> {
-        let life = getrandom::u64().map_err(io::Error::other)?;
-        Ok(Box::new(Self::start(listener, local, inbox, life, TIMES, hints)?))
+        let incarnation = getrandom::u64().map_err(io::Error::other)?;
+        Ok(Box::new(Self::start(listener, local, inbox, incarnation, TIMEOUTS, hints)?))
     }
 
     fn start(
         listener: TcpListener,
         local: Local,
         inbox: Inbox,
-        life: u64,
-        times: Times,
+        incarnation: u64,
+        times: Timeouts,
         hints: Hints,
     ) -> io::Result<Self> {
         let membership = Arc::clone(&local.membership);
@@ -329,9 +326,9 @@ impl TcpLinks {
             inbox,
             advertised: hints.advertised.map(Into::into),
             others: hints.others,
-            protection: hints.protection,
+            encryption: hints.encryption,
             bound: listener.local_addr()?.to_string(),
-            life,
+            incarnation,
             started_at: Instant::now(),
             times,
             table: Mutex::new(Table::new(Arc::clone(&membership))),
@@ -363,16 +360,16 @@ impl Links for TcpLinks {
         if let (Body::ProposeReply(_), Some(append)) = (&message.body, table.lane(to, Lane::Append))
             && table.level(to) < 1
         {
-            // A server before level 1 reports `Unknown` to its client if it applies the entry
-            // before it has this reply. The copy is ahead of the entry's commit on this connection,
-            // too. If it cannot be sent, the other copy can.
+            // A peer below level 1 reports `Unknown` if it applies the entry before receiving this
+            // reply. A copy on the append lane precedes the commit index update. If sending the
+            // copy fails, the original is still sent.
             drop(append.send(message.clone()));
         }
         let mut sent = lane.send(message);
         if let Err(NotQueued::Unconnected(message)) = sent {
             sent = match (Lane::of(&message), table.lane(to, Lane::Append)) {
-                // Better behind what is large than lost: each lane is connected by itself, and a
-                // peer that hears us over one of them may be waiting for this.
+                // Fall back to the append lane. Lanes connect independently, and a delayed message
+                // is better than a lost one.
                 (Lane::Control, Some(other)) => other.send(message),
                 _ => Err(NotQueued::Unconnected(message)),
             };
@@ -383,8 +380,8 @@ impl Links for TcpLinks {
         match sent {
             Ok(()) => {}
             Err(NotQueued::Unconnected(message)) => {
-                // The heartbeats in the other lane are answered: the leader would take these
-                // entries for sent.
+                // Heartbeats on the control lane still succeed, so the leader would not notice the
+                // loss.
                 if matches!(&message.body, Body::AppendEntries(append) if !append.entries.is_empty())
                 {
                     self.shared.inbox.unreachable(to);
@@ -450,7 +447,7 @@ impl Links for TcpLinks {
 
 impl Drop for TcpLinks {
     fn drop(&mut self) {
-        // The tasks hold what holds them: without this they would live for ever.
+        // Break the reference cycle between the tasks and the shared state.
         drop(self.take_tasks());
     }
 }

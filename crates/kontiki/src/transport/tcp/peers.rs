@@ -1,9 +1,9 @@
-//! Who is connected and who is to be: the table that all tasks of the transport share.
+//! The peer table shared by all tasks of the transport.
 //!
-//! Members have lanes for as long as they are members, and a little longer. A *stranger* is a
-//! node of this cluster that our membership does not name: it has just been added, or leads by a
-//! membership that has not reached us yet. What it says is delivered, and it has lanes, to the
-//! address that it says itself, for as long as it is connected to us.
+//! Members keep their lanes until shortly after their removal. A *stranger* is a node of this
+//! cluster that is missing from the local membership, such as a new member or a leader with a newer
+//! membership. Its messages are delivered, and it has lanes to its advertised address while it
+//! stays connected.
 
 use std::{
     collections::BTreeMap,
@@ -16,13 +16,13 @@ use kontiki_raft::{Membership, NodeId};
 use super::{
     Shared,
     accept::Incoming,
+    addresses::PeerAddresses,
     handshake::{Channel, Hello, Introduction, Refusal},
-    lane::{LaneSender, WayBack},
-    places::Places,
+    lane::{LaneSender, ReversePath},
 };
 use crate::{Backlog, DiscoverError, Discovered, Lane};
 
-/// The table. One lock guards all of it; nothing is done under the lock that waits.
+/// The peer table. Its lock is never held across blocking operations.
 #[derive(Debug)]
 pub(super) struct Table {
     pub(super) membership: Arc<Membership>,
@@ -34,26 +34,25 @@ pub(super) struct Table {
 /// A node that we send to.
 #[derive(Debug)]
 struct Peer {
-    /// As the membership has it, or a stranger says.
+    /// From the membership, or from a stranger's handshake.
     address: String,
-    places: Arc<Places>,
-    standing: Standing,
-    /// What it does beyond the version of the protocol, as it has said last.
+    addresses: Arc<PeerAddresses>,
+    standing: PeerState,
+    /// The protocol level that the peer last reported.
     level: u64,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneSender; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum PeerState {
     Member,
-    /// It was a member. The number tells one leave from the next.
+    /// A removed member in its grace period. The number identifies the removal.
     Leaving(u64),
     Stranger,
 }
 
-/// Nodes at a time that the membership does not name. A joiner meets the members that it does
-/// not know yet, a member meets joiners: a handful at most.
+/// Maximum number of connected non-members. Only a few are expected, while nodes join.
 const STRANGERS_MAX: usize = 16;
 
 impl Table {
@@ -69,14 +68,14 @@ impl Table {
         })
     }
 
-    /// A peer has said at which level it is.
+    /// Records a peer's protocol level.
     pub(super) fn set_level(&mut self, id: NodeId, level: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.level = level;
         }
     }
 
-    /// The level of a peer, 0 if it has not said any.
+    /// A peer's protocol level, or 0 if unknown.
     pub(super) fn level(&self, id: NodeId) -> u64 {
         self.peers.get(&id).map_or(0, |peer| peer.level)
     }
@@ -91,32 +90,32 @@ impl Table {
         self.peers.get(&id).map(|Peer { lanes: [control, _], .. }| control.is_connected())
     }
 
-    /// What waits in the lanes.
+    /// The queue sizes of all lanes.
     pub(super) fn backlogs(&self) -> impl Iterator<Item = (NodeId, [Backlog; 2])> {
         self.peers.iter().map(|(id, peer)| (*id, peer.lanes.each_ref().map(LaneSender::backlog)))
     }
 
-    /// Where `id` may be.
-    pub(super) fn places(&self, id: NodeId) -> Option<Arc<Places>> {
-        self.peers.get(&id).map(|peer| Arc::clone(&peer.places))
+    /// The candidate addresses of `id`.
+    pub(super) fn addresses(&self, id: NodeId) -> Option<Arc<PeerAddresses>> {
+        self.peers.get(&id).map(|peer| Arc::clone(&peer.addresses))
     }
 
-    /// A peer has just connected, so it is up: no need to wait with connecting to it.
+    /// Ends the reconnect backoff for a peer that has just connected.
     pub(super) fn wake_lanes(&self, id: NodeId) {
         if let Some(peer) = self.peers.get(&id) {
             peer.lanes.iter().for_each(LaneSender::wake);
         }
     }
 
-    /// A peer listens on a connection that it has made.
-    pub(super) fn offer(&mut self, id: NodeId, lane: Lane, way_back: WayBack, level: u64) {
+    /// Registers an inbound connection on which the peer listens.
+    pub(super) fn offer(&mut self, id: NodeId, lane: Lane, reverse_path: ReversePath, level: u64) {
         self.set_level(id, level);
         if let Some(lane) = self.lane(id, lane) {
-            lane.offer(way_back);
+            lane.offer(reverse_path);
         }
     }
 
-    /// Who is at `address`, as far as this node knows.
+    /// Looks up the member at `address` for a discovery request.
     pub(super) fn introduce(&self, cluster: u64, address: &str) -> Introduction {
         match Discovered::find(cluster, &self.membership, address) {
             Ok(Discovered { cluster, id, membership }) => {
@@ -129,21 +128,21 @@ impl Table {
 }
 
 impl Shared {
-    /// Connects to who is new, parts from who is gone, and goes where who has moved is now.
+    /// Updates the lanes for added, removed and moved members.
     pub(super) fn set_members(self: &Arc<Self>, membership: &Arc<Membership>) {
         let mut table = self.table();
         table.membership = Arc::clone(membership);
         for member in &membership.members {
             if member.id != self.local.id {
-                self.set_peer(&mut table, member.id, &member.address, Standing::Member);
+                self.set_peer(&mut table, member.id, &member.address, PeerState::Member);
             }
         }
         let replicas = membership.replicas();
         let mut leaving = Vec::new();
         let Table { peers, next_leave, .. } = &mut *table;
         for (id, peer) in peers {
-            if peer.standing == Standing::Member && !replicas.contains(id) {
-                peer.standing = Standing::Leaving(*next_leave);
+            if peer.standing == PeerState::Member && !replicas.contains(id) {
+                peer.standing = PeerState::Leaving(*next_leave);
                 leaving.push((*id, *next_leave));
                 *next_leave += 1;
             }
@@ -158,48 +157,49 @@ impl Shared {
         }
     }
 
-    /// The last word to a former member is out, or will never be.
+    /// Ends the grace period of a removed member.
     pub(super) fn end_leave(&self, id: NodeId, leave: u64) {
         let mut table = self.table();
         let is_connected = table.incoming.has(id);
         let Some(peer) = table.peers.get_mut(&id) else { return };
-        if peer.standing != Standing::Leaving(leave) {
-            return; // it has come back
+        if peer.standing != PeerState::Leaving(leave) {
+            return; // it is a member again
         }
         if is_connected {
-            peer.standing = Standing::Stranger;
+            peer.standing = PeerState::Stranger;
         } else {
             table.peers.remove(&id);
         }
     }
 
-    /// Sees to it that a node which is let in can be answered.
+    /// Ensures that there are lanes to an accepted peer.
     pub(super) fn meet(self: &Arc<Self>, hello: &Hello, from: IpAddr) -> Result<(), Refusal> {
         let mut table = self.table();
         let id = hello.from;
-        let told = answer_address(&hello.listen, from);
+        let advertised = answer_address(&hello.listen, from);
         match table.peers.get(&id) {
-            Some(peer) if peer.standing != Standing::Stranger => {
-                // It may have moved, and nobody could tell the cluster without an answer to it.
-                if let Some(told) = told {
-                    peer.places.tell(&told);
+            Some(peer) if peer.standing != PeerState::Stranger => {
+                // A peer that moved needs responses before it can update its address in the
+                // membership.
+                if let Some(advertised) = advertised {
+                    peer.addresses.set_advertised(&advertised);
                 }
                 return Ok(());
             }
             Some(_) => {}
             None => {
-                let is_stranger = |peer: &&Peer| peer.standing == Standing::Stranger;
+                let is_stranger = |peer: &&Peer| peer.standing == PeerState::Stranger;
                 if STRANGERS_MAX <= table.peers.values().filter(is_stranger).count() {
                     return Err(Refusal::TooManyStrangers { id });
                 }
             }
         }
-        let address = told.ok_or(Refusal::NotAMember { id })?;
-        self.set_peer(&mut table, id, &address, Standing::Stranger);
+        let address = advertised.ok_or(Refusal::NotAMember { id })?;
+        self.set_peer(&mut table, id, &address, PeerState::Stranger);
         Ok(())
     }
 
-    /// A connection has ended. A stranger is forgotten with its last one.
+    /// Unregisters a connection. A stranger is removed with its last connection.
     pub(super) fn part(&self, hello: &Hello, serial: u64) {
         let mut table = self.table();
         table.incoming.remove(hello.from, hello.channel, serial);
@@ -209,7 +209,7 @@ impl Shared {
             lane.withdraw();
         }
         let is_stranger =
-            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == Standing::Stranger);
+            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == PeerState::Stranger);
         if is_stranger && !table.incoming.has(hello.from) {
             table.peers.remove(&hello.from);
         }
@@ -220,7 +220,7 @@ impl Shared {
         table: &mut Table,
         id: NodeId,
         address: &str,
-        standing: Standing,
+        standing: PeerState,
     ) {
         if let Some(peer) = table.peers.get_mut(&id)
             && peer.address == address
@@ -234,23 +234,23 @@ impl Shared {
             !is_own && *place != address && members.iter().all(|member| *member.address != **place)
         };
         let others = self.others.iter().map(String::as_str);
-        let places = Places::new(address, others.filter(is_free));
+        let addresses = PeerAddresses::new(address, others.filter(is_free));
         let lanes = Lane::ALL.map(|lane| {
-            let (sender, task) = LaneSender::new(self, id, (address, &places), lane);
+            let (sender, task) = LaneSender::new(self, id, (address, &addresses), lane);
             self.spawn(task.run());
             sender
         });
-        // The tasks of lanes to another address end when they have sent what they have.
+        // Lanes to a previous address drain their queues and exit.
         let address = address.to_owned();
-        table.peers.insert(id, Peer { address, places, standing, level: 0, lanes });
+        table.peers.insert(id, Peer { address, addresses, standing, level: 0, lanes });
     }
 }
 
-/// Where to connect to a node that says that it listens at `listen` and connects from `from`.
+/// The address to dial for a node that advertises `listen` and connects from `from`.
 fn answer_address(listen: &str, from: IpAddr) -> Option<String> {
     match listen.parse::<SocketAddr>() {
         Ok(address) if address.port() == 0 => None,
-        // It listens on all its addresses; this is one of them.
+        // For a wildcard listener, use the connection's source address.
         Ok(address) if address.ip().is_unspecified() => {
             Some(SocketAddr::new(from, address.port()).to_string())
         }
@@ -268,13 +268,13 @@ mod tests {
     #[test]
     fn a_stranger_is_answered_where_it_listens() {
         let from = IpAddr::from([10, 0, 0, 7]);
-        let told = |listen| answer_address(listen, from);
-        assert_eq!(told("10.0.0.9:7001").as_deref(), Some("10.0.0.9:7001"));
-        assert_eq!(told("n7.example:7001").as_deref(), Some("n7.example:7001"));
-        assert_eq!(told("0.0.0.0:7001").as_deref(), Some("10.0.0.7:7001"));
-        assert_eq!(told("[::]:7001").as_deref(), Some("10.0.0.7:7001"));
-        assert_eq!(told(""), None);
-        assert_eq!(told("10.0.0.9:0"), None);
+        let advertised = |listen| answer_address(listen, from);
+        assert_eq!(advertised("10.0.0.9:7001").as_deref(), Some("10.0.0.9:7001"));
+        assert_eq!(advertised("n7.example:7001").as_deref(), Some("n7.example:7001"));
+        assert_eq!(advertised("0.0.0.0:7001").as_deref(), Some("10.0.0.7:7001"));
+        assert_eq!(advertised("[::]:7001").as_deref(), Some("10.0.0.7:7001"));
+        assert_eq!(advertised(""), None);
+        assert_eq!(advertised("10.0.0.9:0"), None);
     }
 
     /// While a member is replaced at its own address there are two of them, and the one that
@@ -286,8 +286,8 @@ mod tests {
         membership.members[1].store = Some(StoreId(7));
         let table = Table::new(Arc::new(membership.clone()));
         match table.introduce(9, "b") {
-            Introduction::Member { cluster: 9, id: NodeId(4), membership: told } => {
-                assert_eq!(*told, membership);
+            Introduction::Member { cluster: 9, id: NodeId(4), membership: received } => {
+                assert_eq!(*received, membership);
             }
             other => panic!("{other:?}"),
         }

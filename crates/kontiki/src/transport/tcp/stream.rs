@@ -1,4 +1,4 @@
-//! A connection between two nodes, plain or protected, and its two directions.
+//! A plain or encrypted peer connection, and its read and write halves.
 
 use std::{fmt, io, sync::Arc};
 
@@ -11,17 +11,20 @@ use tokio::{
 };
 use tokio_util::either::Either;
 
-use super::places::Places;
+use super::addresses::PeerAddresses;
 
-/// A connection that something else than TCP sees to.
-pub(super) trait Protected: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Protected for S {}
+/// An encrypted stream.
+pub(super) trait EncryptedStream:
+    AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin
+{
+}
+impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> EncryptedStream for S {}
 
-pub(super) type Stream = Either<TcpStream, Box<dyn Protected>>;
-pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<Box<dyn Protected>>>;
-pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<Box<dyn Protected>>>;
+pub(super) type Stream = Either<TcpStream, Box<dyn EncryptedStream>>;
+pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<Box<dyn EncryptedStream>>>;
+pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<Box<dyn EncryptedStream>>>;
 
-/// Both directions, to be used by themselves.
+/// Splits a stream into independent halves.
 pub(super) fn split(stream: Stream) -> (Reader, Writer) {
     match stream {
         Either::Left(plain) => {
@@ -35,9 +38,9 @@ pub(super) fn split(stream: Stream) -> (Reader, Writer) {
     }
 }
 
-/// How connections are protected, if at all.
+/// The optional TLS configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Protection {
+pub(crate) struct Encryption {
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<kontiki_tls::Tls>,
 }
@@ -51,8 +54,8 @@ fn protected(stream: kontiki_tls::Stream) -> Stream {
 }
 
 #[cfg_attr(not(feature = "tls"), expect(clippy::unused_async, reason = "as with TLS"))]
-impl Protection {
-    /// Greets whoever has connected, before anything is said.
+impl Encryption {
+    /// Performs the server side of the TLS handshake, if enabled.
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
@@ -61,16 +64,16 @@ impl Protection {
         Ok(Either::Left(stream))
     }
 
-    /// Greets a node that has been reached at one of its places.
+    /// Performs the client side of the TLS handshake, if enabled.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "as with TLS"))]
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
-        places: &Arc<Places>,
+        addresses: &Arc<PeerAddresses>,
     ) -> io::Result<Stream> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            let mut hosts = places.hosts();
+            let mut hosts = addresses.hosts();
             hosts.push(stream.peer_addr()?.ip().to_string());
             return tls.connect(stream, &hosts).await.map(protected);
         }

@@ -10,11 +10,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{handshake::FirstWord, *};
+use super::{handshake::HandshakeRequest, *};
 use crate::{
     Backlog, Bytes, Fault, KnownStores,
     codec::{self, frame},
-    transport::{Notice, Outlet},
+    transport::{InboxReceiver, Notice},
 };
 
 mod members;
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// A transport under test.
 struct Subject {
     links: Box<TcpLinks>,
-    outlet: Outlet,
+    outlet: InboxReceiver,
     address: String,
 }
 
@@ -46,7 +46,7 @@ fn start(
     membership: &Arc<Membership>,
     snapshots: Option<store::Memory>,
 ) -> Subject {
-    start_with(listener, id, membership, snapshots, TIMES)
+    start_with(listener, id, membership, snapshots, TIMEOUTS)
 }
 
 fn start_with(
@@ -54,7 +54,7 @@ fn start_with(
     id: u64,
     membership: &Arc<Membership>,
     snapshots: Option<store::Memory>,
-    times: Times,
+    times: Timeouts,
 ) -> Subject {
     start_hinted(listener, id, membership, snapshots, times, Hints::default())
 }
@@ -64,7 +64,7 @@ fn start_hinted(
     id: u64,
     membership: &Arc<Membership>,
     snapshots: Option<store::Memory>,
-    times: Times,
+    times: Timeouts,
     hints: Hints,
 ) -> Subject {
     let address = listener.local_addr().unwrap().to_string();
@@ -79,9 +79,10 @@ fn start_hinted(
         message_bytes_max: 10_000,
     };
     let (inbox, outlet) = Inbox::new();
-    let life = getrandom::u64().unwrap();
-    let times = Times { grace: Duration::from_millis(50), ..times };
-    let links = Box::new(TcpLinks::start(listener, local, inbox, life, times, hints).unwrap());
+    let incarnation = getrandom::u64().unwrap();
+    let times = Timeouts { grace: Duration::from_millis(50), ..times };
+    let links =
+        Box::new(TcpLinks::start(listener, local, inbox, incarnation, times, hints).unwrap());
     Subject { links, outlet, address }
 }
 
@@ -104,7 +105,7 @@ fn hello() -> Hello {
         from: NodeId(2),
         to: NodeId(1),
         store: StoreId(1002),
-        life: 7,
+        incarnation: 7,
         channel: Channel::Messages(Lane::Control),
         listen: "127.0.0.1:1".into(),
     }
@@ -178,7 +179,7 @@ async fn who_does_not_belong_here_is_told_why() {
 
     let first = greet(&subject, &hello()).await.unwrap();
     assert_eq!(
-        refusal(&subject, Hello { life: 8, ..hello() }).await,
+        refusal(&subject, Hello { incarnation: 8, ..hello() }).await,
         Refusal::AlreadyConnected { id: NodeId(2) }
     );
     drop(first);
@@ -242,7 +243,7 @@ impl Peer {
         loop {
             let (mut stream, _) = timeout(PATIENCE, self.0.accept()).await.unwrap().unwrap();
             let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
-            let Ok(FirstWord::Hello(hello)) = heard else { continue };
+            let Ok(HandshakeRequest::Hello(hello)) = heard else { continue };
             handshake::answer(&mut stream, reply).await.unwrap();
             if hello.channel == channel {
                 return (stream, hello);
@@ -415,7 +416,9 @@ async fn what_is_urgent_takes_the_other_lane_while_its_own_has_no_connection() {
         let (mut stream, _) = timeout(PATIENCE, peer.0.accept()).await.unwrap().unwrap();
         let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
         match heard {
-            Ok(FirstWord::Hello(hello)) if hello.channel == Channel::Messages(Lane::Append) => {
+            Ok(HandshakeRequest::Hello(hello))
+                if hello.channel == Channel::Messages(Lane::Append) =>
+            {
                 handshake::answer(&mut stream, &WELCOME).await.unwrap();
                 break stream;
             }
@@ -455,7 +458,8 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
         let (mut stream, _) = timeout(PATIENCE, peer.0.accept()).await.unwrap().unwrap();
         let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
         handshake::answer(&mut stream, &welcome).await.unwrap();
-        let Ok(FirstWord::Hello(Hello { channel: Channel::Messages(lane), .. })) = heard else {
+        let Ok(HandshakeRequest::Hello(Hello { channel: Channel::Messages(lane), .. })) = heard
+        else {
             panic!("{heard:?}")
         };
         streams.push((lane, stream));

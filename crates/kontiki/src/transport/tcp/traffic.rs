@@ -1,4 +1,4 @@
-//! How much goes to each peer and comes from it.
+//! Per-peer traffic counters.
 
 use std::{
     collections::BTreeMap,
@@ -13,11 +13,11 @@ use kontiki_raft::NodeId;
 use super::peers::Table;
 use crate::PeerTraffic;
 
-/// What is counted of all peers.
+/// The counters of all peers.
 #[derive(Debug, Default)]
 pub(super) struct Traffic(Mutex<BTreeMap<NodeId, Arc<PeerCounts>>>);
 
-/// What is counted of one peer, by all its connections.
+/// The counters of one peer, across all its connections.
 #[derive(Debug, Default)]
 pub(super) struct PeerCounts {
     sent_bytes: AtomicU64,
@@ -35,7 +35,7 @@ impl PeerCounts {
         self.received_bytes.fetch_add(bytes.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// A message was dropped.
+    /// Counts a dropped message.
     pub(super) fn unsent(&self) {
         self.unsent_messages.fetch_add(1, Ordering::Relaxed);
     }
@@ -51,7 +51,7 @@ impl Traffic {
         Arc::clone(counts.entry(peer).or_default())
     }
 
-    /// What there is to tell of the peers in the table. The others are forgotten.
+    /// Returns the counters of the peers in `table` and drops the rest.
     pub(super) fn of(&self, table: &Table) -> Vec<PeerTraffic> {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         counts.retain(|peer, _| table.is_connected(*peer).is_some());

@@ -1,5 +1,5 @@
-//! A snapshot for a peer that cannot be reached and reaches us: it is asked to connect, and what is
-//! said on its connection is what would be said on ours.
+//! Snapshot transfer with one-way connectivity. The unreachable peer is asked to open the
+//! connection, which then carries the normal transfer protocol.
 
 use std::{
     collections::BTreeMap,
@@ -22,17 +22,16 @@ use crate::{
     transport::tcp::{Shared, handshake::Channel, lane::dial, stream::Stream},
 };
 
-/// A peer that was asked connects within this time.
+/// Time limit for an invited peer to connect.
 const INVITED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Peers that may have us connect to them at once. The slot for what is received has room for one;
-/// the others are told so.
+/// Maximum concurrent fetch connections. Only one gets the receive slot; the rest are rejected.
 const FETCHES_MAX: usize = 4;
 
-/// A connection, and what was read from it already.
+/// A connection and its buffered input.
 type Connected = (Stream, BytesMut);
 
-/// Who was asked to connect, and who is asked.
+/// Pending invitations and fetches.
 #[derive(Debug)]
 pub(in crate::transport::tcp) struct Invited {
     /// The newest transfer to each peer.
@@ -47,7 +46,7 @@ impl Default for Invited {
 }
 
 impl Invited {
-    /// A peer has connected for a snapshot. If nobody waits for it any more that ends the connection.
+    /// Passes a fetch connection to the waiting transfer, or closes it if there is none.
     pub(in crate::transport::tcp) fn arrived(&self, from: NodeId, connected: Connected) {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&from);
         if let Some(waiting) = waiting {
@@ -56,7 +55,7 @@ impl Invited {
     }
 }
 
-/// Has a peer connect to us, if that can be asked of it.
+/// Asks a peer to connect, if it supports fetching.
 pub(super) async fn invite(shared: &Shared, peer: NodeId) -> Option<Connected> {
     let (arrived, connected) = oneshot::channel();
     let invited = &shared.invited;
@@ -75,10 +74,10 @@ pub(super) async fn invite(shared: &Shared, peer: NodeId) -> Option<Connected> {
 /// Connects to a peer that has asked for it, and receives its snapshot.
 pub(in crate::transport::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId) {
     let Ok(place) = Arc::clone(&shared.invited.fetches).try_acquire_owned() else { return };
-    let Some(places) = shared.table().places(peer) else { return };
+    let Some(addresses) = shared.table().addresses(peer) else { return };
     let own = Arc::clone(shared);
     shared.spawn(async move {
-        match dial(&own, peer, &places, Channel::Fetch).await {
+        match dial(&own, peer, &addresses, Channel::Fetch).await {
             Ok((stream, received)) => receive(stream, received, peer, &own).await,
             Err(error) => {
                 let error = with_causes(&error);

@@ -1,8 +1,8 @@
-//! Snapshots on their way: one connection for each, so that nothing waits behind them and a
-//! transfer that breaks leaves no half-read stream behind (pitfall M18).
+//! Snapshot transfers. Each uses a dedicated connection, so it blocks no messages and a failure
+//! leaves no partially read stream (pitfall M18).
 //!
-//! What is sent and wanted is decided by [`host::transfer`](crate::host::transfer). Here are its
-//! sockets, and the threads that may block on its files (pitfall M17).
+//! [`host::transfer`](crate::host::transfer) implements the protocol. This module provides sockets
+//! and runs file I/O on the blocking pool (pitfall M17).
 
 mod invite;
 mod receive;
@@ -31,7 +31,7 @@ pub(super) use invite::{Invited, start_fetch};
 pub(super) use receive::receive;
 pub(super) use send::{Unsent, send};
 
-/// A read asks for this much room.
+/// Read buffer size.
 const READ_BYTES: usize = 256 << 10;
 
 /// Why a connection has ended early.
@@ -73,7 +73,7 @@ struct Occupied<'a> {
     replaced: oneshot::Receiver<()>,
 }
 
-/// The right to touch the files of the snapshot that is received.
+/// Exclusive access to the files of the incoming snapshot.
 #[derive(Debug)]
 struct FileLock(#[expect(dead_code, reason = "held")] OwnedMutexGuard<()>);
 
@@ -86,12 +86,12 @@ impl Receiving {
         Ok(Occupied { receiving: self, entry, replaced })
     }
 
-    /// Waits until the transfer before is done with the files.
+    /// Waits until the previous transfer releases the files.
     async fn lock_files(&self) -> FileLock {
         FileLock(Arc::clone(&self.files).lock_owned().await)
     }
 
-    /// Waits until nobody touches the files any more.
+    /// Waits until all file I/O has finished.
     pub(super) async fn close(&self) {
         drop(self.lock_files().await);
     }
@@ -104,7 +104,7 @@ impl Drop for Occupied<'_> {
     }
 }
 
-/// Runs something that may block beside the tasks.
+/// Runs `work` on the blocking pool.
 fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     tokio::task::spawn_blocking(work)
 }

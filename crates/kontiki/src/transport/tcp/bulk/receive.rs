@@ -1,5 +1,5 @@
-//! The receiving side of a transfer. Tells the node when the whole is durable; nothing else tells
-//! the leader that this follower has moved on but the follower's own reply (pitfall M11).
+//! The receiving side of a transfer. Notifies the node once the snapshot is durable. Only the
+//! follower's own reply advances its progress on the leader (pitfall M11).
 
 use std::{future::pending, io};
 
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// Receives one snapshot over a connection that was let in, to the end or until it breaks.
+/// Receives one snapshot over an accepted connection.
 pub(in crate::transport::tcp) async fn receive(
     stream: Stream,
     mut received: BytesMut,
@@ -34,7 +34,7 @@ pub(in crate::transport::tcp) async fn receive(
 ) {
     let (mut reader, mut writer) = split(stream);
     let idle = shared.times.idle;
-    let last = match converse((&mut reader, &mut writer), &mut received, from, shared).await {
+    let last = match run_connection((&mut reader, &mut writer), &mut received, from, shared).await {
         Ok(meta) => {
             shared.inbox.snapshot_received(from, meta);
             last_frame(Ok(()))
@@ -52,7 +52,7 @@ pub(in crate::transport::tcp) async fn receive(
     };
     let Some(last) = last else { return };
     if write(&mut writer, &last, idle).await.is_ok() {
-        // To close while there are bytes to be read would take the last message back.
+        // Closing with unread data resets the connection, which could discard the last message.
         let drain = async { while reader.read(&mut [0; 4096]).await.is_ok_and(|n| n != 0) {} };
         drop(timeout(idle, drain).await);
     }
@@ -60,8 +60,8 @@ pub(in crate::transport::tcp) async fn receive(
 
 type Halves<'a> = (&'a mut Reader, &'a mut Writer);
 
-/// Returns when the snapshot is verified and durable, or was before.
-async fn converse(
+/// Returns once the snapshot is verified and durable.
+async fn run_connection(
     (reader, writer): Halves<'_>,
     received: &mut BytesMut,
     from: NodeId,
@@ -88,8 +88,8 @@ async fn converse(
             None => Ok(()),
             Some(file) => {
                 let transfer = IncomingTransfer::new(file.sink.next_chunk(), chunk_count);
-                let inflow = Inflow { transfer, file: Some(file), writing: None };
-                inflow.run((reader, writer), received, from, shared).await
+                let receiver = Receiver { transfer, file: Some(file), writing: None };
+                receiver.run((reader, writer), received, from, shared).await
             }
         }
     };
@@ -101,37 +101,37 @@ async fn converse(
     Ok(meta)
 }
 
-/// The snapshot that is written. Whoever has this may touch its files.
+/// The snapshot being written, with the lock on its files.
 #[derive(Debug)]
 struct File {
     sink: Box<dyn SnapshotSink>,
     _lock: FileLock,
 }
 
-/// What is under way to the disk.
+/// A disk operation in flight.
 enum Writing {
-    /// One chunk. Gives the file back.
+    /// Writes one chunk and returns the file.
     Chunk(JoinHandle<(File, io::Result<()>)>),
-    /// The end of it.
+    /// Finalizes the snapshot.
     Finish(JoinHandle<io::Result<()>>),
 }
 
-/// What happened to it.
+/// The result of a disk operation.
 enum Written {
     Chunk(File, io::Result<()>),
     Finished,
 }
 
-/// A transfer that is going on.
-struct Inflow {
+/// An incoming transfer in progress.
+struct Receiver {
     transfer: IncomingTransfer,
-    /// Away while something is under way to the disk.
+    /// `None` while a disk operation is in flight.
     file: Option<File>,
     writing: Option<Writing>,
 }
 
-impl Inflow {
-    /// Runs until all is durable.
+impl Receiver {
+    /// Runs until the snapshot is durable.
     async fn run(
         mut self,
         (reader, writer): Halves<'_>,
@@ -141,13 +141,13 @@ impl Inflow {
     ) -> Result<(), Broken> {
         let idle = shared.times.idle;
         let counts = shared.traffic.with(from);
-        let mut heard_at = Instant::now();
+        let mut last_active = Instant::now();
         let mut alive = interval(shared.times.alive);
         alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.maybe_write();
             if self.transfer.is_writing() {
-                heard_at = Instant::now(); // it is we who keep the sender waiting
+                last_active = Instant::now(); // local disk time does not count as sender idle time
             }
             let answer = tokio::select! {
                 biased;
@@ -159,7 +159,7 @@ impl Inflow {
                     }
                 },
                 message = read_message(reader, received, idle) => {
-                    heard_at = Instant::now();
+                    last_active = Instant::now();
                     let message = match message {
                         Ok(message) => {
                             counts.received(message.len());
@@ -170,10 +170,10 @@ impl Inflow {
                     };
                     self.transfer.on_message(message)?
                 }
-                // The first of these is due at once: it says where to begin.
+                // The first tick fires immediately and sends the start offset.
                 _ = alive.tick() => {
-                    // The read begins anew after each of these, and its patience with it.
-                    if idle <= heard_at.elapsed() {
+                    // Each tick restarts the read and its timeout, so check for idleness here.
+                    if idle <= last_active.elapsed() {
                         return Err(Broken::Silent(idle));
                     }
                     Some(self.transfer.want())
@@ -185,7 +185,7 @@ impl Inflow {
         }
     }
 
-    /// Begins to write what has come, or to finish when there is nothing more to come.
+    /// Starts writing the next chunk, or finalizing after the last one.
     fn maybe_write(&mut self) {
         let Some(File { mut sink, _lock: lock }) = self.file.take() else { return };
         self.writing = match self.transfer.next_job() {
@@ -206,7 +206,7 @@ impl Inflow {
     }
 }
 
-/// Waits for what is under way to the disk, if there is something.
+/// Waits for the disk operation in flight, if any.
 async fn finish(writing: &mut Option<Writing>) -> Result<Written, Broken> {
     let panicked = |panic| TransferError::Sink(io::Error::other(panic));
     let done = match writing {

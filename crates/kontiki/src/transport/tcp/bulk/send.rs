@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// What the receiver has not written yet.
+/// Data that the receiver has not written yet.
 #[derive(Debug, Default)]
 pub(in crate::transport::tcp) struct Unsent(Mutex<Backlog>);
 
@@ -41,7 +41,7 @@ impl Unsent {
     }
 }
 
-/// Sends one snapshot, and tells how it ended. `cancelled` resolves when it is pointless.
+/// Sends one snapshot and reports the result. Aborts when `cancelled` resolves.
 pub(in crate::transport::tcp) async fn send(
     shared: Arc<Shared>,
     transfer: SnapshotTransfer,
@@ -70,7 +70,7 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
             );
             return None;
         }
-        Err(_) => return None, // it panicked, and said so
+        Err(_) => return None, // the panic was already printed
     };
     let transfer = OutgoingTransfer::new(source.offer().clone());
     unsent.set(transfer.unsent());
@@ -105,27 +105,28 @@ struct Sender<'a> {
     order: SnapshotTransfer,
     transfer: OutgoingTransfer,
     unsent: &'a Unsent,
-    /// Away while a chunk is being read.
+    /// `None` while a chunk is being read.
     source: Option<Box<dyn SnapshotSource>>,
 }
 
-/// A chunk that is being read. Gives the source back, and the frame to send.
+/// A chunk read in flight. Returns the source and the frame to send.
 type Reading = JoinHandle<(Box<dyn SnapshotSource>, io::Result<Vec<u8>>)>;
 
 impl Sender<'_> {
-    /// Sends on one connection, from where the receiver wants it, to the end.
+    /// Sends the snapshot over one connection, from the offset that the receiver requests.
     async fn attempt(&mut self) -> Result<(), Broken> {
         let SnapshotTransfer { to, session, term, .. } = self.order;
         let offer = self.transfer.connect(session, term);
-        // Looked up each time: it may have moved.
-        let places = self.shared.table().places(to).ok_or(Broken::NoMember)?;
-        let (mut stream, received) = match dial(self.shared, to, &places, Channel::Snapshot).await {
-            Ok(connected) => connected,
-            Err(error) => invite(self.shared, to).await.ok_or(error)?,
-        };
+        // Looked up on each attempt, because the address may change.
+        let addresses = self.shared.table().addresses(to).ok_or(Broken::NoMember)?;
+        let (mut stream, received) =
+            match dial(self.shared, to, &addresses, Channel::Snapshot).await {
+                Ok(connected) => connected,
+                Err(error) => invite(self.shared, to).await.ok_or(error)?,
+            };
         write(&mut stream, &offer, self.shared.times.idle).await?;
         let mut reading = None;
-        let end = self.converse(stream, received, &mut reading).await;
+        let end = self.run_connection(stream, received, &mut reading).await;
         if let Some(task) = reading
             && let Ok((source, _)) = task.await
         {
@@ -134,7 +135,7 @@ impl Sender<'_> {
         end
     }
 
-    async fn converse(
+    async fn run_connection(
         &mut self,
         stream: Stream,
         mut received: BytesMut,

@@ -54,7 +54,7 @@ async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
     // It is not one any more, and is gone.
     joiner.links.set_members(&membership(&[(4, &at_4)]));
     leader.links.close().await;
-    wait_for(|| joiner.links.shared.table().places(NodeId(1)).is_none()).await;
+    wait_for(|| joiner.links.shared.table().addresses(NodeId(1)).is_none()).await;
 }
 
 /// It was started at another address than the membership has. Only it can tell the others.
@@ -65,7 +65,7 @@ async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     let known = membership(&[(1, &at_1), (2, &elsewhere)]);
     let mut leader = start(listener_1, 1, &known, None);
     let hints = Hints { advertised: Some(at_2.clone()), ..Hints::default() };
-    let mut moved = start_hinted(listener_2, 2, &known, None, TIMES, hints);
+    let mut moved = start_hinted(listener_2, 2, &known, None, TIMEOUTS, hints);
     assert_eq!(sends(&mut leader, 2, &mut moved, 1).await, NodeId(1));
     drop(other);
 }
@@ -79,7 +79,7 @@ async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
     let mut leader = start(listener_1, 1, &known, None);
     for round in 0..2 {
         let (listener_2, _) = listener().await; // the connections of the first one have ended
-        let mut deaf = start_hinted(listener_2, 2, &known, None, TIMES, hints.clone());
+        let mut deaf = start_hinted(listener_2, 2, &known, None, TIMEOUTS, hints.clone());
         assert_eq!(sends(&mut leader, 2, &mut deaf, round).await, NodeId(1));
         assert_eq!(sends(&mut deaf, 1, &mut leader, 10 + round).await, NodeId(2));
         deaf.links.close().await;
@@ -96,8 +96,9 @@ async fn members_that_have_all_moved_find_each_other() {
         others: others.iter().map(|&at| at.clone()).collect(),
         ..Hints::default()
     };
-    let mut one = start_hinted(listener_1, 1, &known, None, TIMES, hints(&at_1, &[&at_1, &at_2]));
-    let mut two = start_hinted(listener_2, 2, &known, None, TIMES, hints(&at_2, &[]));
+    let mut one =
+        start_hinted(listener_1, 1, &known, None, TIMEOUTS, hints(&at_1, &[&at_1, &at_2]));
+    let mut two = start_hinted(listener_2, 2, &known, None, TIMEOUTS, hints(&at_2, &[]));
     assert_eq!(sends(&mut one, 2, &mut two, 1).await, NodeId(1));
     assert_eq!(sends(&mut two, 1, &mut one, 2).await, NodeId(2));
 }
@@ -132,7 +133,7 @@ async fn strangers_are_not_let_in_without_a_bound() {
     // When one goes there is room for another.
     let (gone, stream) = guests.pop().unwrap();
     drop(stream);
-    wait_for(|| subject.links.shared.table().places(gone).is_none()).await;
+    wait_for(|| subject.links.shared.table().addresses(gone).is_none()).await;
     greet(&subject, &Hello { from: id, ..hello() }).await.unwrap();
 }
 
@@ -193,7 +194,7 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
         refusal(&subject, hello()).await,
         Refusal::StoreChanged { id: NodeId(2), known, found }
     );
-    let rightful = Hello { store: known, life: 8, ..hello() };
+    let rightful = Hello { store: known, incarnation: 8, ..hello() };
     timeout(PATIENCE, async {
         // Refused for a while: another process was heard of a moment ago.
         while greet(&subject, &rightful).await.is_err() {

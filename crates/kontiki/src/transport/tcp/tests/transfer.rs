@@ -156,10 +156,10 @@ async fn a_receiver_may_take_its_time() {
     // The clock of both stands still but for the steps of this test, so neither waits for the
     // other for longer than the test says, however busy the machine is.
     tokio::time::pause();
-    for _ in 0..2 * TIMES.idle.as_secs() / TIMES.alive.as_secs() {
+    for _ in 0..2 * TIMEOUTS.idle.as_secs() / TIMEOUTS.alive.as_secs() {
         let before = pair.cable.answered_bytes();
         // A little more, for timers count in milliseconds.
-        tokio::time::advance(TIMES.alive + Duration::from_millis(10)).await;
+        tokio::time::advance(TIMEOUTS.alive + Duration::from_millis(10)).await;
         let began = Instant::now();
         while pair.cable.answered_bytes() == before {
             assert!(began.elapsed() < PATIENCE, "the receiver does not say that it is alive");
@@ -187,7 +187,7 @@ async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
     let memory = Memory::default();
     let offer = snapshot(9, &membership, &content());
     memory.add(&offer, &content());
-    let times = Times { idle: Duration::from_millis(50), ..TIMES };
+    let times = Timeouts { idle: Duration::from_millis(50), ..TIMEOUTS };
     let mut sender = start_with(listener, 1, &membership, Some(memory), times);
     let (to, session, term) = (NodeId(2), Session(1), Term(1));
     sender.links.send_snapshot(SnapshotTransfer { to, session, term, last: offer.meta.last });
@@ -395,7 +395,7 @@ async fn a_sender_that_breaks_the_rules_is_cut_off() {
     frame::put_frame(&mut nonsense, |out| out.extend_from_slice(&[9, 9, 9]));
     for bytes in [chunk, nonsense, vec![0xff; 64]] {
         let mut to = hello();
-        (to.from, to.to, to.store, to.life) = (NodeId(3), NodeId(2), StoreId(3), 1);
+        (to.from, to.to, to.store, to.incarnation) = (NodeId(3), NodeId(2), StoreId(3), 1);
         to.channel = Channel::Snapshot;
         let mut stream = greet(&pair.receiver, &to).await.unwrap();
         stream.write_all(&bytes).await.unwrap();

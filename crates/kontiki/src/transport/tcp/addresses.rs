@@ -1,9 +1,7 @@
-//! Where a peer may be, and how it is reached there: the address of the membership, the one that
-//! it has told itself, and what the name servers make of both.
+//! Resolves and dials a peer's addresses, from both the membership and its handshake.
 //!
-//! Names are looked up beside everything else, for as long as a slow name server takes, and what
-//! they were found to mean is kept for the next attempt. The addresses are tried in the manner of
-//! RFC 8305: each a little after the one before, and the first that answers as the peer wins.
+//! DNS lookups run in the background, and their results are cached for later attempts. Connection
+//! attempts are staggered as in RFC 8305. The first that completes the handshake wins.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,80 +12,80 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// A resolver asks a silent name server for ten seconds, by default, and then the next one.
+/// By default, a resolver waits ten seconds before it tries the next name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// One address has so long to accept a connection: a lost packet is sent again after a second.
+/// Connect timeout per address. A lost SYN is retransmitted after one second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The next address is tried beside one that has not answered for so long.
+/// Delay before the next address is tried concurrently.
 const STAGGER: Duration = Duration::from_millis(250);
 
-/// Where one peer may be.
+/// The candidate addresses of one peer.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct PeerAddresses {
     known: watch::Sender<Known>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// What the membership says, and what else may be right: see [`Places::new`].
+    /// The membership address and the fallbacks: see [`PeerAddresses::new`].
     names: Vec<Name>,
-    /// What the peer says itself, if that is something else.
-    told: Option<Name>,
-    /// Where it was reached last.
+    /// The address that the peer advertises, if different.
+    advertised: Option<Name>,
+    /// The address of the last successful connection.
     last: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
 struct Name {
     text: String,
-    /// What it was found to mean when it could be looked up last.
-    means: Vec<SocketAddr>,
-    is_sought: bool,
+    /// The result of the last successful lookup.
+    resolved: Vec<SocketAddr>,
+    is_resolving: bool,
     error: Option<io::Error>,
 }
 
 impl Name {
     fn new(text: &str) -> Self {
-        let means = text.parse().into_iter().collect();
-        Self { text: text.to_owned(), means, is_sought: false, error: None }
+        let resolved = text.parse().into_iter().collect();
+        Self { text: text.to_owned(), resolved, is_resolving: false, error: None }
     }
 }
 
 impl Known {
-    /// The first place that was not tried yet.
+    /// The first address that has not been tried.
     fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let (first, others) = self.names.split_at(1.min(self.names.len()));
-        let names = first.iter().chain(&self.told).chain(others);
-        let named = names.flat_map(|name| alternating(&name.means));
+        let names = first.iter().chain(&self.advertised).chain(others);
+        let named = names.flat_map(|name| alternating(&name.resolved));
         self.last.into_iter().chain(named).find(|at| !tried.contains(at))
     }
 
-    fn is_sought(&self) -> bool {
-        self.names.iter().chain(&self.told).any(|name| name.is_sought)
+    fn is_resolving(&self) -> bool {
+        self.names.iter().chain(&self.advertised).any(|name| name.is_resolving)
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Name> {
-        self.names.iter_mut().chain(&mut self.told)
+        self.names.iter_mut().chain(&mut self.advertised)
     }
 }
 
-/// The two families in turn, lest all addresses of one that does not work come first.
-fn alternating(means: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
-    let mut places: Vec<_> = means.to_vec();
-    let starts_with_v6 = places.first().is_some_and(SocketAddr::is_ipv6);
+/// Interleaves IPv4 and IPv6, so that a broken family does not delay the other.
+fn alternating(resolved: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+    let mut addresses: Vec<_> = resolved.to_vec();
+    let starts_with_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let mut counts = [0, 0];
-    places.sort_by_cached_key(|at| {
+    addresses.sort_by_cached_key(|at| {
         let is_second = at.is_ipv6() != starts_with_v6;
         let count = &mut counts[usize::from(is_second)];
         *count += 1;
         (*count, is_second)
     });
-    places.into_iter()
+    addresses.into_iter()
 }
 
-impl Places {
-    /// A peer that is at `address`, or else at one of `others`: where this node was told that
-    /// somebody is, and the membership knows nobody.
+impl PeerAddresses {
+    /// `address` comes from the membership. `others` are configured fallback addresses that belong
+    /// to no known member.
     pub(super) fn new<'a>(address: &'a str, others: impl Iterator<Item = &'a str>) -> Arc<Self> {
         let names = std::iter::once(address).chain(others).map(Name::new).collect();
         let known = Known { names, ..Known::default() };
@@ -98,27 +96,27 @@ impl Places {
     #[cfg(feature = "tls")]
     pub(super) fn hosts(&self) -> Vec<String> {
         let known = self.known.borrow();
-        let texts = known.names.iter().chain(&known.told).map(|name| name.text.as_str());
+        let texts = known.names.iter().chain(&known.advertised).map(|name| name.text.as_str());
         texts.map(|text| text.rsplit_once(':').map_or(text, |(host, _)| host).to_owned()).collect()
     }
 
-    /// The peer says that it is at `address`. What it said before does not count any more.
-    pub(super) fn tell(&self, address: &str) {
+    /// Replaces the peer's advertised address.
+    pub(super) fn set_advertised(&self, address: &str) {
         self.known.send_if_modified(|known| {
-            if known.told.as_ref().is_some_and(|told| told.text == address) {
+            if known.advertised.as_ref().is_some_and(|advertised| advertised.text == address) {
                 return false;
             }
             let is_news = known.names.iter().all(|name| name.text != address);
-            known.told = is_news.then(|| Name::new(address));
+            known.advertised = is_news.then(|| Name::new(address));
             is_news
         });
     }
 
-    /// Begins to connect.
+    /// Starts the connection attempts.
     pub(super) fn race(self: &Arc<Self>) -> Race {
         self.look_up();
         Race {
-            places: Arc::clone(self),
+            addresses: Arc::clone(self),
             known: self.known.subscribe(),
             tried: Vec::new(),
             attempts: JoinSet::new(),
@@ -127,7 +125,7 @@ impl Places {
         }
     }
 
-    /// The peer was reached at `at`.
+    /// Records a successful connection to `at`.
     pub(super) fn found(&self, at: SocketAddr) {
         self.known.send_if_modified(|known| {
             known.last = Some(at);
@@ -135,32 +133,32 @@ impl Places {
         });
     }
 
-    /// Looks up all names that are not being looked up. That outlives whoever has asked, and is for
-    /// the next one then: nothing could stop the resolver's thread anyway.
+    /// Starts a lookup for each name that has none in flight. Lookups cannot be cancelled, so they
+    /// outlive the caller and serve the next attempt.
     fn look_up(self: &Arc<Self>) {
         let mut due = Vec::new();
         self.known.send_if_modified(|known| {
             for name in known.all() {
-                if !name.is_sought && name.text.parse::<SocketAddr>().is_err() {
-                    name.is_sought = true;
+                if !name.is_resolving && name.text.parse::<SocketAddr>().is_err() {
+                    name.is_resolving = true;
                     due.push(name.text.clone());
                 }
             }
             false
         });
         for text in due {
-            let places = Arc::clone(self);
+            let addresses = Arc::clone(self);
             tokio::spawn(async move {
                 let found = timeout(LOOKUP_TIMEOUT, lookup_host(&text)).await;
                 let found = found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                 let found = found.map(Iterator::collect);
-                places.known.send_modify(|known| {
+                addresses.known.send_modify(|known| {
                     let Some(name) = known.all().find(|name| name.text == text) else {
-                        return; // the peer is elsewhere by now
+                        return; // the peer's address has changed
                     };
-                    name.is_sought = false;
+                    name.is_resolving = false;
                     match found {
-                        Ok(means) => (name.means, name.error) = (means, None),
+                        Ok(resolved) => (name.resolved, name.error) = (resolved, None),
                         Err(error) => name.error = Some(error),
                     }
                 });
@@ -169,15 +167,15 @@ impl Places {
     }
 }
 
-/// Connections to all places where a peer may be. The first that is accepted comes first; if its
-/// other end is not the peer, the next one is asked for.
+/// Concurrent connection attempts to all candidate addresses. Yields connections as they are
+/// established, so the caller can continue after a failed handshake.
 #[derive(Debug)]
 pub(super) struct Race {
-    places: Arc<Places>,
+    addresses: Arc<PeerAddresses>,
     known: watch::Receiver<Known>,
     tried: Vec<SocketAddr>,
     attempts: JoinSet<io::Result<(SocketAddr, TcpStream)>>,
-    /// When the next place is tried though nothing has failed.
+    /// When to start the next attempt if none fails earlier.
     next_at: Instant,
     error: Option<io::Error>,
 }
@@ -187,12 +185,12 @@ impl Race {
     ///
     /// # Errors
     ///
-    /// When there is no place left: what happened at the last one, or why there is none.
+    /// Returns the last connect or lookup error once all addresses are exhausted.
     pub(super) async fn next(&mut self) -> io::Result<(SocketAddr, TcpStream)> {
         loop {
-            let (next, is_sought) = {
+            let (next, is_resolving) = {
                 let known = self.known.borrow_and_update();
-                (known.next(&self.tried), known.is_sought())
+                (known.next(&self.tried), known.is_resolving())
             };
             if let Some(at) = next
                 && (self.attempts.is_empty() || self.next_at <= Instant::now())
@@ -202,30 +200,30 @@ impl Race {
                 self.attempts.spawn(connect(at));
                 continue;
             }
-            if next.is_none() && self.attempts.is_empty() && !is_sought {
-                return Err(self.error.take().unwrap_or_else(|| self.why_nowhere()));
+            if next.is_none() && self.attempts.is_empty() && !is_resolving {
+                return Err(self.error.take().unwrap_or_else(|| self.lookup_error()));
             }
             tokio::select! {
                 Some(attempt) = self.attempts.join_next() => match attempt {
                     Ok(Ok(connected)) => return Ok(connected),
                     Ok(Err(error)) => self.error = Some(error),
-                    Err(_) => {} // it panicked, and said so
+                    Err(_) => {} // the panic was already printed
                 },
                 () = sleep_until(self.next_at), if next.is_some() => {}
                 changed = self.known.changed() => if changed.is_err() {
-                    return Err(io::ErrorKind::NotFound.into()); // cannot be: `places` is ours
+                    return Err(io::ErrorKind::NotFound.into()); // unreachable: `self` owns the sender
                 },
             }
         }
     }
 
-    fn why_nowhere(&self) -> io::Error {
-        let known = self.places.known.borrow();
-        let told = known.names.iter().find_map(|name| {
+    fn lookup_error(&self) -> io::Error {
+        let known = self.addresses.known.borrow();
+        let error = known.names.iter().find_map(|name| {
             let error = name.error.as_ref()?;
             Some(io::Error::new(error.kind(), format!("cannot look up {}: {error}", name.text)))
         });
-        told.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+        error.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
     }
 }
 
@@ -273,17 +271,17 @@ mod tests {
     }
 
     /// A name whose look-up is under way.
-    fn sought(means: Vec<SocketAddr>) -> Arc<Places> {
-        let name = Name { means, is_sought: true, ..Name::new("peer.test:1") };
-        Arc::new(Places {
+    fn sought(resolved: Vec<SocketAddr>) -> Arc<PeerAddresses> {
+        let name = Name { resolved, is_resolving: true, ..Name::new("peer.test:1") };
+        Arc::new(PeerAddresses {
             known: watch::Sender::new(Known { names: vec![name], ..Known::default() }),
         })
     }
 
-    fn answer(places: &Places, means: Vec<SocketAddr>) {
-        places.known.send_modify(|known| {
-            known.names[0].means = means;
-            known.names[0].is_sought = false;
+    fn answer(addresses: &PeerAddresses, resolved: Vec<SocketAddr>) {
+        addresses.known.send_modify(|known| {
+            known.names[0].resolved = resolved;
+            known.names[0].is_resolving = false;
         });
     }
 
@@ -294,25 +292,25 @@ mod tests {
     #[tokio::test]
     async fn a_silent_address_does_not_keep_from_the_next_one() {
         let ((_listener, good), silent) = (listener().await, Silent::new());
-        let places = sought(vec![silent.at, good]);
+        let addresses = sought(vec![silent.at, good]);
         let began = Instant::now();
-        assert_eq!(next(&mut places.race()).await.unwrap(), good);
+        assert_eq!(next(&mut addresses.race()).await.unwrap(), good);
         assert!(began.elapsed() < CONNECT_TIMEOUT);
         // It is the first to be tried from now on.
-        places.found(good);
-        assert_eq!(places.known.borrow().next(&[]), Some(good));
+        addresses.found(good);
+        assert_eq!(addresses.known.borrow().next(&[]), Some(good));
     }
 
     #[tokio::test]
     async fn a_name_server_may_take_its_time() {
         let (_listener, good) = listener().await;
-        let places = sought(Vec::new());
-        let mut race = places.race();
+        let addresses = sought(Vec::new());
+        let mut race = addresses.race();
         let waits = timeout(Duration::from_millis(10), race.next()).await;
         assert!(waits.is_err(), "there is no address yet");
         drop(race);
-        answer(&places, vec![good]);
-        let mut race = places.race();
+        answer(&addresses, vec![good]);
+        let mut race = addresses.race();
         assert_eq!(next(&mut race).await.unwrap(), good, "what was found is kept");
     }
 
@@ -320,24 +318,24 @@ mod tests {
     #[tokio::test]
     async fn whoever_is_not_the_peer_is_followed_by_the_next_place() {
         let ((_other, stale), (_listener, good)) = (listener().await, listener().await);
-        let places = sought(vec![good]);
-        places.found(stale);
-        let mut race = places.race();
+        let addresses = sought(vec![good]);
+        addresses.found(stale);
+        let mut race = addresses.race();
         assert_eq!(next(&mut race).await.unwrap(), stale);
         assert_eq!(next(&mut race).await.unwrap(), good);
-        answer(&places, vec![good]);
+        answer(&addresses, vec![good]);
         assert!(next(&mut race).await.is_err());
     }
 
     #[tokio::test]
     async fn a_name_that_is_not_known_is_named() {
-        let places = sought(Vec::new());
-        places.known.send_modify(|known| {
+        let addresses = sought(Vec::new());
+        addresses.known.send_modify(|known| {
             known.names[0].error = Some(io::Error::other("no such name"));
-            known.names[0].is_sought = false;
+            known.names[0].is_resolving = false;
         });
-        let race = Race { places: Arc::clone(&places), ..places.race() };
-        assert_eq!(race.why_nowhere().to_string(), "cannot look up peer.test:1: no such name");
+        let race = Race { addresses: Arc::clone(&addresses), ..addresses.race() };
+        assert_eq!(race.lookup_error().to_string(), "cannot look up peer.test:1: no such name");
     }
 
     #[test]
