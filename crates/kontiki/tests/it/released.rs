@@ -41,12 +41,21 @@ fn unpack(archive: &[u8], into: &Path) {
     tar::Archive::new(unpacked).unpack(into).unwrap();
 }
 
-/// A snapshot, the log after it, the sessions of clients, and a command that was applied and
-/// whose client never heard so.
 #[tokio::test]
 async fn a_node_of_033d645_opens_with_all_that_it_stored() {
+    check_fixture(include_bytes!("../released/033d645-library.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn a_node_of_206c5d1_opens_with_all_that_it_stored() {
+    check_fixture(include_bytes!("../released/206c5d1-library.tar.zst")).await;
+}
+
+/// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
+/// whose response was never delivered.
+async fn check_fixture(archive: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
-    unpack(include_bytes!("../released/033d645-library.tar.zst"), dir.path());
+    unpack(archive, dir.path());
     let raft = Raft::builder(1, Counts::default())
         .data_dir(dir.path().join("node"))
         .listen("127.0.0.1:0")
