@@ -1,145 +1,149 @@
-//! All mutants in one program: a function that mutants change has one body for each of them, and
-//! asks at run time which one is active.
+//! Combines all mutants into one program. A mutated function has one body per mutant and selects
+//! the active one at run time.
 
-use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
-
-use syn::{
-    Block, ExprClosure, ImplItemFn, ItemFn, ReturnType, Signature, TraitItemFn,
-    spanned::Spanned as _,
-    visit::{self, Visit},
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    path::{Path, PathBuf},
 };
 
-use crate::list::Mutant;
+use crate::{
+    Result,
+    catalog::Mutant,
+    functions::{self, Function, Layout},
+    tokens,
+};
 
-/// The number of the mutant that is active.
+/// The environment variable with the name of the active mutant.
 pub(crate) const ACTIVE: &str = "KONTIKI_MUTANT";
 
-/// A mutant and the number that switches it on.
-pub(crate) type Numbered = (usize, &'static Mutant);
+/// File contents by path.
+pub type Sources = BTreeMap<PathBuf, String>;
 
-/// The number of a mutant that does not fit the sources, and why.
-pub(crate) type Misfit = (usize, String);
+/// Mutated sources.
+#[derive(Debug, Default)]
+pub struct Woven {
+    /// The sources with all mutants that apply.
+    pub sources: Sources,
+    /// Why the remaining mutants do not apply, by name.
+    pub stale: BTreeMap<&'static str, String>,
+}
 
-/// What stands at the end of a crate's root.
-pub(crate) fn switch() -> String {
+/// A function that mutants may target.
+struct Target<'a> {
+    path: &'a Path,
+    function: Function,
+    text: &'a str,
+    /// The `if` branches that precede each mutated body, by body index.
+    branches: BTreeMap<usize, String>,
+}
+
+/// A mutated version of one body of a target.
+struct Variant {
+    target: usize,
+    body: usize,
+    text: String,
+}
+
+/// Weaves `mutants` into the `sources` of one crate.
+///
+/// # Errors
+///
+/// If a source file does not parse.
+pub fn weave(sources: &Sources, mutants: &[&Mutant]) -> Result<Woven> {
+    let mut targets = Vec::new();
+    for (path, source) in sources {
+        let found = functions::in_file(source);
+        for function in found.map_err(|error| format!("{}: {error}", path.display()))? {
+            let text = &source[function.range.clone()];
+            targets.push(Target { path, function, text, branches: BTreeMap::new() });
+        }
+    }
+    let mut woven = Woven { sources: sources.clone(), ..Woven::default() };
+    for mutant in mutants {
+        let variants = variants(&targets, mutant).unwrap_or_else(|error| {
+            woven.stale.insert(mutant.name, error.to_string());
+            Vec::new()
+        });
+        for Variant { target, body, text } in variants {
+            let branch = format!("if crate::is_mutant({:?}) {{ {text} }} else ", mutant.name);
+            targets[target].branches.entry(body).or_default().push_str(&branch);
+        }
+    }
+    for (path, source) in &mut woven.sources {
+        let mutated = targets.iter().filter(|it| !it.branches.is_empty() && it.path == path);
+        // Back to front, so that earlier offsets stay valid.
+        for target in mutated.rev() {
+            source.replace_range(target.function.range.clone(), &target.render()?);
+        }
+        if path.ends_with("src/lib.rs") {
+            *source = with_switch(source);
+        }
+    }
+    Ok(woven)
+}
+
+impl Target<'_> {
+    fn render(&self) -> Result<String> {
+        let layout = Layout::parse(self.text)?;
+        let mut text = self.text.to_owned();
+        for (body, branches) in self.branches.iter().rev() {
+            let range = layout.bodies[*body].clone();
+            let original = &self.text[range.clone()];
+            text.replace_range(range, &format!("{{ {branches}{{ {original} }} }}"));
+        }
+        text.replace_range(layout.constness, "");
+        Ok(text)
+    }
+}
+
+fn with_switch(crate_root: &str) -> String {
     format!(
-        "\npub(crate) fn is_mutant(number: usize) -> bool {{
-    static ACTIVE: std::sync::OnceLock<Option<usize>> = std::sync::OnceLock::new();
-    *ACTIVE.get_or_init(|| std::env::var(\"{ACTIVE}\").ok()?.parse().ok()) == Some(number)
+        "#![allow(warnings)] {crate_root}
+pub(crate) fn is_mutant(name: &str) -> bool {{
+    static ACTIVE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    ACTIVE.get_or_init(|| std::env::var({ACTIVE:?}).unwrap_or_default()) == name
 }}\n"
     )
 }
 
-/// The source with all mutants in it that fit, and the others.
-pub(crate) fn weave(source: &str, mutants: &[Numbered]) -> syn::Result<(String, Vec<Misfit>)> {
-    let bodies = bodies(source)?;
-    let mut misfits = Vec::new();
-    let mut changes = Vec::new();
-    for &(number, mutant) in mutants {
-        match changed_bodies(source, &bodies, mutant) {
-            Ok(changed) => changes.extend(changed.into_iter().map(|(at, new)| (at, number, new))),
-            Err(misfit) => misfits.push((number, misfit)),
+fn variants(targets: &[Target<'_>], mutant: &Mutant) -> Result<Vec<Variant>> {
+    let mut variants = Vec::new();
+    for (target, mutated) in patch(targets, mutant)? {
+        let original = targets[target].text;
+        let before = Layout::parse(original)?;
+        let after = Layout::parse(&mutated).map_err(|error| format!("syntax error: {error}"))?;
+        if !tokens::equal(&before.skeleton(original), &after.skeleton(&mutated)) {
+            return Err("only a function body can change; if the function returns `impl Trait`, \
+                        only its closures and async blocks"
+                .into());
+        }
+        for (body, (old, new)) in before.bodies.into_iter().zip(after.bodies).enumerate() {
+            if !tokens::equal(&original[old], &mutated[new.clone()]) {
+                variants.push(Variant { target, body, text: mutated[new].to_owned() });
+            }
         }
     }
-    let mut woven = source.to_owned();
-    for (at, body) in bodies.iter().enumerate().rev() {
-        let mut new = String::new();
-        for (_, number, changed) in changes.iter().filter(|(changed, ..)| *changed == at) {
-            new += &format!("if crate::is_mutant({number}) {{ {changed} }} else ");
+    if variants.is_empty() { Err("the patches change nothing".into()) } else { Ok(variants) }
+}
+
+/// Applies the patches in order. Returns the text of the changed functions by target index.
+fn patch(targets: &[Target<'_>], mutant: &Mutant) -> Result<BTreeMap<usize, String>> {
+    let mut patched: BTreeMap<usize, String> = BTreeMap::new();
+    for (function, original, replacement) in mutant.patches {
+        let mut matches: Vec<(usize, Range<usize>)> = Vec::new();
+        for (index, target) in targets.iter().enumerate() {
+            if target.function.has_name(function) {
+                let text = patched.get(&index).map_or(target.text, String::as_str);
+                matches.extend(tokens::find(text, original).into_iter().map(|at| (index, at)));
+            }
         }
-        if !new.is_empty() {
-            let range = body.range.clone();
-            woven.replace_range(range.clone(), &format!("{{ {new}{{ {} }} }}", &source[range]));
-            woven.replace_range(body.constness.clone(), "");
-        }
-    }
-    Ok((woven, misfits))
-}
-
-/// The numbers of the bodies that a mutant changes, and what it makes of them.
-fn changed_bodies(
-    source: &str,
-    bodies: &[Body],
-    mutant: &Mutant,
-) -> Result<BTreeMap<usize, String>, String> {
-    mutant.apply(source)?;
-    let mut edits: Vec<_> = mutant.patches.iter().map(|patch| edit(source, *patch)).collect();
-    edits.sort_by_key(|(range, _)| Reverse(range.start));
-    let mut changed = BTreeMap::new();
-    for (range, new) in edits {
-        let is_around = |it: &Body| it.range.start <= range.start && range.end <= it.range.end;
-        let at = bodies.iter().position(is_around);
-        let at = at.ok_or_else(|| format!("{}: changes more than a function", mutant.name))?;
-        let body = &bodies[at].range;
-        let text: &mut String = changed.entry(at).or_insert_with(|| source[body.clone()].into());
-        text.replace_range(range.start - body.start..range.end - body.start, new);
-    }
-    Ok(changed)
-}
-
-/// What a patch changes, without the text around it that only says where.
-fn edit<'a>(source: &str, (from, to): (&str, &'a str)) -> (Range<usize>, &'a str) {
-    let same = |(a, b): &(char, char)| a == b;
-    let len = |(a, _): (char, char)| a.len_utf8();
-    let before: usize = from.chars().zip(to.chars()).take_while(same).map(len).sum();
-    let (from_rest, to_rest) = (&from[before..], &to[before..]);
-    let pairs = from_rest.chars().rev().zip(to_rest.chars().rev());
-    let after: usize = pairs.take_while(same).map(len).sum();
-    let start = source.find(from).unwrap_or_default() + before;
-    (start..start + from_rest.len() - after, &to_rest[..to_rest.len() - after])
-}
-
-/// What can have variants: the body of a function or, where its type has no name and two bodies
-/// would have two types, that of a closure in it.
-#[derive(Debug)]
-struct Body {
-    range: Range<usize>,
-    /// The word `const`, if it is there: what asks at run time is not const.
-    constness: Range<usize>,
-}
-
-fn bodies(source: &str) -> syn::Result<Vec<Body>> {
-    let mut finder = Finder { source, found: Vec::new() };
-    finder.visit_file(&syn::parse_file(source)?);
-    Ok(finder.found)
-}
-
-struct Finder<'a> {
-    source: &'a str,
-    found: Vec<Body>,
-}
-
-impl Finder<'_> {
-    fn function(&mut self, signature: &Signature, block: &Block) {
-        let range = |span: proc_macro2::Span| span.byte_range();
-        let returned = match &signature.output {
-            ReturnType::Default => "",
-            ReturnType::Type(_, returned) => &self.source[range(returned.span())],
+        let [(index, range)] = matches.as_slice() else {
+            let count = matches.len();
+            return Err(format!("{count} matches in `{function}` for `{original}`").into());
         };
-        if returned.contains("impl ") {
-            return visit::visit_block(self, block);
-        }
-        let constness = signature.constness.map_or(0..0, |word| range(word.span()));
-        self.found.push(Body { range: range(block.span()), constness });
+        let text = patched.entry(*index).or_insert_with(|| targets[*index].text.to_owned());
+        text.replace_range(range.clone(), replacement);
     }
-}
-
-impl<'ast> Visit<'ast> for Finder<'_> {
-    fn visit_item_fn(&mut self, function: &'ast ItemFn) {
-        self.function(&function.sig, &function.block);
-    }
-
-    fn visit_impl_item_fn(&mut self, function: &'ast ImplItemFn) {
-        self.function(&function.sig, &function.block);
-    }
-
-    fn visit_trait_item_fn(&mut self, function: &'ast TraitItemFn) {
-        if let Some(block) = &function.default {
-            self.function(&function.sig, block);
-        }
-    }
-
-    fn visit_expr_closure(&mut self, closure: &'ast ExprClosure) {
-        self.found.push(Body { range: closure.body.span().byte_range(), constness: 0..0 });
-    }
+    Ok(patched)
 }

@@ -1,193 +1,175 @@
-//! A copy of the crates that the tests need, with all mutants in it, and what is built of it.
+//! The mutated copy of the workspace, and the executables built from it.
 
 use std::{
-    collections::BTreeMap,
-    error::Error,
-    fs,
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
 };
+
+use serde_json::Value;
 
 use crate::{
-    list::CRATES,
-    weave::{self, Misfit, Numbered},
+    Result, catalog,
+    weave::{self, Sources, Woven},
 };
 
-/// Fast to build and to run, and what is wrong panics where it can be caught.
-const PROFILE: &str = "
-[profile.mutants]
-inherits = \"release\"
-opt-level = 1
-debug = false
-incremental = true
-debug-assertions = true
-panic = \"unwind\"
-";
+/// What the workspace members and their tests read.
+pub const COPIED: [&str; 5] = ["crates", "docs", "examples", "tools", "README.md"];
 
-/// The test that the mutants fit the sources: those of the copy have them already.
-const FITTING: &str = "crates/sim/tests/mutants.rs";
+/// The directory of the copied files, next to the copy's manifest.
+///
+/// The copy shares the target directory to reuse compiled dependencies. Cargo identifies a member
+/// by its path within the workspace, so this prefix keeps mutated and original artifacts apart.
+const PREFIX: &str = "mutated";
 
-/// This program in the copy.
-const HUNTER: &str = "examples/mutants";
+/// The example that is added to each crate with a simulation: the crate and its `main`.
+const DRIVERS: [(&str, &str); 2] =
+    [("sim", include_str!("../drivers/sim.rs")), ("server", include_str!("../drivers/server.rs"))];
 
-#[derive(Debug)]
-pub(crate) struct Workspace {
-    dir: PathBuf,
-    /// The files that mutants change, with all mutants in them.
-    woven: BTreeMap<PathBuf, String>,
+fn root() -> &'static Path {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().nth(2).unwrap_or(package)
 }
 
-/// The tests of a crate in one executable.
+/// Weaves the whole catalog into the repository's sources, in memory.
+///
+/// # Errors
+///
+/// If a source file cannot be read or parsed.
+pub fn weave_catalog() -> Result<Woven> {
+    let mut all = Woven::default();
+    for krate in catalog::all().map(|mutant| mutant.krate).collect::<BTreeSet<_>>() {
+        let mut sources = Sources::new();
+        for path in list_files(root(), &Path::new("crates").join(krate).join("src"))? {
+            let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
+            if !is_test && path.extension().is_some_and(|extension| extension == "rs") {
+                sources.insert(path.clone(), fs::read_to_string(root().join(path))?);
+            }
+        }
+        let mutants: Vec<_> = catalog::all().filter(|mutant| mutant.krate == krate).collect();
+        let woven = weave::weave(&sources, &mutants)?;
+        all.sources.extend(woven.sources);
+        all.stale.extend(woven.stale);
+    }
+    Ok(all)
+}
+
+/// A copy of the workspace with all mutants in it.
 #[derive(Debug)]
-pub(crate) struct Executable {
-    pub(crate) path: PathBuf,
-    /// The directory of the crate.
-    pub(crate) dir: PathBuf,
+pub struct Workspace {
+    target_dir: PathBuf,
 }
 
 impl Workspace {
-    /// Brings the copy in `dir` up to date, with a manifest that knows only what is in it. What
-    /// has not changed is not touched, so that it is not built again. Tells of mutants that do
-    /// not fit.
-    pub(crate) fn copy(
-        root: &Path,
-        dir: &Path,
-        mutants: &[Numbered],
-    ) -> Result<(Self, Vec<Misfit>), Box<dyn Error>> {
-        let mut woven = BTreeMap::new();
-        let mut misfits = Vec::new();
-        for &(_, mutant) in mutants {
-            let path = PathBuf::from(mutant.file);
-            if woven.contains_key(&path) {
-                continue;
+    /// Creates or updates the copy. Unchanged files are not rewritten, so they are not rebuilt.
+    ///
+    /// # Errors
+    ///
+    /// On I/O errors.
+    pub fn sync(mutated: Sources) -> Result<Self> {
+        let target_dir = env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
+        let target_dir = std::path::absolute(target_dir.unwrap_or_else(|| root().join("target")))?;
+        let workspace = Self { target_dir };
+
+        let mut files = BTreeMap::new();
+        for top in COPIED {
+            for path in list_files(root(), Path::new(top))? {
+                files.insert(path.clone(), fs::read(root().join(path))?);
             }
-            let is_of_file = |(_, other): &Numbered| other.file == mutant.file;
-            let of_file: Vec<_> = mutants.iter().copied().filter(is_of_file).collect();
-            let (text, misfit) = weave::weave(&fs::read_to_string(root.join(&path))?, &of_file)?;
-            misfits.extend(misfit);
-            woven.insert(path, text);
         }
-        for name in CRATES {
-            let path = Path::new("crates").join(name).join("src/lib.rs");
-            let text = woven.remove(&path).map_or_else(|| fs::read_to_string(root.join(&path)), Ok);
-            woven.insert(path, text? + &weave::switch());
+        files.extend(mutated.into_iter().map(|(path, text)| (path, text.into_bytes())));
+        for (krate, main) in DRIVERS {
+            let example = PathBuf::from(format!("crates/{krate}/examples/mutants_{krate}"));
+            files.insert(example.join("main.rs"), main.into());
+            files.insert(example.join("driver.rs"), include_str!("driver.rs").into());
         }
-        let workspace = Self { dir: dir.to_owned(), woven };
-        for name in CRATES.map(|name| Path::new("crates").join(name)) {
-            workspace.copy_dir(root, &name)?;
+        let dir = workspace.dir();
+        let copy = dir.join(PREFIX);
+        for (path, content) in &files {
+            write_if_changed(&copy.join(path), content)?;
         }
-        workspace.copy_dir(root, Path::new("docs"))?;
-        for page in ["README.md", "Cargo.lock"] {
-            write_if_changed(&dir.join(page), &fs::read(root.join(page))?)?;
+        for path in list_files(&copy, Path::new(""))? {
+            if !files.contains_key(&path) {
+                fs::remove_file(copy.join(path))?;
+            }
         }
-        let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
-        let is_kept = |line: &&str| {
-            let line = line.trim_start();
-            let is_ours = |name: &str| line.starts_with(&format!("\"crates/{name}\""));
-            let is_other = ["\"crates/", "exclude =", "default-members ="];
-            CRATES.into_iter().any(is_ours) || !is_other.iter().any(|other| line.starts_with(other))
-        };
-        let manifest = manifest.lines().filter(is_kept).collect::<Vec<_>>().join("\n") + PROFILE;
+        let mut manifest = fs::read_to_string(root().join("Cargo.toml"))?;
+        for top in COPIED {
+            manifest = manifest.replace(&format!("\"{top}"), &format!("\"{PREFIX}/{top}"));
+        }
         write_if_changed(&dir.join("Cargo.toml"), manifest.as_bytes())?;
-        Ok((workspace, misfits))
+        write_if_changed(&dir.join("Cargo.lock"), &fs::read(root().join("Cargo.lock"))?)?;
+        Ok(workspace)
     }
 
-    fn copy_dir(&self, root: &Path, at: &Path) -> Result<(), Box<dyn Error>> {
-        let (from, to) = (root.join(at), self.dir.join(at));
-        fs::create_dir_all(&to)?;
-        let mut names = Vec::new();
-        for entry in fs::read_dir(from)? {
-            let entry = entry?;
-            let at = at.join(entry.file_name());
-            if at == Path::new(FITTING) {
-                continue;
-            }
-            names.push(entry.file_name());
-            if entry.file_type()?.is_dir() {
-                self.copy_dir(root, &at)?;
-            } else if let Some(woven) = self.woven.get(&at) {
-                write_if_changed(&self.dir.join(at), woven.as_bytes())?;
-            } else {
-                write_if_changed(&self.dir.join(at), &fs::read(entry.path())?)?;
-            }
-        }
-        for entry in fs::read_dir(to)? {
-            let entry = entry?;
-            let is_gone = !names.contains(&entry.file_name());
-            if is_gone && entry.file_type()?.is_dir() {
-                fs::remove_dir_all(entry.path())?;
-            } else if is_gone {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
+    /// The directory of the copy and of the results.
+    #[must_use]
+    pub fn dir(&self) -> PathBuf {
+        self.target_dir.join("mutants")
     }
 
-    /// Builds the tests, and what looks for worlds that fail.
-    pub(crate) fn build(&self) -> Result<(Vec<Executable>, PathBuf), BuildFailure> {
-        let built = self.cargo(&["test", "--no-run", "--workspace"])?;
-        let (tests, others): (Vec<_>, Vec<_>) =
-            built.lines().partition(|line| line.contains("\"test\":true}"));
-        let hunter = others.into_iter().filter_map(executable).find(|it| it.path.ends_with(HUNTER));
-        let hunter = hunter.ok_or_else(|| BuildFailure::other("the hunter was not built"))?;
-        Ok((tests.into_iter().filter_map(executable).collect(), hunter.path))
+    pub(crate) fn crate_dir(&self, krate: &str) -> PathBuf {
+        self.dir().join(PREFIX).join("crates").join(krate)
     }
 
-    fn cargo(&self, arguments: &[&str]) -> Result<String, BuildFailure> {
-        let built = Command::new(env!("CARGO"))
+    /// Builds the unit and integration tests of a crate.
+    pub(crate) fn build_tests(&self, krate: &str) -> Result<Vec<PathBuf>> {
+        // Also builds the examples, which some tests run.
+        let built = self.cargo(krate, &["test", "--no-run"])?;
+        let tests = built.iter().filter(|artifact| artifact["profile"]["test"] == true);
+        Ok(tests.filter_map(executable).collect())
+    }
+
+    /// Builds the program that runs a crate's simulation.
+    pub(crate) fn build_driver(&self, krate: &str) -> Result<PathBuf> {
+        let example = format!("mutants_{krate}");
+        let built = self.cargo(krate, &["build", "--all-features", "--example", &example])?;
+        built
+            .iter()
+            .find_map(executable)
+            .ok_or_else(|| format!("cargo did not build {example}").into())
+    }
+
+    /// Runs Cargo and returns its JSON messages.
+    fn cargo(&self, krate: &str, arguments: &[&str]) -> Result<Vec<Value>> {
+        let output = Command::new(env!("CARGO"))
             .args(arguments)
-            .args(["--offline", "--quiet", "--profile", "mutants"])
-            .arg("--message-format=json-render-diagnostics")
-            .current_dir(&self.dir)
-            .env("CARGO_TARGET_DIR", self.dir.join("target"))
-            .env("RUSTFLAGS", "--cap-lints=allow")
-            .output()
-            .map_err(|error| BuildFailure::other(&error.to_string()))?;
-        if built.status.success() {
-            return Ok(String::from_utf8_lossy(&built.stdout).into_owned());
+            .args(["--message-format=json-render-diagnostics", "--manifest-path"])
+            .arg(self.crate_dir(krate).join("Cargo.toml"))
+            .current_dir(root()) // for .cargo/config.toml
+            .env("CARGO_TARGET_DIR", &self.target_dir)
+            .stderr(Stdio::inherit())
+            .output()?;
+        if !output.status.success() {
+            let dir = self.dir();
+            return Err(format!("the mutated sources in {} do not compile", dir.display()).into());
         }
-        let text = String::from_utf8_lossy(&built.stderr).into_owned();
-        let mut mutants: Vec<usize> = text.lines().filter_map(|line| self.culprit(line)).collect();
-        mutants.sort_unstable();
-        mutants.dedup();
-        Err(BuildFailure { mutants, text })
-    }
-
-    /// The mutant in which the compiler found an error, from a line as `--> src/x.rs:12:3`.
-    fn culprit(&self, line: &str) -> Option<usize> {
-        let mut place = line.trim_start().strip_prefix("--> ")?.split(':');
-        let (path, line) = (place.next()?, place.next()?.parse().ok()?);
-        let before = self.woven.get(Path::new(path))?.lines().take(line);
-        let last = before.filter_map(|line| line.rsplit_once("crate::is_mutant(")).last()?;
-        last.1.split(')').next()?.parse().ok()
+        serde_json::Deserializer::from_slice(&output.stdout).into_iter().map(|it| Ok(it?)).collect()
     }
 }
 
-/// The sources with mutants do not compile.
-#[derive(Debug)]
-pub(crate) struct BuildFailure {
-    /// Those that are to blame.
-    pub(crate) mutants: Vec<usize>,
-    pub(crate) text: String,
+fn executable(message: &Value) -> Option<PathBuf> {
+    message["executable"].as_str().map(PathBuf::from)
 }
 
-impl BuildFailure {
-    fn other(text: &str) -> Self {
-        Self { mutants: Vec::new(), text: text.to_owned() }
+/// Lists the files at or below `path`, relative to `base`, without build output.
+fn list_files(base: &Path, path: &Path) -> Result<Vec<PathBuf>> {
+    if base.join(path).is_file() {
+        return Ok(vec![path.to_owned()]);
     }
+    let entries = fs::read_dir(base.join(path));
+    let mut files = Vec::new();
+    for entry in entries.map_err(|error| format!("cannot list {}: {error}", path.display()))? {
+        let name = entry?.file_name();
+        if name != "target" && name != "node_modules" {
+            files.extend(list_files(base, &path.join(name))?);
+        }
+    }
+    Ok(files)
 }
 
-/// What cargo says about an executable that it has built, in JSON.
-fn executable(line: &str) -> Option<Executable> {
-    let field = |name: &str| {
-        let (_, rest) = line.split_once(&format!("\"{name}\":\""))?;
-        rest.split('"').next().map(PathBuf::from)
-    };
-    let dir = field("manifest_path")?.parent()?.to_owned();
-    Some(Executable { path: field("executable")?, dir })
-}
-
-fn write_if_changed(path: &Path, content: &[u8]) -> Result<(), Box<dyn Error>> {
+fn write_if_changed(path: &Path, content: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|found| found == content) {
         return Ok(());
     }

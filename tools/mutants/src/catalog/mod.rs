@@ -1,0 +1,71 @@
+//! The list of mutants.
+
+mod core;
+mod log;
+mod members;
+mod recovery;
+mod regressions;
+mod server;
+mod store;
+
+/// `(function, original, replacement)`.
+///
+/// The function is given as `name` or `Type::name`. The tokens of `original` must occur exactly
+/// once in the crate's functions of that name.
+pub type Patch = (&'static str, &'static str, &'static str);
+
+/// A source change that introduces one bug.
+#[derive(Clone, Copy, Debug)]
+pub struct Mutant {
+    /// A unique description. Ends with `(regression)` if a released version had the bug.
+    pub name: &'static str,
+    /// The crate's directory name under `crates`.
+    pub krate: &'static str,
+    /// The changes, which are activated together.
+    pub patches: &'static [Patch],
+}
+
+/// Returns all mutants.
+pub fn all() -> impl Iterator<Item = &'static Mutant> {
+    [
+        core::MUTANTS,
+        members::MUTANTS,
+        recovery::MUTANTS,
+        log::MUTANTS,
+        store::MUTANTS,
+        regressions::MUTANTS,
+        server::MUTANTS,
+    ]
+    .into_iter()
+    .flatten()
+}
+
+impl Mutant {
+    /// Whether the tests of `krate` are run against this mutant.
+    #[must_use]
+    pub fn is_tested_by(&self, krate: &str) -> bool {
+        match self.krate {
+            "server" => false, // must be detected by simulation
+            "disk" | "log" => ["disk", "log", "sim"].contains(&krate),
+            own => own == krate,
+        }
+    }
+
+    /// The crate whose simulation is run against this mutant.
+    #[must_use]
+    pub fn simulator(&self) -> &'static str {
+        if self.krate == "server" { "server" } else { "sim" }
+    }
+
+    /// Scales the number of seeds: bugs that reached a release tend to be hard to trigger.
+    #[must_use]
+    pub fn seeds(&self, base: u64) -> u64 {
+        if self.name.ends_with("(regression)") { base.saturating_mul(10) } else { base }
+    }
+
+    /// The book chapter whose trace must change under this mutant, if any.
+    #[must_use]
+    pub fn chapter(&self) -> Option<&'static str> {
+        self.name.starts_with("commit by counting an old term's entry").then_some("counting")
+    }
+}
