@@ -1,0 +1,76 @@
+//! The names, client URLs and alarms that members announce through the log.
+//!
+//! Announcements are not part of the replicated state, so snapshots do not contain them.
+
+use kontiki::{EntryId, LevelStatement};
+
+use super::MemberRegistry;
+use crate::{proto::etcdserverpb as pb, state::alarms::Alarms};
+
+/// The information that a member announces about itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemberInfo {
+    pub(crate) name: String,
+    pub(crate) client_urls: Vec<String>,
+    pub(crate) alarms: Alarms,
+}
+
+impl MemberRegistry {
+    /// Applies the announcement of member `id` at entry `at`. Information from non-members is
+    /// ignored.
+    pub(crate) fn hear(&self, at: EntryId, id: u64, info: MemberInfo, level: LevelStatement) {
+        let mut inner = self.inner_mut();
+        let node = inner.members.iter().find(|member| member.id == id).map(|member| member.node);
+        inner.levels.hear(at.index, node.unwrap_or_default(), level);
+        if node.is_some() {
+            inner.announced.insert(id, info);
+        }
+    }
+
+    /// Whether this server has yet to respond to the latest query.
+    pub(crate) fn owes_answer(&self) -> bool {
+        let inner = self.inner();
+        inner.levels.owes_answer(inner.me.node)
+    }
+
+    /// Returns the information that this server announces.
+    pub(crate) fn own(&self) -> MemberInfo {
+        self.inner().own.clone()
+    }
+
+    /// Sets the advertised client URLs.
+    pub(crate) fn set_client_urls(&self, urls: Vec<String>) {
+        self.inner_mut().own.client_urls = urls;
+    }
+
+    /// Returns the local alarms.
+    pub(crate) fn own_alarms(&self) -> Alarms {
+        self.inner().own.alarms
+    }
+
+    /// Updates the local alarms and returns whether they changed.
+    pub(crate) fn change_own_alarms(&self, change: impl FnOnce(&mut Alarms)) -> bool {
+        let mut inner = self.inner_mut();
+        let before = inner.own.alarms;
+        change(&mut inner.own.alarms);
+        inner.own.alarms != before
+    }
+
+    /// Returns the local alarms and those announced by peers.
+    pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
+        let inner = self.inner();
+        let alarms = inner.members.iter().flat_map(|member| {
+            let alarm = move |kind| pb::AlarmMember { member_id: member.id, alarm: kind };
+            let alarms = inner.info_of(member).map(|info| info.alarms).unwrap_or_default();
+            alarms.kinds().map(i32::from).map(alarm)
+        });
+        alarms.collect()
+    }
+
+    /// Clears an announced alarm.
+    pub(crate) fn disarm(&self, id: u64, kind: i32) {
+        if let Some(announced) = self.inner_mut().announced.get_mut(&id) {
+            announced.alarms = announced.alarms.without(kind);
+        }
+    }
+}

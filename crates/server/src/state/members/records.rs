@@ -1,0 +1,196 @@
+//! Member records: the durable metadata stored with each member of the Raft membership.
+//!
+//! Founders start without records. Until those are written, they are derived from the flags, which
+//! are the same on all founders.
+
+use std::time::Duration;
+
+use kontiki::{Bytes, Change, MemberRole, Membership, Promotion};
+use prost::Message as _;
+
+use super::{
+    Member, MemberRegistry,
+    ids::{address, member_id},
+    levels::ClusterLevel,
+};
+use crate::config::features;
+
+/// The context of a Raft member. Fields are only ever added. Older servers drop unknown fields when
+/// they rewrite a record, so a new field needs a [feature level](features).
+#[derive(Clone, PartialEq, prost::Message)]
+struct Record {
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, repeated, tag = "3")]
+    peer_urls: Vec<String>,
+    /// Equal in all records. Joining servers cannot derive it from their flags.
+    #[prost(fixed64, tag = "4")]
+    cluster_id: u64,
+    /// Stored in all records, so that it survives the removal of any member.
+    #[prost(uint64, tag = "5")]
+    feature_level: u64,
+    #[prost(string, tag = "6")]
+    feature_version: String,
+    /// Requires [`features::CLIENT_URLS`].
+    #[prost(string, repeated, tag = "7")]
+    client_urls: Vec<String>,
+    /// Stored in all records, because version 0.1.0 drops it from those that it rewrites.
+    #[prost(string, tag = "8")]
+    downgrade_target: String,
+}
+
+impl MemberRegistry {
+    /// Decodes the members of `membership`.
+    pub(crate) fn read(&self, membership: &Membership) -> Vec<Member> {
+        membership
+            .members
+            .iter()
+            .filter_map(|member| self.decode_member(member, decode_record(member)))
+            .collect()
+    }
+
+    /// Derives a missing record from the flags. Returns `None` for a member that is leaving.
+    fn decode_member(&self, member: &kontiki::Member, record: Option<Record>) -> Option<Member> {
+        let promotion = match member.role {
+            MemberRole::Voter => None,
+            MemberRole::Learner { promotion } => Some(promotion),
+            _ => return None,
+        };
+        let is_recorded = record.is_some();
+        // A rebuild changes the Raft address but not the record.
+        let has_moved = |record: &Record| {
+            address(&record.peer_urls) != member.address && !member.address.is_empty()
+        };
+        let record = record.map(|record| match has_moved(&record) {
+            true => Record { peer_urls: vec![format!("http://{}", member.address)], ..record },
+            false => record,
+        });
+        let record = record.unwrap_or_else(|| {
+            let peer_urls = vec![format!("http://{}", member.address)];
+            let name = self.names.get(&*member.address).cloned().unwrap_or_default();
+            Record { id: member_id(&peer_urls, &self.token), name, peer_urls, ..Record::default() }
+        });
+        Some(Member {
+            id: record.id,
+            node: member.id,
+            name: record.name,
+            // The record may predate the switch to TLS.
+            peer_urls: record.peer_urls.iter().map(|url| self.with_peer_scheme(url)).collect(),
+            is_learner: promotion.is_some(),
+            waits: promotion == Some(Promotion::ByHand),
+            replaces: match promotion {
+                Some(Promotion::Replacing(old)) => Some(old),
+                _ => None,
+            },
+            is_recorded,
+            client_urls: record.client_urls,
+            cluster_level: ClusterLevel {
+                level: record.feature_level,
+                version: record.feature_version,
+            },
+            downgrade_target: record.downgrade_target,
+        })
+    }
+
+    fn with_peer_scheme(&self, url: &str) -> String {
+        let address = url.split_once("://").map_or(url, |(_, address)| address);
+        format!("{}://{address}", self.peer_scheme)
+    }
+
+    /// Encodes the record of `member`.
+    pub(crate) fn record(&self, member: &Member) -> Bytes {
+        let record = Record {
+            id: member.id,
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+            cluster_id: self.cluster_id(),
+            feature_level: member.cluster_level.level,
+            feature_version: member.cluster_level.version.clone(),
+            client_urls: member.client_urls.clone(),
+            downgrade_target: member.downgrade_target.clone(),
+        };
+        record.encode_to_vec().into()
+    }
+
+    /// Returns the changes that add the missing records.
+    pub(crate) fn unrecorded(&self, members: &[Member]) -> Vec<Change> {
+        members.iter().filter(|member| !member.is_recorded).map(|m| self.update(m)).collect()
+    }
+
+    /// Returns the change that writes the record of `member`.
+    pub(crate) fn update(&self, member: &Member) -> Change {
+        let address = address(&member.peer_urls);
+        Change::Update { id: member.node, address, context: self.record(member) }
+    }
+
+    /// Creates a member to add at Unix time `now`. Raft assigns its node ID later.
+    pub(crate) fn newcomer(&self, peer_urls: Vec<String>, now: Duration) -> Member {
+        // As in etcd, the time distinguishes it from earlier members with the same URLs.
+        let id = (now.as_secs()..)
+            .map(|seconds| member_id(&peer_urls, &seconds.to_string()))
+            .find(|id| *id != 0 && self.member(*id).is_none());
+        let cluster_level = self.inner().cluster_level.clone();
+        let downgrade_target = self.downgrade_target();
+        let id = id.unwrap_or_default();
+        Member { id, peer_urls, cluster_level, downgrade_target, ..Member::default() }
+    }
+
+    /// Returns the changes that record this server's name and URLs, and a new feature level.
+    pub(crate) fn unpublished(&self, members: &[Member]) -> Vec<Change> {
+        let inner = self.inner();
+        let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
+        let due = inner.levels.due(members.iter().map(|member| member.node));
+        let due = due.filter(|_| !is_held);
+        let has_urls = features::CLIENT_URLS <= due.unwrap_or(inner.levels.level());
+        let next = members.iter().map(|member| {
+            let mut next = member.clone();
+            if let Some(level) = due {
+                let version = env!("CARGO_PKG_VERSION").to_owned();
+                next.cluster_level = ClusterLevel { level, version };
+                // Avoids one more membership change per member.
+                if let Some(announced) = inner.announced.get(&member.id) {
+                    next.client_urls.clone_from(&announced.client_urls);
+                }
+            }
+            if member.node == inner.me.node {
+                let others = || members.iter().filter(|other| other.node != member.node);
+                if let Some(urls) = &inner.moved_to
+                    && !others().any(|other| other.peer_urls == *urls)
+                {
+                    next.peer_urls.clone_from(urls);
+                }
+                next.name.clone_from(&inner.own.name);
+                if has_urls {
+                    next.client_urls.clone_from(&inner.own.client_urls);
+                }
+            }
+            next
+        });
+        let next: Vec<Member> = next
+            .zip(members)
+            .filter(|(next, member)| next != *member)
+            .map(|(next, _)| next)
+            .collect();
+        drop(inner);
+        next.iter().map(|member| self.update(member)).collect()
+    }
+}
+
+fn decode_record(member: &kontiki::Member) -> Option<Record> {
+    Record::decode(&*member.context).ok().filter(|record| record.id != 0)
+}
+
+/// Returns the cluster ID in a member's record, if any.
+pub(super) fn recorded_cluster(member: &kontiki::Member) -> Option<u64> {
+    let record = Record::decode(&*member.context).ok();
+    record.map(|record| record.cluster_id).filter(|id| *id != 0)
+}
+
+/// Replaces the cluster ID in an encoded record, for a rebuild. The other fields of a missing
+/// record are still derived from the flags.
+pub(crate) fn of_cluster(context: &[u8], cluster_id: u64) -> Bytes {
+    let record = Record::decode(context).unwrap_or_default();
+    Record { cluster_id, ..record }.encode_to_vec().into()
+}

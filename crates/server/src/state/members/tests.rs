@@ -1,0 +1,281 @@
+//! Tests of the member registry.
+
+use std::time::Duration;
+
+use kontiki::{Change, Index, LevelStatement, MemberRole, Promotion, Term};
+
+use super::*;
+use crate::{state::alarms::Alarms, status::Failure};
+
+/// Wherever it is.
+const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
+
+/// A member says this, and answers whatever was asked before.
+fn say(registry: &MemberRegistry, id: u64, said: MemberInfo, level: u64) {
+    registry.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
+}
+
+fn member(name: &str) -> (String, Vec<String>) {
+    (name.to_owned(), vec![format!("http://{name}:2380")])
+}
+
+/// Every etcd that was ever started without flags has these two ids.
+#[test]
+fn the_default_member_has_the_ids_that_etcd_gives_it() {
+    let members = [("default".to_owned(), vec!["http://localhost:2380".to_owned()])];
+    let registry = MemberRegistry::new(&members, "etcd-cluster", "default", true);
+    assert_eq!(registry.ids(), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+}
+
+#[test]
+fn nodes_are_numbered_by_name_wherever_they_stand_in_the_flag() {
+    let there = MemberRegistry::new(&[member("b"), member("c"), member("a")], "t", "b", true);
+    let here = MemberRegistry::new(&[member("a"), member("b"), member("c")], "t", "b", true);
+    assert_eq!(there.members(), here.members());
+    assert_eq!(there.cluster_id(), here.cluster_id());
+    assert_eq!(there.me().node, NodeId(2));
+    assert_eq!(there.id_of(Some(NodeId(2))), there.me().id);
+    assert_eq!(there.id_of(None), 0);
+}
+
+#[test]
+fn another_token_makes_another_cluster() {
+    let one = MemberRegistry::new(&[member("a")], "one", "a", true);
+    let two = MemberRegistry::new(&[member("a")], "two", "a", true);
+    assert_ne!(one.cluster_id(), two.cluster_id());
+}
+
+fn founded() -> (MemberRegistry, Membership) {
+    let registry = MemberRegistry::new(&[member("a"), member("b")], "t", "a", true);
+    let membership = Membership::of_voters([(NodeId(1), "a:2380"), (NodeId(2), "b:2380")]);
+    (registry, membership)
+}
+
+/// What the flags say and what is derived from the membership are the same members.
+#[test]
+fn the_first_members_keep_their_ids_when_they_are_followed() {
+    let (registry, membership) = founded();
+    let (before, ids) = (registry.members(), registry.ids());
+    registry.follow(AT, &membership);
+    assert_eq!((registry.members(), registry.ids()), (before, ids));
+}
+
+/// Whoever asks a server that has just started can go on with what it answers.
+#[test]
+fn a_server_knows_where_clients_reach_it_before_the_log_does() {
+    let (registry, _) = founded();
+    let urls = vec!["http://a:2379".to_owned()];
+    registry.set_client_urls(urls.clone());
+    let shown: Vec<_> = registry.list().into_iter().map(|member| member.client_ur_ls).collect();
+    assert_eq!(shown, [urls, vec![]]);
+}
+
+/// Each member tells of its own alarms; this one's are what it knows itself.
+#[test]
+fn alarms_are_those_that_each_member_has_told_of() {
+    let (registry, _) = founded();
+    let (me, other) = (registry.me().id, registry.members()[1].id);
+    let corrupt = Alarms { corrupt: true, ..Alarms::default() };
+    for id in [me, other, 7] {
+        say(&registry, id, MemberInfo { alarms: corrupt, ..MemberInfo::default() }, 1);
+    }
+    let alarm = |member_id, alarm| pb::AlarmMember { member_id, alarm };
+    assert_eq!(registry.alarms(), [alarm(other, 2)], "what this one said is over");
+    assert!(registry.change_own_alarms(|alarms| alarms.no_space = true));
+    assert!(!registry.change_own_alarms(|alarms| alarms.no_space = true));
+    assert_eq!(registry.alarms(), [alarm(me, 1), alarm(other, 2)]);
+    registry.disarm(other, 1);
+    assert_eq!(registry.alarms().len(), 2, "another one");
+    registry.disarm(other, 2);
+    registry.disarm(me, 1);
+    assert_eq!(registry.alarms(), [alarm(me, 1)], "it is still true");
+}
+
+/// A server that joins knows neither the token nor who the first members were.
+#[test]
+fn records_tell_a_newcomer_who_everyone_is() {
+    let (registry, mut membership) = founded();
+    for change in registry.unrecorded(&registry.members()) {
+        let Change::Update { id, context, .. } = change else { panic!("{change:?}") };
+        let member = membership.members.iter_mut().find(|member| member.id == id);
+        member.unwrap().context = context;
+    }
+    registry.follow(AT, &membership);
+    assert!(registry.unrecorded(&registry.members()).is_empty());
+    let newcomer = MemberRegistry::new(&[member("z")], "another token", "z", false);
+    newcomer.set_node(NodeId(3));
+    newcomer.follow(AT, &membership);
+    assert_eq!(newcomer.members(), registry.members());
+    assert_eq!(newcomer.cluster_id(), registry.cluster_id());
+    assert!(!newcomer.is_removed(), "it is not known yet");
+}
+
+/// Its log begins with the members of the cluster that it was made of.
+#[test]
+fn a_cluster_that_was_rebuilt_has_its_new_id_for_ever() {
+    const NEW: u64 = 77;
+    let (registry, old) = founded();
+    let mut recorded = old.clone();
+    change(&mut recorded, registry.unrecorded(&registry.members()));
+    let old_id = registry.cluster_id();
+    for old in [old, recorded] {
+        let mut rebuilt = old.clone();
+        rebuilt.members.truncate(1);
+        rebuilt.members[0].context = of_cluster(&rebuilt.members[0].context, NEW);
+        let (restarted, _) = founded();
+        restarted.recall(NodeId(1), &old);
+        let me = restarted.me();
+        assert_eq!(restarted.cluster_id(), old_id);
+        restarted.follow(AT, &old);
+        restarted.know_rebuilt(NEW, &rebuilt);
+        for membership in [&old, &rebuilt] {
+            restarted.follow(AT, membership);
+            assert_eq!(restarted.ids(), (NEW, me.id));
+        }
+        // Whoever joins is told by the records of the others.
+        let changes = restarted.unpublished(&restarted.read(&rebuilt));
+        change(&mut rebuilt, changes);
+        let newcomer = MemberRegistry::new(&[member("z")], "t", "z", false);
+        newcomer.know_rebuilt(NEW, &rebuilt);
+        newcomer.follow(AT, &old);
+        assert_eq!(newcomer.cluster_id(), NEW);
+    }
+}
+
+#[test]
+fn whoever_is_missing_from_a_later_membership_was_removed() {
+    let (registry, membership) = founded();
+    registry.follow(AT, &membership);
+    let mut later = membership;
+    later.members.remove(0);
+    registry.follow(AT, &later);
+    assert!(registry.is_removed());
+    assert_eq!(registry.me().name, "a", "it still knows who it was");
+    let restarted = MemberRegistry::new(&[member("z")], "t", "z", false);
+    restarted.follow(AT, &later);
+    assert!(!restarted.is_removed(), "it does not know who it is");
+    restarted.set_node(NodeId(1));
+    assert!(restarted.is_removed());
+}
+
+/// Until the joint membership is left its quorum needs both halves: a server that stopped
+/// when it read that it is to go could take the quorum with it.
+#[test]
+fn whoever_is_leaving_is_not_removed_yet() {
+    let (registry, membership) = founded();
+    registry.follow(AT, &membership);
+    let mut joint = membership;
+    joint.outgoing = vec![NodeId(1), NodeId(2)];
+    joint.members[0].role = MemberRole::Leaving;
+    registry.follow(AT, &joint);
+    assert!(!registry.is_removed());
+    assert_eq!(registry.members().len(), 1, "clients see where it goes");
+    registry.set_node(NodeId(1));
+    assert!(!registry.is_removed(), "nor after a restart");
+    joint.outgoing.clear();
+    joint.members.remove(0);
+    registry.follow(AT, &joint);
+    assert!(registry.is_removed());
+}
+
+/// What is only in the log may be cut from it.
+#[test]
+fn a_removal_that_is_not_committed_removes_nobody() {
+    let (registry, membership) = founded();
+    let mut later = membership.clone();
+    later.members.remove(0);
+    registry.expect(&later);
+    registry.set_node(NodeId(1));
+    assert!(!registry.is_removed());
+    registry.follow(AT, &membership);
+    assert_eq!(registry.members().len(), 2);
+    registry.expect(&later);
+    assert_eq!(registry.members().len(), 2, "what stands is known by now");
+    assert!(!registry.is_removed());
+}
+
+/// A damaged log may end where this server was a learner still.
+#[test]
+fn a_server_refuses_nobody_as_a_learner_before_that_is_certain() {
+    let (registry, mut membership) = founded();
+    membership.members[0].role = MemberRole::Learner { promotion: Promotion::ByHand };
+    registry.expect(&membership);
+    assert!(!registry.is_learner());
+    registry.follow(AT, &membership);
+    assert!(registry.is_learner());
+}
+
+#[test]
+fn a_member_is_called_what_it_says_until_the_log_knows() {
+    let (registry, mut membership) = founded();
+    let newcomer = registry.newcomer(vec!["http://c:2380".to_owned()], Duration::ZERO);
+    let mut third = membership.members[0].clone();
+    (third.id, third.address) = (NodeId(3), address(&newcomer.peer_urls));
+    third.context = registry.record(&newcomer);
+    membership.members.push(third);
+    registry.follow(AT, &membership);
+    assert_eq!(registry.name_of(NodeId(3)), NodeId(3).to_string());
+    let client_urls = vec!["http://c:2379".to_owned()];
+    say(
+        &registry,
+        newcomer.id,
+        MemberInfo { name: "c".to_owned(), client_urls, ..MemberInfo::default() },
+        1,
+    );
+    assert_eq!(registry.name_of(NodeId(3)), "c");
+    let shown = registry.shown(&registry.read(&membership)).pop().unwrap();
+    assert_eq!((shown.name.as_str(), shown.client_ur_ls.len()), ("c", 1));
+}
+
+fn change(membership: &mut Membership, changes: Vec<Change>) {
+    for change in changes {
+        let Change::Update { id, address, context } = change else { panic!("{change:?}") };
+        let member = membership.members.iter_mut().find(|member| member.id == id).unwrap();
+        (member.address, member.context) = (address, context);
+    }
+}
+
+/// One that is down is still found by whoever asks for the members, and by a server that has
+/// never heard it.
+#[test]
+fn the_log_has_the_client_urls_once_all_members_know_that() {
+    let (registry, mut membership) = founded();
+    registry.follow(AT, &membership);
+    let urls = |name: &str| vec![format!("http://{name}:2379")];
+    let heard = |name: &str| MemberInfo { client_urls: urls(name), ..MemberInfo::default() };
+    registry.set_client_urls(urls("a"));
+    let [a, b] = registry.members().try_into().unwrap();
+    say(&registry, a.id, heard("a"), 2);
+    say(&registry, b.id, heard("b"), 1);
+    assert!(registry.unpublished(&registry.read(&membership)).is_empty());
+    let Failure(refused) = registry.require(features::CLIENT_URLS).unwrap_err();
+    let text = "etcdserver: not capable: it needs feature level 2, and the cluster has 1 until \
+                all members are upgraded: b knows 1";
+    assert_eq!(refused.message(), text);
+
+    say(&registry, b.id, heard("b"), 2);
+    let changes = registry.unpublished(&registry.read(&membership));
+    change(&mut membership, changes);
+    let other = MemberRegistry::new(&[member("a"), member("b")], "t", "b", true);
+    other.set_client_urls(urls("b"));
+    other.follow(AT, &membership);
+    assert!(other.require(features::CLIENT_URLS).is_ok());
+    let shown: Vec<_> = other.list().into_iter().map(|member| member.client_ur_ls).collect();
+    assert_eq!(shown, [urls("a"), urls("b")]);
+    assert!(other.unpublished(&other.read(&membership)).is_empty());
+}
+
+/// An older program, or one that is told to stay at a lower level.
+#[test]
+fn a_server_that_the_cluster_has_outgrown_says_what_to_start() {
+    let (registry, mut membership) = founded();
+    registry.limit_level(1);
+    registry.follow(AT, &membership);
+    assert_eq!(registry.outgrown(), None);
+    let cluster_level = ClusterLevel { level: 2, version: "7.8.9".to_owned() };
+    let raised = Member { cluster_level, ..registry.members().remove(1) };
+    change(&mut membership, vec![registry.update(&raised)]);
+    registry.follow(AT, &membership);
+    let outgrown = registry.outgrown().unwrap().to_string();
+    assert!(outgrown.contains("Start kontiki 7.8.9 or a newer one"), "{outgrown}");
+}
