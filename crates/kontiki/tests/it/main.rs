@@ -11,6 +11,7 @@ mod diverged;
 mod exactly_once;
 mod examples;
 mod faults;
+mod lease_reads;
 mod lifecycle;
 mod members;
 mod node;

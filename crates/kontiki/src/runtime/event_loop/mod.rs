@@ -243,13 +243,19 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Handles the queued inputs, polls the node once, and executes its actions.
     fn turn(&mut self) {
+        // Count the inputs before reading the clock, so that none is newer than its timestamp.
+        // This thread may stall in between. A read would then be checked against an expired lease,
+        // and a heartbeat would start leader stickiness earlier than the leader's lease assumes.
+        let Sources { internal, outlet, requests, .. } = &self.sources;
+        let (internal, notices, requests) = (internal.len(), outlet.notices.len(), requests.len());
+        let (control, append) = (outlet.control.len(), outlet.append.len());
         let now = self.clock.now();
         self.meters.on_turn(now);
-        self.drain(now, |sources| sources.internal.try_recv().ok(), Self::on_internal);
-        self.drain(now, |sources| sources.outlet.notices.try_recv().ok(), Self::on_notice);
-        self.drain(now, |sources| sources.outlet.control.try_recv().ok(), Self::on_message);
-        self.drain(now, |sources| sources.outlet.append.try_recv().ok(), Self::on_message);
-        self.drain(now, |sources| sources.requests.try_recv().ok(), Self::on_request);
+        self.drain(now, internal, |from| from.internal.try_recv().ok(), Self::on_internal);
+        self.drain(now, notices, |from| from.outlet.notices.try_recv().ok(), Self::on_notice);
+        self.drain(now, control, |from| from.outlet.control.try_recv().ok(), Self::on_message);
+        self.drain(now, append, |from| from.outlet.append.try_recv().ok(), Self::on_message);
+        self.drain(now, requests, |from| from.requests.try_recv().ok(), Self::on_request);
 
         let mut actions = std::mem::take(&mut self.actions);
         self.node.poll(now, &mut actions);
@@ -264,14 +270,15 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
-    /// Drains one queue without waiting.
+    /// Handles up to `count` inputs from one queue without waiting.
     fn drain<T>(
         &mut self,
         now: Timestamp,
+        count: usize,
         next: impl Fn(&mut Sources<S>) -> Option<T>,
         take: impl Fn(&mut Self, Timestamp, T),
     ) {
-        for _ in 0..TURN_MAX {
+        for _ in 0..count.min(TURN_MAX) {
             let Some(item) = next(&mut self.sources) else { return };
             take(self, now, item);
         }
