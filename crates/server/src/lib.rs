@@ -58,6 +58,7 @@ pub use config::{
     options::{AutoCompaction, JwtOptions, ServerOptions},
 };
 pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError};
+pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
 pub use proto::API_VERSION;
 pub use server::{
