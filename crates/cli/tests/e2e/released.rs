@@ -2,6 +2,7 @@
 //! the other while clients write.
 
 mod auth_leases;
+mod founding;
 mod rolling;
 
 use std::{
@@ -200,8 +201,6 @@ fn the_feature_level_rises_with_the_last_server_and_there_is_no_way_back() {
             servers.until_ready(index).await;
         }
         until_level(&servers, 2).await;
-        let refused = ask(&servers.endpoint(0), &["downgrade", "validate", "3.5"]);
-        assert!(refused.contains("there is no way back"), "{refused}");
 
         // What needs the level: the log has where clients reach a server that is down.
         servers.kill(2);

@@ -174,6 +174,18 @@ pub(crate) async fn change_all(
     service: &Service,
     plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
 ) -> Result<Vec<Member>, Failure> {
+    if service.registry.is_founding() {
+        // The first records must include the initial feature level.
+        service.wait_for_founders().await?;
+        commit_plan(service, |members| Ok(service.registry.unpublished(members))).await?;
+    }
+    commit_plan(service, plan).await
+}
+
+async fn commit_plan(
+    service: &Service,
+    plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
+) -> Result<Vec<Member>, Failure> {
     let began = service.env.now();
     loop {
         // The barrier makes all previously committed changes visible.

@@ -37,7 +37,9 @@ pub(crate) async fn downgrade(
         if members.iter().any(|member| !member.downgrade_target.is_empty()) {
             return Err(Refusal::DowngradeInProgress.into());
         }
-        let (level, _) = service.registry.levels();
+        // The records may hold a higher level that is not applied yet.
+        let recorded = members.iter().map(|member| member.cluster_level.level);
+        let level = recorded.fold(service.registry.levels().0, u64::max);
         if features::PREVIOUS_LEVEL < level {
             return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
         }

@@ -15,8 +15,12 @@
 /// What this version knows.
 pub(crate) const LEVEL: u64 = 4;
 
-/// What the version before this one knows.
-pub(crate) const PREVIOUS_LEVEL: u64 = 1;
+/// The highest level that the previous release supports.
+pub(crate) const PREVIOUS_LEVEL: u64 = 3;
+
+/// The level that a quorum may give a new cluster while a founder has not reported. All services
+/// work at this level, and the missing founder may still run the previous release.
+pub(crate) const FOUNDING_LEVEL: u64 = PREVIOUS_LEVEL;
 
 /// The records of the members have their client URLs.
 pub(crate) const CLIENT_URLS: u64 = 2;

@@ -122,6 +122,7 @@ impl StateMachine for KvMachine {
         restored.map_err(restore_failed)?;
         self.leases.reload(&self.store);
         self.signals.restored.notify_one();
+        self.registry.on_snapshot_restored();
         Ok(())
     }
 

@@ -5,6 +5,7 @@ mod apply;
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod command;
+mod founding;
 pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;

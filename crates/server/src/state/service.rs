@@ -160,6 +160,10 @@ impl Service {
     /// Fails unless the cluster is at a feature level. Waits briefly, because members that have just
     /// started need a moment to announce their levels.
     pub(crate) async fn wait_for_level(&self, level: u64) -> Result<(), Failure> {
+        if self.registry.has_level(level) {
+            return Ok(());
+        }
+        self.wait_for_founders().await?;
         let deadline = self.env.now() + 2 * self.settings.timing.election_timeout;
         loop {
             match self.registry.require(level) {

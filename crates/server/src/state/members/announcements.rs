@@ -22,6 +22,7 @@ impl MemberRegistry {
         let mut inner = self.inner_mut();
         let node = inner.members.iter().find(|member| member.id == id).map(|member| member.node);
         inner.levels.hear(at.index, node.unwrap_or_default(), level);
+        inner.founding.on_report(level.level);
         if node.is_some() {
             inner.announced.insert(id, info);
         }

@@ -25,7 +25,9 @@ impl MemberRegistry {
 
     /// Caps the feature level that this server supports.
     pub(crate) fn limit_level(&self, level_max: u64) {
-        self.inner_mut().levels = FeatureLevels::new(features::LEVEL.min(level_max));
+        let mut inner = self.inner_mut();
+        inner.founding.on_report(level_max);
+        inner.levels = FeatureLevels::new(features::LEVEL.min(level_max));
     }
 
     /// Returns the cluster's level and the level that each member has reported.
@@ -33,6 +35,11 @@ impl MemberRegistry {
         let inner = self.inner();
         let known = inner.members.iter().map(|m| (m.clone(), inner.levels.known_by(m.node)));
         (inner.levels.level(), known.collect())
+    }
+
+    /// Whether the cluster has reached a feature level.
+    pub(crate) fn has_level(&self, level: u64) -> bool {
+        level <= self.inner().levels.level()
     }
 
     /// Fails if the cluster has not reached `level`. The error names the lagging members.

@@ -3,6 +3,7 @@
 //! It combines the durable [`records`] in the membership with the members' [`announcements`].
 
 mod announcements;
+mod founding;
 mod ids;
 mod levels;
 mod records;
@@ -18,10 +19,12 @@ use kontiki::{EntryId, FeatureLevels, Membership, NodeId};
 
 pub(crate) use self::{
     announcements::{MemberInfo, MemberInfo as Heard},
+    founding::FounderReports,
     ids::{address, canonical, hash_of},
     records::of_cluster,
 };
 use self::{
+    founding::Founding,
     ids::{cluster_id, member_id, without_tls},
     levels::ClusterLevel,
     records::recorded_cluster,
@@ -82,6 +85,7 @@ struct Inner {
     /// The latest announcement by member ID. Not durable: a starting server queries its peers.
     announced: BTreeMap<u64, MemberInfo>,
     levels: FeatureLevels,
+    founding: Founding,
     /// The highest level in any record.
     cluster_level: ClusterLevel,
 }
@@ -126,6 +130,7 @@ impl MemberRegistry {
                 applied: None,
                 announced: BTreeMap::new(),
                 levels: FeatureLevels::new(features::LEVEL),
+                founding: Founding::new(),
                 cluster_level: ClusterLevel::default(),
             }),
         }
@@ -238,7 +243,8 @@ impl MemberRegistry {
     pub(crate) fn follow(&self, at: EntryId, membership: &Membership) {
         self.set_members_if(membership, |_| true);
         let mut inner = self.inner_mut();
-        let Inner { members, levels, cluster_level, .. } = &mut *inner;
+        let Inner { members, levels, cluster_level, founding, .. } = &mut *inner;
+        founding.on_membership(members);
         levels.follow(at.index, members.iter().map(|member| member.node), cluster_level.level);
         inner.is_removed = membership.has_removed(inner.me.node);
         inner.applied = Some(membership.clone());

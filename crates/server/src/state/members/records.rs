@@ -142,7 +142,7 @@ impl MemberRegistry {
         let inner = self.inner();
         let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
         let due = inner.levels.due(members.iter().map(|member| member.node));
-        let due = due.filter(|_| !is_held);
+        let due = due.or_else(|| inner.founding_level(members)).filter(|_| !is_held);
         let has_urls = features::CLIENT_URLS <= due.unwrap_or(inner.levels.level());
         let next = members.iter().map(|member| {
             let mut next = member.clone();
@@ -150,7 +150,7 @@ impl MemberRegistry {
                 let version = env!("CARGO_PKG_VERSION").to_owned();
                 next.cluster_level = ClusterLevel { level, version };
                 // Avoids one more membership change per member.
-                if let Some(announced) = inner.announced.get(&member.id) {
+                if let Some(announced) = inner.announced.get(&member.id).filter(|_| has_urls) {
                     next.client_urls.clone_from(&announced.client_urls);
                 }
             }

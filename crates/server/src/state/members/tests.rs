@@ -8,14 +8,14 @@ use super::*;
 use crate::{state::alarms::Alarms, status::Failure};
 
 /// Wherever it is.
-const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
+pub(super) const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
 
 /// A member says this, and answers whatever was asked before.
-fn say(registry: &MemberRegistry, id: u64, said: MemberInfo, level: u64) {
+pub(super) fn say(registry: &MemberRegistry, id: u64, said: MemberInfo, level: u64) {
     registry.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
 }
 
-fn member(name: &str) -> (String, Vec<String>) {
+pub(super) fn member(name: &str) -> (String, Vec<String>) {
     (name.to_owned(), vec![format!("http://{name}:2380")])
 }
 
@@ -227,7 +227,7 @@ fn a_member_is_called_what_it_says_until_the_log_knows() {
     assert_eq!((shown.name.as_str(), shown.client_ur_ls.len()), ("c", 1));
 }
 
-fn change(membership: &mut Membership, changes: Vec<Change>) {
+pub(super) fn change(membership: &mut Membership, changes: Vec<Change>) {
     for change in changes {
         let Change::Update { id, address, context } = change else { panic!("{change:?}") };
         let member = membership.members.iter_mut().find(|member| member.id == id).unwrap();
@@ -240,6 +240,7 @@ fn change(membership: &mut Membership, changes: Vec<Change>) {
 #[test]
 fn the_log_has_the_client_urls_once_all_members_know_that() {
     let (registry, mut membership) = founded();
+    change(&mut membership, registry.unrecorded(&registry.members()));
     registry.follow(AT, &membership);
     let urls = |name: &str| vec![format!("http://{name}:2379")];
     let heard = |name: &str| MemberInfo { client_urls: urls(name), ..MemberInfo::default() };
