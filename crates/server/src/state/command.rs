@@ -22,7 +22,7 @@ use crate::{
     state::{
         auth::{AuthChange, Guard},
         leases::LeaseDeadline,
-        members::{Heard, MemberRegistry},
+        members::{MemberInfo, MemberRegistry},
     },
 };
 
@@ -119,7 +119,7 @@ fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
 pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<u8> {
     let kind = if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE };
     let level = registry.level_statement(is_question);
-    let Heard { name, client_urls, alarms } = registry.own();
+    let MemberInfo { name, client_urls, alarms } = registry.own();
     let announced = Announcement {
         id: registry.me().id,
         name,

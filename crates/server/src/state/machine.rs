@@ -26,7 +26,7 @@ use crate::{
         auth::{AuthStore, Guard, Tokens},
         command::{Announcement, LogCommand},
         leases::LeaseClock,
-        members::{Heard, MemberRegistry},
+        members::{MemberInfo, MemberRegistry},
         readiness::Readiness,
     },
     storage::{repair, reserve::Reserve},
@@ -227,7 +227,7 @@ impl KvMachine {
         let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
         let Announcement { id, name, client_urls, .. } = said;
         let alarms = Alarms::from_numbers(&said.alarms);
-        self.registry.hear(at, id, Heard { name, client_urls, alarms }, level);
+        self.registry.hear(at, id, MemberInfo { name, client_urls, alarms }, level);
         self.note_levels();
     }
 

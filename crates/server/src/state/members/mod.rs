@@ -18,7 +18,7 @@ use std::{
 use kontiki::{EntryId, FeatureLevels, Membership, NodeId};
 
 pub(crate) use self::{
-    announcements::{MemberInfo, MemberInfo as Heard},
+    announcements::MemberInfo,
     founding::FounderReports,
     ids::{address, canonical, hash_of},
     records::of_cluster,
