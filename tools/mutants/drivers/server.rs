@@ -1,7 +1,7 @@
-//! Runs the server simulation. Built as an example of the mutated `kontiki-server`.
+//! Runs the server simulation. Built as an example of the mutated `kontiki-sim`.
 
 pub mod driver;
 
 fn main() -> std::process::ExitCode {
-    driver::run(kontiki_server::simulation::run)
+    driver::run(kontiki_sim::server::run)
 }

@@ -111,18 +111,18 @@ impl Test {
     }
 }
 
-/// The random simulation of one crate.
+/// A random simulation.
 #[derive(Debug)]
 pub struct Simulator(PathBuf);
 
 impl Simulator {
-    /// Builds the crate's driver.
+    /// Builds the driver `name`.
     ///
     /// # Errors
     ///
     /// If it does not compile.
-    pub fn build(workspace: &Workspace, krate: &str) -> Result<Self> {
-        workspace.build_driver(krate).map(Self)
+    pub fn build(workspace: &Workspace, name: &str) -> Result<Self> {
+        workspace.build_driver(name).map(Self)
     }
 
     /// Returns the first seed in `1..=seeds` that detects `mutant`, with its failure.

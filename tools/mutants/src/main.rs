@@ -146,8 +146,8 @@ fn run_simulations(
             by_simulator.entry(mutant.simulator()).or_default().push(outcome);
         }
     }
-    for (krate, pending) in by_simulator {
-        let simulator = Simulator::build(workspace, krate)?;
+    for (name, pending) in by_simulator {
+        let simulator = Simulator::build(workspace, name)?;
         for_each_parallel(pending, |outcome| match simulate(&simulator, outcome.mutant, options) {
             Ok(failure) => outcome.simulation = failure,
             Err(error) => outcome.error = Some(error.to_string()),

@@ -23,7 +23,7 @@ pub const COPIED: [&str; 5] = ["crates", "docs", "examples", "tools", "README.md
 /// by its path within the workspace, so this prefix keeps mutated and original artifacts apart.
 const PREFIX: &str = "mutated";
 
-/// The example that is added to each crate with a simulation: the crate and its `main`.
+/// The name and `main` of each simulation. They are added to `kontiki-sim` as examples.
 const DRIVERS: [(&str, &str); 2] =
     [("sim", include_str!("../drivers/sim.rs")), ("server", include_str!("../drivers/server.rs"))];
 
@@ -79,8 +79,8 @@ impl Workspace {
             }
         }
         files.extend(mutated.into_iter().map(|(path, text)| (path, text.into_bytes())));
-        for (krate, main) in DRIVERS {
-            let example = PathBuf::from(format!("crates/{krate}/examples/mutants_{krate}"));
+        for (name, main) in DRIVERS {
+            let example = PathBuf::from(format!("crates/sim/examples/mutants_{name}"));
             files.insert(example.join("main.rs"), main.into());
             files.insert(example.join("driver.rs"), include_str!("driver.rs").into());
         }
@@ -115,16 +115,19 @@ impl Workspace {
 
     /// Builds the unit and integration tests of a crate.
     pub(crate) fn build_tests(&self, krate: &str) -> Result<Vec<PathBuf>> {
-        // Also builds the examples, which some tests run.
-        let built = self.cargo(krate, &["test", "--no-run"])?;
+        let mut arguments = vec!["test", "--no-run"];
+        // The library's tests also need its examples.
+        arguments.extend((krate != "kontiki").then_some("--tests"));
+        let built = self.cargo(krate, &arguments)?;
         let tests = built.iter().filter(|artifact| artifact["profile"]["test"] == true);
         Ok(tests.filter_map(executable).collect())
     }
 
-    /// Builds the program that runs a crate's simulation.
-    pub(crate) fn build_driver(&self, krate: &str) -> Result<PathBuf> {
-        let example = format!("mutants_{krate}");
-        let built = self.cargo(krate, &["build", "--all-features", "--example", &example])?;
+    /// Builds the program that runs the simulation `name`.
+    pub(crate) fn build_driver(&self, name: &str) -> Result<PathBuf> {
+        let example = format!("mutants_{name}");
+        let features = if name == "server" { "--features=server" } else { "--features=" };
+        let built = self.cargo("sim", &["build", features, "--example", &example])?;
         built
             .iter()
             .find_map(executable)

@@ -51,7 +51,7 @@ impl Mutant {
         }
     }
 
-    /// The crate whose simulation is run against this mutant.
+    /// The simulation that is run against this mutant.
     #[must_use]
     pub fn simulator(&self) -> &'static str {
         if self.krate == "server" { "server" } else { "sim" }

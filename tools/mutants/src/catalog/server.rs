@@ -2,4 +2,8 @@
 
 use super::Mutant;
 
-pub(super) const MUTANTS: &[Mutant] = &[];
+pub(super) const MUTANTS: &[Mutant] = &[Mutant {
+    name: "wait for all founders before enabling leases and logins (regression)",
+    krate: "server",
+    patches: &[("Inner::is_founding", "self.founding.is_observed", "false")],
+}];
