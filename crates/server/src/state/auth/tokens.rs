@@ -96,7 +96,7 @@ impl SimpleTokens {
         unix_time: Duration,
         now: Duration,
     ) -> Option<String> {
-        let mut parts = token.split('.');
+        let mut parts = token.splitn(3, '.');
         let (user, issued, signature) = (parts.next()?, parts.next()?, parts.next()?);
         let user = text(&unhex(user)?);
         let issued = u64::from_str_radix(issued, 16).ok()?;
@@ -167,7 +167,9 @@ mod tests {
         assert!(!is_good(&token, 86_400), "never used");
         assert!(is_good(&token, 0));
         assert!(tokens.read(&state("b"), &token, at(0), at(0)).is_none(), "another password");
-        for wrong in ["", ".", "616e6e.1.00", &token[1..], &format!("{token}0")] {
+        for wrong in
+            ["", ".", "616e6e.1.00", &token[1..], &format!("{token}0"), &format!("{token}.x")]
+        {
             assert!(!is_good(wrong, 0), "{wrong:?}");
         }
         for now in [299, 598, 897] {
