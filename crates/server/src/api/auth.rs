@@ -45,6 +45,7 @@ pub(super) async fn change(
         if (table.users != state.table.users) || (table.roles != state.table.roles) {
             table.revision += 1;
         }
+        table.pin_password_revisions(&state.table);
         let command = if state.has_records || service.registry.has_level(features::AUTH_RECORDS) {
             command::auth_change(&AuthChange::new(&state, &table))
         } else {

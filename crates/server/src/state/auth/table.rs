@@ -76,8 +76,17 @@ impl AuthTable {
         self.passwords.insert(name.to_owned(), self.public_revision() + 1);
     }
 
+    /// The public revision at which a user's password was set. Backups do not record it, so assume the
+    /// latest possible one: a restore must not revive tokens for an earlier password.
     pub(crate) fn password_revision(&self, name: &str) -> u64 {
-        self.passwords.get(name).copied().unwrap_or_default()
+        self.passwords.get(name).copied().unwrap_or(self.public_revision())
+    }
+
+    /// Records the revisions that `previous` assumed, so that they do not advance with this change.
+    pub(crate) fn pin_password_revisions(&mut self, previous: &Self) {
+        for user in &self.users {
+            self.passwords.entry(text(&user.name)).or_insert(previous.public_revision());
+        }
     }
 
     pub(crate) fn user(&mut self, name: &str) -> Result<&mut User, Refusal> {
@@ -160,25 +169,34 @@ impl AuthTable {
     }
 
     /// Reads one pair from one of etcd's auth buckets.
-    ///
-    /// The buckets do not say when a password was set. Assume the latest possible revision, so that
-    /// a restore does not revive a token that a password change had invalidated.
+    /// Members of one cluster may be restored by different versions, so the result must not change.
     pub(crate) fn read(&mut self, bucket: &str, key: &[u8], value: &[u8]) -> io::Result<()> {
         match (bucket, key) {
-            ("authUsers", _) => {
-                let user = User::decode(value)?;
-                self.passwords.insert(text(&user.name), self.public_revision());
-                self.users.push(user);
-            }
+            ("authUsers", _) => self.users.push(User::decode(value)?),
             ("authRoles", _) => self.roles.push(Role::decode(value)?),
             (_, b"authEnabled") => self.is_enabled = value == [1],
             (_, b"authRevision") => {
                 let revision = value.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
                 self.revision = revision.saturating_sub(1);
-                self.passwords.values_mut().for_each(|set_at| *set_at = revision);
             }
             _ => {}
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_table_has_the_released_encoding_and_stable_password_revisions() {
+        let mut restored = AuthTable::default();
+        restored.read("auth", b"authRevision", &8_u64.to_be_bytes()).unwrap();
+        restored.read("authUsers", b"a", b"\x0a\x01a").unwrap();
+        assert_eq!(restored.encode_to_vec(), b"\x10\x07\x1a\x03\x0a\x01a");
+        let mut changed = AuthTable { revision: 8, ..restored.clone() };
+        changed.pin_password_revisions(&restored);
+        assert_eq!([restored, changed].map(|table| table.password_revision("a")), [8, 8]);
     }
 }
