@@ -63,6 +63,9 @@ struct State {
     is_running: bool,
     /// An outage has occurred since the last check for expired leases.
     needs_grace: bool,
+    /// No new grace period starts before this lease time. Otherwise a series of slow commits could
+    /// keep abandoned leases alive forever.
+    next_grace: Duration,
     applied: Index,
     /// When the log was last seen fully applied, or advancing.
     progressed_at: Duration,
@@ -127,8 +130,14 @@ impl LeaseClock {
     pub(crate) fn expired(&self, is_leader: bool) -> Option<LeaseCommand> {
         let (mut state, now) = self.lock();
         let is_sampled = self.env.now().saturating_sub(state.sampled_at) <= self.outage_after;
-        let is_available = !mem::take(&mut state.needs_grace) && state.is_running && is_sampled;
-        state.expiry.look(now, is_leader && is_available, self.outage_after)
+        if is_leader && !(state.is_running && is_sampled) {
+            return None;
+        }
+        let starts_grace = mem::take(&mut state.needs_grace) && state.next_grace <= now;
+        if starts_grace {
+            state.next_grace = now + 3 * self.outage_after;
+        }
+        state.expiry.look(now, is_leader && !starts_grace, self.outage_after)
     }
 
     pub(crate) fn on_applied(&self, store: &Store, command: &LeaseCommand) {

@@ -74,3 +74,29 @@ fn a_restarted_follower_reports_the_remaining_time() {
         assert!((1..=56).contains(&reported), "{reported} s");
     });
 }
+
+#[test]
+fn an_abandoned_lease_expires_while_every_commit_is_slow() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        let disks: Option<Vec<_>> =
+            (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
+        let Some(disks) = disks else { return };
+        start(&mut servers, &[]).await;
+        let leader = servers.leader().await;
+        let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
+        let api = Api::at(&servers, leader);
+        api.grant(1, 2).await;
+        until("the expiry", async || {
+            followers.iter().for_each(|disk| disk.stall());
+            let stall = async {
+                pause(Duration::from_millis(800)).await;
+                followers.iter().for_each(|disk| disk.mend());
+            };
+            tokio::join!(api.put("k", "x"), stall).0.ok()?;
+            (api.time_to_live(1).await == Ok(-1)).then_some(())
+        })
+        .await;
+    });
+}
