@@ -86,8 +86,33 @@ fn a_request_cancelled_during_its_write_leaves_the_queue() {
         let abandoned = tokio::spawn(stale.clone().lock(2));
         wait_for_queue(&api, 2).await;
         abandoned.abort();
+        abandoned.await.unwrap_err();
         stale.count("job/", true).await.unwrap();
         links.mend();
         wait_for_queue(&api, 1).await;
+    });
+}
+
+#[test]
+fn a_delayed_attempt_does_not_evict_its_retry() {
+    let _shared = shared();
+    run(async {
+        let (servers, links) = proxied_cluster(&[]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));
+        api.grant(1, 600).await;
+        api.grant(2, 600).await;
+        stale.clone().lock(1).await.unwrap();
+        links.cut(follower, leader);
+        let abandoned = tokio::spawn(stale.clone().lock(2));
+        let retry = tokio::spawn(api.clone().lock(2));
+        wait_for_queue(&api, 2).await;
+        abandoned.abort();
+        abandoned.await.unwrap_err();
+        stale.count("job/", true).await.unwrap();
+        heal(&servers, &links, follower).await;
+        api.unlock(1).await.unwrap();
+        assert_eq!(retry.await.unwrap(), Ok(()));
     });
 }

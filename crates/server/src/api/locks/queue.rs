@@ -45,7 +45,7 @@ struct Waiter {
     name: Bytes,
     /// The key as this attempt wrote it.
     entry: KeyValue,
-    is_granted: bool,
+    keeps_key: bool,
 }
 
 /// Joins the queue of `name` and returns the key once it is first. Without a `value`, an existing
@@ -64,10 +64,15 @@ pub(super) async fn acquire(
     // In its own task, so that the key is also removed if the client cancels during the write.
     let (sender, enqueued) = oneshot::channel();
     let enqueue = enqueue(Arc::clone(service), Arc::clone(permit), name.clone(), lease, value);
-    service.env.spawn(Box::pin(async move { drop(sender.send(enqueue.await)) }));
+    service.env.spawn(Box::pin(async move {
+        if let Err(Ok(mut abandoned)) = sender.send(enqueue.await) {
+            // If the key existed, this write may have been overtaken by a retry that is still waiting.
+            abandoned.keeps_key = abandoned.entry.create_revision != abandoned.entry.mod_revision;
+        }
+    }));
     let mut waiter = enqueued.await.map_err(|_| Refusal::Stopped)??;
     waiter.wait_for_turn(permit).await?;
-    waiter.is_granted = true;
+    waiter.keeps_key = true;
     Ok(waiter.entry.clone())
 }
 
@@ -102,7 +107,7 @@ async fn enqueue(
         unreachable!("both branches end with a range")
     };
     let entry = KeyValue { lease, ..range.kvs.pop().expect("the transaction has written the key") };
-    Ok(Waiter { service, name, entry, is_granted: false })
+    Ok(Waiter { service, name, entry, keeps_key: false })
 }
 
 impl Waiter {
@@ -151,7 +156,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if !self.is_granted {
+        if !self.keeps_key {
             self.service.env.spawn(Box::pin(clean_up(Arc::clone(&self.service), self.cleanup())));
         }
     }
