@@ -192,3 +192,31 @@ fn auth_requests_obey_the_size_limit() {
         );
     });
 }
+
+#[test]
+fn a_lease_with_a_foreign_key_cannot_be_used() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&[]).await;
+        let root = enable_auth(&Api::at(&servers, 0)).await;
+        let app = root.login("app", "app").await.unwrap();
+        // Keys before the permitted range, at its end, and after it.
+        for (lease, foreign) in [(1, "a"), (2, "app0"), (3, "z")] {
+            let put =
+                |key: &'static str| pb::PutRequest { key: key.into(), lease, ..Default::default() };
+            app.grant(lease, 600).await;
+            for key in ["app/1", "app/2"] {
+                app.call::<()>("KV/Put", put(key)).await.unwrap();
+            }
+            root.call::<()>("KV/Put", put(foreign)).await.unwrap();
+            assert_eq!(app.renew(lease).await.unwrap_err(), "permission denied");
+            let leader =
+                Some(v3electionpb::LeaderKey { key: "app/3".into(), lease, ..Default::default() });
+            let request = v3electionpb::ProclaimRequest { leader, value: "x".into() };
+            assert_eq!(
+                app.call::<()>("v3electionpb.Election/Proclaim", request).await.unwrap_err(),
+                "permission denied"
+            );
+        }
+    });
+}

@@ -260,7 +260,9 @@ impl Guarded for election::CampaignRequest {
 
 impl Guarded for election::ProclaimRequest {
     fn needs(&self) -> Needs {
-        of_leader(self.leader.as_ref())
+        let mut needs = of_leader(self.leader.as_ref());
+        needs.all.extend(self.leader.as_ref().map(|leader| Need::WriteLease(leader.lease)));
+        needs
     }
 }
 
