@@ -112,7 +112,11 @@ pub(crate) struct LeaseKeys {
 
 impl LeaseKeys {
     pub(crate) fn keys_of(&self, id: i64) -> impl Iterator<Item = &Bytes> {
-        let from = self.keys.range((id, Bytes::new())..);
+        self.keys_from(id, Bytes::new())
+    }
+
+    pub(crate) fn keys_from(&self, id: i64, first: Bytes) -> impl Iterator<Item = &Bytes> {
+        let from = self.keys.range((id, first)..);
         from.take_while(move |(lease, _)| *lease == id).map(|(_, key)| key)
     }
 

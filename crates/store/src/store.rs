@@ -459,6 +459,12 @@ impl Store {
         self.shared().state.read().tables.leases().get(&id).copied()
     }
 
+    /// The first key of a lease that is not less than `from`.
+    #[must_use]
+    pub fn next_lease_key(&self, id: i64, from: Bytes) -> Option<Bytes> {
+        self.shared().state.read().leases.keys_from(id, from).next().cloned()
+    }
+
     /// The keys of a lease, sorted.
     #[must_use]
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {

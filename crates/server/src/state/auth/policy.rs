@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use kontiki_store::Store;
 
 use super::{AuthTable, Guard, Identity, Need, ROOT, spans::Spans, text};
@@ -97,9 +96,8 @@ impl AuthState {
             return Err(Refusal::InvalidAuthToken);
         }
         let grants = self.grants.get(name).ok_or(Refusal::PermissionDenied)?;
-        let covers_lease = |spans: &Spans, id| {
-            store.lease_keys(id).iter().all(|key| spans.cover(key, &Bytes::new()))
-        };
+        let covers_lease =
+            |spans: &Spans, id| spans.cover_set(|from| store.next_lease_key(id, from));
         let is_met = |need: &Need| match need {
             Need::User(user) => user == name,
             Need::Role(role) => self.table.users[grants.position].roles.contains(role),

@@ -52,6 +52,19 @@ impl Spans {
             |(first, last): &Span| *first <= start && !is_before(last.as_ref(), end.as_ref());
         self.0.iter().any(holds)
     }
+
+    /// Whether every key of a set is covered. `next` returns the set's first key at or after a position,
+    /// and is called once per span at most, however large the set is.
+    pub(crate) fn cover_set(&self, next: impl Fn(Bytes) -> Option<Bytes>) -> bool {
+        let mut unchecked = next(Bytes::new());
+        for (start, end) in &self.0 {
+            let Some(key) = unchecked.as_ref().filter(|key| start <= *key) else { break };
+            if is_before(Some(key), end.as_ref()) {
+                unchecked = end.clone().and_then(&next);
+            }
+        }
+        unchecked.is_none()
+    }
 }
 
 #[cfg(test)]
