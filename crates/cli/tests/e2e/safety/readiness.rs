@@ -114,3 +114,29 @@ fn probes_respond_within_a_second_after_quorum_loss() {
         assert!(began.elapsed() < Duration::from_millis(1_500), "{:?}", began.elapsed());
     });
 }
+
+#[test]
+fn a_watch_from_now_skips_what_a_restarted_member_has_missed() {
+    let _shared = shared();
+    run(async {
+        let (mut servers, links) = proxied_cluster(&[]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let (api, restarted) = (Api::at(&servers, leader), Api::at(&servers, follower));
+        servers.stop(follower).await;
+        api.put("k", "old").await.unwrap();
+        isolate(&links, follower);
+        servers.start(follower);
+        assert!(passes(&servers, follower, "/livez").await);
+        let heal = async {
+            assert_eq!(restarted.count("k", true).await, Ok(0));
+            links.mend();
+        };
+        let (watch, ()) = tokio::join!(restarted.watch("k"), heal);
+        api.put("k", "new").await.unwrap();
+        assert_eq!(
+            next(&mut watch.unwrap()).await.unwrap().events[0].kv.as_ref().unwrap().value,
+            "new"
+        );
+    });
+}

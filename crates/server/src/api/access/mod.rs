@@ -78,7 +78,7 @@ enum Access {
     /// Reads the state after a read barrier.
     Linearizable,
     /// Creates a watcher.
-    Watch,
+    Watch { is_from_now: bool },
     /// Proposes guarded commands.
     Write,
     /// Changes members, alarms, users or roles, after a read barrier.
@@ -128,13 +128,13 @@ pub(crate) async fn admit(
         // Boxed because it is rare, and would enlarge the future of every request.
         Box::pin(service.wait_for_state(access == Access::Local)).await?;
     }
-    let has_leader = || service.soft_state().leader.is_some();
+
     let needs_barrier = match access {
         Access::Linearizable | Access::Change => true,
-        Access::Public => has_leader(),
+        Access::Public => service.soft_state().leader.is_some(),
         // After a restart, "now" must not mean the revision at which this member stopped.
-        Access::Watch => {
-            service.auth.is_enabled() || (!service.readiness.is_ready() && has_leader())
+        Access::Watch { is_from_now } => {
+            service.auth.is_enabled() || (!service.readiness.is_ready() && is_from_now)
         }
         Access::Diagnostic | Access::Local | Access::Write => false,
     };

@@ -181,7 +181,7 @@ impl Guarded for pb::TxnRequest {
 impl Guarded for pb::WatchCreateRequest {
     fn needs(&self) -> Needs {
         let key = if self.key.is_empty() { Bytes::from_static(&[0]) } else { self.key.clone() };
-        Watch.needs([Need::read(&key, &self.range_end)])
+        Watch { is_from_now: self.start_revision == 0 }.needs([Need::read(&key, &self.range_end)])
     }
 }
 
