@@ -3,6 +3,7 @@
 use kontiki_server::proto::{etcdserverpb as pb, v3electionpb};
 
 use super::{
+    STABLE_LEADER,
     client::{Api, next},
     cluster, enable_auth, isolate, metric, proxied_cluster, start,
 };
@@ -84,7 +85,7 @@ fn a_write_behind_a_revocation_in_the_log_is_rejected() {
         let disks: Option<Vec<_>> =
             (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
         let Some(disks) = disks else { return };
-        start(&mut servers, &[]).await;
+        start(&mut servers, &[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
         let root = enable_auth(&Api::at(&servers, leader)).await;

@@ -1,6 +1,6 @@
 //! Commands of an abandoned attempt do not release a lock.
 
-use super::{client::Api, isolate, metric, proxied_cluster};
+use super::{STABLE_LEADER, client::Api, isolate, metric, proxied_cluster};
 use crate::{
     proxy::Links,
     servers::{Servers, run, shared, until},
@@ -28,7 +28,7 @@ async fn heal(servers: &Servers, links: &Links, index: usize) {
 fn a_delayed_cleanup_keeps_the_lock_of_a_retry() {
     let _shared = shared();
     run(async {
-        let (servers, links) = proxied_cluster(&[]).await;
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let follower = (leader + 1) % 3;
         let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));
@@ -50,7 +50,7 @@ fn a_delayed_cleanup_keeps_the_lock_of_a_retry() {
 fn a_delayed_unlock_keeps_a_lock_that_was_acquired_again() {
     let _shared = shared();
     run(async {
-        let (servers, links) = proxied_cluster(&[]).await;
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let follower = (leader + 1) % 3;
         let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));
@@ -74,7 +74,7 @@ fn a_delayed_unlock_keeps_a_lock_that_was_acquired_again() {
 fn a_request_cancelled_during_its_write_leaves_the_queue() {
     let _shared = shared();
     run(async {
-        let (servers, links) = proxied_cluster(&[]).await;
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let follower = (leader + 1) % 3;
         let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));
@@ -97,7 +97,7 @@ fn a_request_cancelled_during_its_write_leaves_the_queue() {
 fn a_delayed_attempt_does_not_evict_its_retry() {
     let _shared = shared();
     run(async {
-        let (servers, links) = proxied_cluster(&[]).await;
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let follower = (leader + 1) % 3;
         let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));

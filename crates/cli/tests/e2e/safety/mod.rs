@@ -13,6 +13,9 @@ use crate::{
 };
 use client::{Api, http_get};
 
+/// For scenarios that an election on a busy machine would disrupt.
+const STABLE_LEADER: &str = "--election-timeout=2000";
+
 /// Starts three members with extra flags, and waits until their feature level has risen.
 async fn cluster(flags: &[&str]) -> Servers {
     let mut servers = Servers::unstarted();
