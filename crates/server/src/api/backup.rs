@@ -9,10 +9,7 @@ use crate::{
     api::access::{self, Caller},
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
-    state::{
-        backup::{SUM_BYTES, write},
-        service::Service,
-    },
+    state::{backup::write, service::Service},
     status::Failure,
 };
 
@@ -65,24 +62,27 @@ async fn send(
         let chunk = chunk.await?;
         sum.update(&chunk);
         at += chunk.len() as u64;
-        if !answer(service, chunk.into(), length - at + SUM_BYTES, answers).await? {
+        if !send_chunk(chunk.into(), length - at, answers).await? {
             return Ok(());
         }
     }
     let sum = Bytes::copy_from_slice(sum.finish().as_ref());
-    answer(service, sum, 0, answers).await.map(drop)
+    send_chunk(sum, 0, answers).await.map(drop)
 }
 
-/// False if the client has gone.
-async fn answer(
-    service: &Service,
+/// Returns false if the client has disconnected. As in etcd, messages have no header, and
+/// `remaining_bytes` excludes the checksum.
+async fn send_chunk(
     blob: Bytes,
     remaining_bytes: u64,
     answers: &ResponseSender,
 ) -> Result<bool, Failure> {
-    let header = Some(service.header(service.store.revision()));
     let version = API_VERSION.to_owned();
-    let frame =
-        grpc::encode_answer(&pb::SnapshotResponse { header, remaining_bytes, blob, version })?;
+    let frame = grpc::encode_answer(&pb::SnapshotResponse {
+        header: None,
+        remaining_bytes,
+        blob,
+        version,
+    })?;
     Ok(answers.send(Ok(frame)).await.is_ok())
 }

@@ -17,5 +17,6 @@ pub(crate) mod locks;
 pub(crate) mod maintenance;
 pub(crate) mod range_stream;
 pub(crate) mod routes;
+mod streams;
 pub(crate) mod to_wire;
 pub(crate) mod watch;

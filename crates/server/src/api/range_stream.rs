@@ -1,37 +1,51 @@
-//! `KV.RangeStream`: a range in pieces, so that neither side ever has all of it in memory.
+//! `KV.RangeStream`: a range in chunks, so that neither side holds all of it in memory.
 //!
-//! All pieces are of one revision. The last message has no pairs, but what only the end knows: put
-//! together they are the answer of `KV.Range`.
+//! All chunks are read at one revision. Clients depend on etcd's message boundaries: the last chunk of
+//! keys also has the header, `count` and `more`, and only an empty result has a message without keys.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_store::{RangeRequest, ReadBounds, SortOrder, SortTarget, StoreError};
+use prost::{Message as _, encoding};
 
 use crate::{
     api::{
-        access::{self, Caller},
+        access::{self, Caller, Permit},
         from_wire, to_wire,
     },
     net::{
         budget::Share,
-        grpc::{self, Requests, ResponseSender},
+        grpc::{Requests, ResponseSender},
     },
     proto::etcdserverpb as pb,
     state::service::Service,
     status::{self, Failure},
 };
 
-/// About so much is put into one message.
-const PAGE_BYTES: usize = 1 << 20;
+/// The number of keys in the first chunk, as in etcd.
+const FIRST_CHUNK_KEYS: usize = 10;
 
-/// `KV.RangeStream`, to its end.
+/// Bounds the memory for a chunk of very small keys.
+const CHUNK_KEYS_MAX: usize = 100_000;
+
+/// Deviation: etcd limits only the number of keys in a chunk. We also end it before it exceeds the
+/// default receive limit of gRPC clients.
+const CHUNK_BYTES_MAX: usize = (4 << 20) - 1024;
+
+/// What the store counts against a page for each key, in addition to its bytes.
+const ROW_BYTES: usize = 256;
+
+/// The field number of `RangeResponse.kvs`.
+const KVS_FIELD: u32 = 2;
+
+/// Serves `KV.RangeStream`.
 pub(crate) async fn range_stream(
     service: Arc<Service>,
     caller: Caller,
     share: Arc<Share>,
     mut requests: Requests<pb::RangeRequest>,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) {
     let served = async {
         let request = requests.next().await?.unwrap_or_default();
@@ -40,20 +54,19 @@ pub(crate) async fn range_stream(
             Some(memory) => share.of_user(memory),
             None => Share::clone(&share),
         };
-        serve(&service, &permit, &share, from_wire::range(request), &answers).await
+        serve(&service, &permit, &share, from_wire::range(request), &responses).await
     };
     if let Err(Failure(status)) = served.await {
-        // Whoever has gone does not hear it.
-        drop(answers.send(Err(status)).await);
+        drop(responses.send(Err(status)).await);
     }
 }
 
 async fn serve(
     service: &Arc<Service>,
-    permit: &access::Permit,
+    permit: &Permit,
     share: &Share,
     mut request: RangeRequest,
-    answers: &ResponseSender,
+    responses: &ResponseSender,
 ) -> Result<(), Failure> {
     request.validate()?;
     if !matches!(
@@ -73,70 +86,109 @@ async fn serve(
     if request.revision <= 0 {
         request.revision = revision;
     }
-    let only_counts = request.count_only;
-    let (mut sent, mut is_cut) = (0, only_counts);
-    while !is_cut {
-        let page = next_page(service, share, request.clone()).await?;
+
+    // etcd does not split a range with a negative limit.
+    let chunk_keys = if request.limit < 0 { CHUNK_KEYS_MAX } else { FIRST_CHUNK_KEYS };
+    let mut next = Some(Cursor { request, revision, chunk_keys, sent: 0 });
+    while let Some(cursor) = next {
+        let read = move |service: &Service, bounds: ReadBounds<'_>| {
+            let (chunk, next) = cursor.read(service, bounds)?;
+            Ok((pb::RangeStreamResponse { range_response: Some(chunk) }, next))
+        };
+        let frame;
+        (frame, next) = service.read_frame(share, read).await?;
         permit.recheck(service)?;
-        if answers.send(Ok(page.frame)).await.is_err() {
-            return Ok(()); // nobody listens any more
-        }
-        sent += page.pairs;
-        let Some(last) = page.last.filter(|_| !request.range_end.is_empty()) else { break };
-        request.key = [&last[..], &[0]].concat().into();
-        if 0 < request.limit {
-            request.limit -= page.pairs;
-            is_cut = request.limit == 0;
+        if responses.send(Ok(frame)).await.is_err() {
+            break;
         }
     }
-    let left = if is_cut { count(service, share, request).await? } else { 0 };
-    permit.recheck(service)?;
-    let end = pb::RangeResponse {
-        header: Some(service.header(revision)),
-        kvs: Vec::new(),
-        more: !only_counts && 0 < left,
-        count: sent + left,
-    };
-    let end = pb::RangeStreamResponse { range_response: Some(end) };
-    drop(answers.send(Ok(grpc::encode_answer(&end)?)).await);
     Ok(())
 }
 
-struct Page {
-    frame: Bytes,
-    pairs: i64,
-    /// The last key, if others may follow.
-    last: Option<Bytes>,
+/// The position of a stream between two chunks.
+#[derive(Clone)]
+struct Cursor {
+    /// The original request, with `key` advanced past the keys that were sent.
+    request: RangeRequest,
+    /// The store's revision when the stream began.
+    revision: i64,
+    chunk_keys: usize,
+    sent: i64,
 }
 
-async fn next_page(
-    service: &Arc<Service>,
-    share: &Share,
-    request: RangeRequest,
-) -> Result<Page, Failure> {
-    let request = Arc::new(request);
-    let read = move |service: &Service, bounds: ReadBounds<'_>| {
-        let page = service.store.range_page(&request, PAGE_BYTES, bounds)?;
-        let last = page.kvs.last().filter(|_| page.more).map(|pair| pair.key.clone());
-        let pairs = i64::try_from(page.kvs.len()).expect("memory holds fewer");
-        let mut piece = to_wire::range(page, pb::ResponseHeader::default());
-        (piece.header, piece.count, piece.more) = (None, 0, false);
-        Ok((pb::RangeStreamResponse { range_response: Some(piece) }, (pairs, last)))
-    };
-    let (frame, (pairs, last)) = service.read_frame(share, read).await?;
-    Ok(Page { frame, pairs, last })
+impl Cursor {
+    /// Reads a chunk, and returns the position after it unless it is the last.
+    fn read(
+        &self,
+        service: &Service,
+        bounds: ReadBounds<'_>,
+    ) -> Result<(pb::RangeResponse, Option<Self>), StoreError> {
+        let count = |request: RangeRequest| {
+            let request = RangeRequest { count_only: true, limit: 0, ..request };
+            service.store.range_within(&request, bounds).map(|response| response.count)
+        };
+        let header = Some(service.header(self.revision));
+        if self.request.count_only {
+            let count = count(self.request.clone())?;
+            return Ok((pb::RangeResponse { header, count, ..Default::default() }, None));
+        }
+        let (chunk, rest) = self.read_keys(service, bounds)?;
+        let sent = self.sent + i64::try_from(chunk.kvs.len()).expect("a chunk is bounded");
+        match rest {
+            Some(request) if sent != self.request.limit => {
+                let chunk_keys = next_chunk_keys(&chunk, service.settings.limits.request_bytes_max);
+                Ok((chunk, Some(Self { request, chunk_keys, sent, ..*self })))
+            }
+            rest => {
+                let more = rest.is_some();
+                let count = sent + rest.map_or(Ok(0), count)?;
+                Ok((pb::RangeResponse { header, more, count, ..chunk }, None))
+            }
+        }
+    }
+
+    /// Returns the keys of a chunk, and the rest of the range if it has any keys.
+    fn read_keys(
+        &self,
+        service: &Service,
+        bounds: ReadBounds<'_>,
+    ) -> Result<(pb::RangeResponse, Option<RangeRequest>), StoreError> {
+        let mut limit = i64::try_from(self.chunk_keys).expect("a chunk is bounded");
+        if 0 < self.request.limit {
+            limit = limit.min(self.request.limit - self.sent);
+        }
+        let request = RangeRequest { limit, ..self.request.clone() };
+        let page_bytes = CHUNK_BYTES_MAX + self.chunk_keys * ROW_BYTES;
+        let page = service.store.range_page(&request, page_bytes, bounds)?;
+
+        let (mut chunk, mut bytes, mut may_have_more) =
+            (pb::RangeResponse::default(), 0, page.more);
+        for pair in page.kvs.into_iter().map(to_wire::key_value) {
+            bytes += encoding::message::encoded_len(KVS_FIELD, &pair);
+            if CHUNK_BYTES_MAX < bytes && !chunk.kvs.is_empty() {
+                may_have_more = true;
+                break;
+            }
+            chunk.kvs.push(pair);
+        }
+        let last = chunk.kvs.last().filter(|_| may_have_more && !request.range_end.is_empty());
+        let Some(last) = last else { return Ok((chunk, None)) };
+
+        // A full page may also be the last one, so look ahead.
+        let key = Bytes::from([&last.key[..], &[0]].concat());
+        let rest = RangeRequest { key, ..self.request.clone() };
+        let probe = RangeRequest { limit: 1, keys_only: true, ..rest.clone() };
+        let has_more = !service.store.range_page(&probe, 1, bounds)?.kvs.is_empty();
+        Ok((chunk, has_more.then_some(rest)))
+    }
 }
 
-/// How many keys there are from the next one on.
-async fn count(
-    service: &Arc<Service>,
-    share: &Share,
-    request: RangeRequest,
-) -> Result<i64, Failure> {
-    let request = Arc::new(RangeRequest { count_only: true, limit: 0, ..request });
-    let read = move |service: &Service, bounds: ReadBounds<'_>| {
-        let count = service.store.range_within(&request, bounds)?.count;
-        Ok::<_, StoreError>((pb::RangeResponse::default(), count))
+/// etcd's rule: double or halve the number of keys until a chunk is within a factor of two of the target.
+fn next_chunk_keys(previous: &pb::RangeResponse, target_bytes: usize) -> usize {
+    let keys = match previous.encoded_len() {
+        bytes if bytes < target_bytes / 2 => previous.kvs.len() * 2,
+        bytes if target_bytes.saturating_mul(2) < bytes => previous.kvs.len() / 2,
+        _ => previous.kvs.len(),
     };
-    service.read_frame(share, read).await.map(|(_, count)| count)
+    keys.clamp(1, CHUNK_KEYS_MAX)
 }

@@ -1,6 +1,6 @@
 //! Routes client requests to their handlers.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use ::http::{HeaderMap, header::CONTENT_TYPE, uri::PathAndQuery};
 use prost::Message;
@@ -12,7 +12,7 @@ use crate::{
         auth, backup, cluster, downgrade,
         health::Health,
         http::{self, gateway, page},
-        kv, leases, locks, maintenance, range_stream, watch,
+        kv, leases, locks, maintenance, range_stream, streams, watch,
     },
     net::{
         budget::Share,
@@ -23,9 +23,6 @@ use crate::{
     status::{Failure, Refusal},
     telemetry::{metrics::Method, trace},
 };
-
-/// The allowance for message overhead above `--max-request-bytes`, as in etcd.
-const OVERHEAD_BYTES_MAX: usize = 512 * 1024;
 
 /// Serves one gRPC or HTTP request.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
@@ -139,13 +136,26 @@ impl Client {
         call: Call,
         answers: ResponseSender,
     ) {
-        let Self { service, caller, share, needs_leader } = self;
-        let bytes_max = request_bytes_max(&service);
+        let service = Arc::clone(&self.service);
+        // As in etcd, a backup in progress survives the loss of the leader.
+        let needs_leader = self.needs_leader && !matches!(rpc, StreamingRpc::Snapshot);
+        let ended = {
+            let handler = pin!(self.handle(rpc, path, call, answers.clone()));
+            streams::supervise(&service, needs_leader, &answers, handler).await
+        };
+        if let Err(Failure(status)) = ended {
+            drop(answers.send(Err(status)).await);
+        }
+    }
+
+    async fn handle(self, rpc: StreamingRpc, path: String, call: Call, answers: ResponseSender) {
+        let Self { service, caller, share, .. } = self;
+        let bytes_max = service.settings.limits.message_bytes_max();
         let method = service.telemetry.meters.methods.get(&path);
         match rpc {
             StreamingRpc::Watch => {
                 let requests = requests(call, bytes_max, method);
-                watch::watch(service, caller, share, requests, answers, needs_leader).await;
+                watch::watch(service, caller, share, requests, answers).await;
             }
             StreamingRpc::RangeStream => {
                 let requests = requests(call, bytes_max, method);
@@ -256,15 +266,13 @@ async fn receive<M: Message + Default + Guarded>(
     call: Call,
 ) -> Result<Admitted<M>, Failure> {
     let received: Received<M> = match call {
-        Call::Http(call) => grpc::receive(*call, request_bytes_max(service), share).await?,
+        Call::Http(call) => {
+            grpc::receive(*call, service.settings.limits.message_bytes_max(), share).await?
+        }
         Call::Messages(mut messages) => grpc::received(messages.pop().unwrap_or_default(), share)?,
     };
     trace::received(received.message.subject(), received.bytes);
     access::admit_unary(service, caller, received).await
-}
-
-pub(crate) fn request_bytes_max(service: &Service) -> usize {
-    service.settings.limits.request_bytes_max + OVERHEAD_BYTES_MAX
 }
 
 /// The error for an unknown method, with grpc-go's messages.

@@ -63,6 +63,13 @@ pub(crate) struct Auth {
     pub(crate) needs_no_password: bool,
 }
 
+impl Limits {
+    /// The size limit for gRPC messages, which exceeds `--max-request-bytes` as in etcd.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.request_bytes_max + (512 << 10)
+    }
+}
+
 impl Settings {
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
         Self {

@@ -9,7 +9,7 @@ use prost::{
     encoding::{DecodeContext, WireType},
 };
 use tokio::{sync::mpsc, time::timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{
     Code, Request, Status, Streaming,
     client::Grpc,
@@ -97,17 +97,31 @@ impl Client {
         answer.map(tonic::Response::into_inner)
     }
 
-    /// Opens a stream of watchers.
-    pub(crate) async fn watch(&mut self, metadata: &[(&'static str, &'static str)]) -> Watching {
-        let (requests, received) = mpsc::channel(8);
-        let mut request = Request::new(ReceiverStream::new(received));
+    /// Opens any streaming RPC.
+    pub(crate) async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
+        &mut self,
+        path: &str,
+        metadata: &[(&'static str, &'static str)],
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Streaming<A> {
+        let mut request = Request::new(requests);
         for &(key, value) in metadata {
             request.metadata_mut().insert(key, AsciiMetadataValue::from_static(value));
         }
         self.grpc.ready().await.expect("the connection holds");
-        let path = "/etcdserverpb.Watch/Watch".parse().expect("a path");
-        let answer = self.grpc.streaming(request, path, ProstCodec::default()).await;
-        Watching { requests, responses: answer.expect("a stream").into_inner() }
+        let path = path.parse().expect("a path");
+        let response = self.grpc.streaming(request, path, ProstCodec::default()).await;
+        response.expect("a stream").into_inner()
+    }
+
+    /// Opens a stream of watchers.
+    pub(crate) async fn watch(&mut self, metadata: &[(&'static str, &'static str)]) -> Watching {
+        let (requests, received) = mpsc::channel(8);
+        let received = ReceiverStream::new(received);
+        Watching {
+            requests,
+            responses: self.stream("/etcdserverpb.Watch/Watch", metadata, received).await,
+        }
     }
 
     /// One unary call of `Service/Method`, and the code and text of its refusal.

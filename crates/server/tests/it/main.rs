@@ -16,6 +16,7 @@ mod leases;
 mod members;
 mod page;
 mod range_stream;
+mod streams;
 mod tls;
 mod watch;
 mod wire;

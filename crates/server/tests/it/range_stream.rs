@@ -6,8 +6,8 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, client::Client, runtime};
 
-/// A page of 1 MiB, and a value more.
-const MESSAGE_BYTES_MAX: usize = (1 << 20) + (1 << 17);
+/// The default receive limit of gRPC clients.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Puts all messages together, as a client does.
 async fn read_all(

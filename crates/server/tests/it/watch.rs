@@ -230,18 +230,20 @@ fn a_quiet_watcher_hears_how_far_it_is() {
 #[test]
 fn a_large_answer_comes_in_fragments_to_who_wants_them() {
     runtime().block_on(async {
-        let cluster = Cluster::configured(1, |config| config.max_request_bytes = 2_000);
+        let cluster = Cluster::configured(1, |config| config.max_request_bytes = 300_000);
         let mut cluster = cluster;
         cluster.launch(0).await;
         cluster.ready(0).await;
         let mut client = cluster.client(0).await;
-        let first = put(&mut client, "a", "1").await;
-        let value = "x".repeat(900).leak();
-        for _ in 0..3 {
-            put(&mut client, "a", value).await;
+        put(&mut client, "a", "1").await;
+        let value = "x".repeat(280_000).leak();
+        for key in ["a1", "a2", "a3"] {
+            put(&mut client, key, value).await;
         }
+        let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+        let start_revision = client.delete_range(all).await.unwrap().header.unwrap().revision;
         let mut watching = cluster.client(0).await.watch(&[]).await;
-        let from = pb::WatchCreateRequest { start_revision: first, ..on("a") };
+        let from = pb::WatchCreateRequest { start_revision, prev_kv: true, ..on_a() };
         watching.create(from.clone()).await;
         assert_eq!(watching.next().await.events.len(), 4);
         watching.create(pb::WatchCreateRequest { fragment: true, ..from }).await;

@@ -43,21 +43,19 @@ const CHARGED_BYTES_MIN: usize = 4 << 10;
 /// How long to wait when there is no memory for an answer.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A stream that wants a leader ends when there is none for so many election timeouts.
-const LEADERLESS_TIMEOUTS: u32 = 3;
+/// The maximum number of revisions in one response of history, as in etcd.
+const BATCH_REVISIONS_MAX: usize = 1000;
 
 /// `watch_id` of what concerns all watchers of a stream, or none.
 const NO_WATCHER: i64 = -1;
 
-/// Serves a stream of watchers, until the client or the server has enough. One that `needs_leader`
-/// ends when there is none.
+/// Serves `Watch.Watch`.
 pub(crate) async fn watch(
     service: Arc<Service>,
     caller: Caller,
     share: Arc<Share>,
     requests: Requests<pb::WatchRequest>,
     answers: ResponseSender,
-    needs_leader: bool,
 ) {
     let notify = Arc::new(Notify::new());
     let (woken, wakeups) = (Arc::clone(&notify), Arc::clone(&service.wakeups));
@@ -79,7 +77,7 @@ pub(crate) async fn watch(
         may_read_history: true,
         wants_progress: false,
     };
-    session.run(requests, answers, needs_leader).await;
+    session.run(requests, answers).await;
 }
 
 /// One client's stream.
@@ -132,16 +130,18 @@ fn denial(Failure(status): &Failure) -> Option<String> {
     Some(format!("rpc error: code = {code} desc = {}", status.message()))
 }
 
+/// Past events for a watcher that is catching up.
+struct History {
+    missed: MissedEvents,
+    /// A revision up to which these are all the events, or 0 if more may follow.
+    complete_to: i64,
+}
+
 /// A part of the history, for the watcher that lacks it.
-type Read = (WatcherId, Result<Result<MissedEvents, StoreError>, Failure>);
+type Read = (WatcherId, Result<Result<History, StoreError>, Failure>);
 
 impl Session {
-    async fn run(
-        mut self,
-        mut requests: Requests<pb::WatchRequest>,
-        answers: ResponseSender,
-        needs_leader: bool,
-    ) {
+    async fn run(mut self, mut requests: Requests<pb::WatchRequest>, answers: ResponseSender) {
         let service = Arc::clone(&self.service);
         let mut reading: Option<BoxFuture<'_, Read>> = None;
         let mut has_requests = true;
@@ -150,7 +150,6 @@ impl Session {
         let mut progress = service.env.sleep(interval);
         let mut shutdown = pin!(service.shutdown.wait());
         let mut permissions = service.auth.changes();
-        let mut leaderless = pin!(leaderless(&service));
         let end = loop {
             let mut is_idle = !self.collect();
             // As a rule the client has taken all before: then nothing else is looked at first.
@@ -171,8 +170,6 @@ impl Session {
             tokio::select! {
                 biased;
                 () = &mut shutdown => break Refusal::Stopped.into(),
-                () = answers.closed() => return,
-                () = &mut leaderless, if needs_leader => break Refusal::NoLeader.into(),
                 request = requests.next(), if has_requests => match request {
                     Ok(Some(request)) => if let Err(failure) = self.on_request(request).await {
                         break failure;
@@ -212,7 +209,7 @@ impl Session {
         self.may_read_history |= self.outbox.has_room();
         while self.outbox.has_room() {
             match self.stream.take(ANSWER_BYTES) {
-                Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events),
+                Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
                 None => break,
             }
@@ -282,40 +279,28 @@ impl Session {
     }
 
     async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Failure> {
-        let refused = |reason: &str| pb::WatchResponse {
-            watch_id: NO_WATCHER,
-            created: true,
-            canceled: true,
-            cancel_reason: reason.to_owned(),
-            ..pb::WatchResponse::default()
-        };
-        let admitted = access::admit(&self.service, &self.caller, &request).await;
-        let revision = self.revision();
-        let permit = match admitted {
+        // The checks are in etcd's order.
+        if request.start_revision < 0 {
+            self.reject(Refusal::Compacted.message());
+            return Ok(());
+        }
+        let permit = match access::admit(&self.service, &self.caller, &request).await {
             Ok(permit) => Box::new(permit),
             Err(failure) => {
-                let Some(reason) = denial(&failure) else { return Err(failure) };
-                let header = self.response(revision).header;
-                self.send(&pb::WatchResponse { header, ..refused(&reason) });
+                self.reject(&denial(&failure).ok_or(failure)?);
                 return Ok(());
             }
         };
+        let revision = self.revision();
         let filter = Wanted::of(&request);
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         let is_open = request.range_end == [0][..];
-        let reason = if !request.range_end.is_empty() && !is_open && request.range_end <= key {
-            Some("mvcc: watcher range is empty")
-        } else {
-            (request.start_revision < 0).then_some(Refusal::Compacted.message())
-        };
-        if let Some(reason) = reason {
-            let header = self.response(revision).header;
-            self.send(&pb::WatchResponse { header, ..refused(reason) });
+        if !request.range_end.is_empty() && !is_open && request.range_end <= key {
+            self.reject("mvcc: watcher range is empty");
             return Ok(());
         }
         let Some(id) = self.free_id(request.watch_id) else {
-            let refused = refused("mvcc: duplicate watch ID provided on the WatchStream");
-            self.send(&pb::WatchResponse { header: self.response(revision).header, ..refused });
+            self.reject("mvcc: duplicate watch ID provided on the WatchStream");
             return Ok(());
         };
         let wanted = WatchRequest {
@@ -349,6 +334,17 @@ impl Session {
             },
         );
         Ok(())
+    }
+
+    /// Responds to a create request that has failed.
+    fn reject(&mut self, reason: &str) {
+        self.send(&pb::WatchResponse {
+            watch_id: NO_WATCHER,
+            created: true,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..self.response(self.revision())
+        });
     }
 
     /// Adds a watcher to the store; beside this thread if something is being applied.
@@ -390,12 +386,25 @@ impl Session {
     fn send_missed(
         &mut self,
         watcher: WatcherId,
-        read: Result<MissedEvents, StoreError>,
+        read: Result<History, StoreError>,
     ) -> Result<(), Failure> {
         let Some(&Watcher { id, .. }) = self.watchers.get(&watcher) else { return Ok(()) };
         match read {
-            Ok(missed) => {
-                self.send_events(&[watcher], &missed.events);
+            Ok(History { missed, complete_to }) => {
+                let mut rest = &missed.events[..];
+                while !rest.is_empty() {
+                    let revisions = rest.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision);
+                    let batch;
+                    (batch, rest) =
+                        rest.split_at(revisions.take(BATCH_REVISIONS_MAX).map(<[_]>::len).sum());
+                    // Deviation: etcd puts the current revision into every batch. A client that resumes
+                    // from it would skip the later batches, so only our last one has it.
+                    self.send_events(
+                        &[watcher],
+                        batch,
+                        if rest.is_empty() { complete_to } else { 0 },
+                    );
+                }
                 self.stream.go_on(watcher, &missed);
                 self.may_read_history = false;
             }
@@ -410,10 +419,16 @@ impl Session {
     }
 
     /// Tells watchers of events. What they want to hear is encoded once for all who want the same.
-    fn send_events(&mut self, watchers: &[WatcherId], events: &[Arc<WatchEvent>]) {
-        let Some(revision) = events.last().map(|event| event.kv.mod_revision) else { return };
+    fn send_events(
+        &mut self,
+        watchers: &[WatcherId],
+        events: &[Arc<WatchEvent>],
+        complete_to: i64,
+    ) {
+        let Some(last) = events.last() else { return };
+        let revision = last.kv.mod_revision.max(complete_to);
         self.cancel_unauthorized();
-        let bytes_max = self.service.settings.limits.request_bytes_max;
+        let bytes_max = self.service.settings.limits.message_bytes_max();
         let header = self.service.header(revision);
         let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
         // Both are in order, and most often the next is the next: to search for each takes longer than all
@@ -479,7 +494,7 @@ impl Session {
     /// History has ended before what a watcher wants.
     fn send_compacted(&mut self, watch_id: i64) {
         let compact_revision = self.service.store.compact_revision();
-        let response = self.response(self.revision());
+        let response = self.response(0); // as in etcd
         self.send(&pb::WatchResponse { watch_id, canceled: true, compact_revision, ..response });
     }
 
@@ -495,25 +510,23 @@ impl Session {
 
 /// Reads what a watcher has missed, on another thread.
 async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
-    let read = service
-        .run_blocking(move |service, _| Ok(service.store.read_missed(watcher, ANSWER_BYTES)));
+    let read = service.run_blocking(move |service, _| {
+        let revision = service.store.revision();
+        Ok(service.store.read_missed(watcher, ANSWER_BYTES).map(|missed| {
+            // The store stops early only at the size limit.
+            let complete_to = if cost(&missed.events) < ANSWER_BYTES { revision } else { 0 };
+            History { missed, complete_to }
+        }))
+    });
     (watcher, read.await)
-}
-
-/// Waits until there was no leader for too long.
-async fn leaderless(service: &Service) {
-    let patience = service.settings.timing.election_timeout * LEADERLESS_TIMEOUTS;
-    let mut soft_state = service.watch_soft_state();
-    loop {
-        let lost = soft_state.wait_for(|state| state.leader.is_none()).await.is_ok();
-        let found = async { drop(soft_state.wait_for(|state| state.leader.is_some()).await) };
-        if !lost || service.env.timeout(patience, found).await.is_none() {
-            return;
-        }
-    }
 }
 
 /// Awaits a future, if there is one.
 async fn maybe<T>(future: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
     Some(future.as_mut()?.await)
+}
+
+/// The memory of `events`, including their encoding.
+fn cost(events: &[Arc<WatchEvent>]) -> usize {
+    events.iter().map(|event| event.cost()).sum()
 }

@@ -34,6 +34,9 @@ const WATCH_ID_FIELD: u32 = 2;
 const FRAGMENT_FIELD: u32 = 7;
 const EVENTS_FIELD: u32 = 11;
 
+/// The maximum size of the fields `watch_id` and `fragment`.
+const ID_AND_FLAG_BYTES_MAX: usize = 11 + 2;
+
 /// To be sent, in order: each has one answer, or many small ones.
 #[derive(Debug, Default)]
 pub(super) struct Outbox(VecDeque<BytesMut>);
@@ -89,9 +92,9 @@ impl Answers {
         encoding::message::encode(HEADER_FIELD, header, &mut field);
         let (mut rests, mut left) = (Vec::new(), &events[..]);
         while !left.is_empty() {
-            let mut bytes = 0;
+            let mut bytes = field.len() + ID_AND_FLAG_BYTES_MAX;
             let fits = |event: &&&[u8]| {
-                bytes += event.len();
+                bytes += field_len(event);
                 !wanted.fragments || bytes < bytes_max
             };
             let count = left.iter().take_while(fits).count().max(1);
@@ -155,6 +158,11 @@ impl Outbox {
         frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
         frame
     }
+}
+
+/// The size of an encoded event as an element of the field `events`.
+fn field_len(event: &[u8]) -> usize {
+    encoding::key_len(EVENTS_FIELD) + prost::length_delimiter_len(event.len()) + event.len()
 }
 
 /// The fields `fragment` and `events`.

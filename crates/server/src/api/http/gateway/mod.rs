@@ -155,7 +155,8 @@ async fn serve(
         return Err(Status::unimplemented("Method Not Allowed").into());
     }
     let caller = Caller::of(call.headers(), None, false);
-    let text = grpc::read_all(call, routes::request_bytes_max(service) * JSON_FACTOR).await?;
+    let text =
+        grpc::read_all(call, service.settings.limits.message_bytes_max() * JSON_FACTOR).await?;
     let messages = encode(&method, &text)?;
     let is_one = messages.len() == 1;
     let message = Call::Messages(messages);

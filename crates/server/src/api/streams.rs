@@ -1,0 +1,41 @@
+//! The conditions that end any streaming RPC.
+
+use std::pin::Pin;
+
+use crate::{
+    net::grpc::ResponseSender,
+    state::service::Service,
+    status::{Failure, Refusal},
+};
+
+/// A stream that requires a leader ends after this many election timeouts without one, as in etcd.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// Runs `handler` until it ends, the client cancels, or a required leader is lost. The handler of a
+/// stream that is already canceled never starts.
+pub(crate) async fn supervise(
+    service: &Service,
+    needs_leader: bool,
+    responses: &ResponseSender,
+    handler: Pin<&mut impl Future<Output = ()>>,
+) -> Result<(), Failure> {
+    tokio::select! {
+        biased;
+        () = responses.closed() => Ok(()),
+        () = leaderless(service), if needs_leader => Err(Refusal::NoLeader.into()),
+        () = handler => Ok(()),
+    }
+}
+
+/// Completes when the member has had no leader for too long.
+async fn leaderless(service: &Service) {
+    let timeout = service.settings.timing.election_timeout * LEADERLESS_TIMEOUTS;
+    let mut soft_state = service.watch_soft_state();
+    loop {
+        let lost = soft_state.wait_for(|state| state.leader.is_none()).await.is_ok();
+        let found = async { drop(soft_state.wait_for(|state| state.leader.is_some()).await) };
+        if !lost || service.env.timeout(timeout, found).await.is_none() {
+            return;
+        }
+    }
+}
