@@ -23,10 +23,11 @@ pub(super) struct TlsArgs {
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
 
-    /// Let in only clients with a certificate; needs --trusted-ca-file, which says the same
+    /// Treat the common name of a client certificate as a user name; on by default with
+    /// --trusted-ca-file, which requires client certificates in either case
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
-    client_cert_auth: bool,
+    #[arg(default_missing_value = "true")]
+    client_cert_auth: Option<bool>,
 
     /// Certificates of clients that their authority has revoked
     #[arg(long, value_name = "FILE")]
@@ -78,7 +79,7 @@ pub(super) struct TlsArgs {
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     peer_cert_allowed_hostname: Vec<String>,
 
-    /// Make a certificate for the other servers: encrypted, and open to anybody
+    /// Generate a peer certificate and do not verify peers; ignored with --peer-cert-file
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_auto_tls: bool,
@@ -105,7 +106,7 @@ impl TlsArgs {
     /// Adds them to what the server is told.
     pub(super) fn apply(&self, options: &mut ServerOptions) -> Result<(), String> {
         for (asks, ca, flag, side) in [
-            (self.client_cert_auth, &self.trusted_ca_file, "client-cert-auth", ""),
+            (self.client_cert_auth == Some(true), &self.trusted_ca_file, "client-cert-auth", ""),
             (
                 !self.client_cert_allowed_hostname.is_empty(),
                 &self.trusted_ca_file,
@@ -144,6 +145,7 @@ impl TlsArgs {
         client.crl_file.clone_from(&self.client_crl_file);
         client.allowed_hosts.clone_from(&self.client_cert_allowed_hostname);
         options.client_auto_tls = self.auto_tls;
+        options.ignores_client_common_name = self.client_cert_auth == Some(false);
 
         peer.cert_file.clone_from(&self.peer_cert_file);
         peer.key_file.clone_from(&self.peer_key_file);

@@ -6,6 +6,7 @@
 
 mod backup;
 mod careless;
+mod cert_auth;
 mod chaos;
 mod chaos_damage;
 mod chaos_disk;

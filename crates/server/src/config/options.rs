@@ -59,6 +59,9 @@ pub struct ServerOptions {
     pub bcrypt_cost: Option<u32>,
     /// `--cert-file` and its like, for the URLs of clients that begin with `https://`.
     pub client_tls: TlsOptions,
+    /// `--client-cert-auth=false`: the common name of a client certificate does not identify a user.
+    /// Certificates are still required and verified if a CA is configured.
+    pub ignores_client_common_name: bool,
     /// `--auto-tls`: without a certificate the server makes one for clients, and its own authority,
     /// in `tls/client` of the data directory.
     pub client_auto_tls: bool,

@@ -59,6 +59,8 @@ pub(crate) struct Http {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Auth {
     pub(crate) bcrypt_cost: u32,
+    /// The common name of a client certificate identifies a user.
+    pub(crate) trusts_common_name: bool,
     /// Users can authenticate with a certificate or an externally issued token.
     pub(crate) needs_no_password: bool,
 }
@@ -72,6 +74,8 @@ impl Limits {
 
 impl Settings {
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
+        let trusts_common_name =
+            options.client_tls.trusted_ca_file.is_some() && !options.ignores_client_common_name;
         Self {
             limits: Limits {
                 request_bytes_max: config.max_request_bytes,
@@ -94,9 +98,9 @@ impl Settings {
                 web_page: options.web_page,
             },
             auth: Auth {
+                trusts_common_name,
                 bcrypt_cost: options.bcrypt_cost.unwrap_or(BCRYPT_COST),
-                needs_no_password: options.client_tls.trusted_ca_file.is_some()
-                    || options.jwt.is_some(),
+                needs_no_password: trusts_common_name || options.jwt.is_some(),
             },
             read_mode: match config.lease_reads_drift_ppm {
                 0 => ReadMode::ReadIndex,

@@ -55,7 +55,7 @@ impl Protection {
         let mut spoken = peers.read()?;
         if let Some(tls) = &mut spoken {
             // Certificates that each server makes by itself prove nothing to the others.
-            tls.skips_verification |= options.peer_auto_tls;
+            tls.skips_verification |= peers.generates_certificate();
             if tls.trusted_ca_file.is_none() {
                 tracing::warn!(
                     "without --peer-trusted-ca-file whoever reaches the port for the other servers may \
@@ -64,7 +64,7 @@ impl Protection {
             }
         }
         let spoken = spoken.map(Tls::new).transpose().map_err(StartError::PeerTls)?;
-        if !options.peer_auto_tls {
+        if !peers.generates_certificate() {
             peers.warn_of_names(spoken.as_ref());
         }
         Ok(Self { clients: client_tls, peers: spoken })
@@ -85,6 +85,11 @@ struct Side<'a> {
 }
 
 impl Side<'_> {
+    /// As in etcd, a configured certificate overrides automatic TLS.
+    fn generates_certificate(&self) -> bool {
+        self.makes_its_own && self.options.cert_file.is_none()
+    }
+
     fn read(&self) -> Result<Option<TlsOptions>, StartError> {
         let Self { listen, cert, .. } = self;
         let has_certificate = self.options.cert_file.is_some() || self.makes_its_own;
@@ -94,18 +99,20 @@ impl Side<'_> {
             }
             return Ok(None);
         };
+        let auto = cert.replace("cert-file", "auto-tls");
         if !has_certificate {
-            let auto = cert.replace("cert-file", "auto-tls");
             let key = cert.replace("cert", "key");
             let why = format!("{url} asks for TLS, which needs --{cert} and --{key}, or --{auto}");
             return Err(ConfigError::new(self.listen, why).into());
         }
         let mut options = self.options.clone();
-        if options.cert_file.is_none() {
+        if self.generates_certificate() {
             let made = self.make_own(&self.own_dir).map_err(self.failed)?;
             tracing::info!(ca_file = %made.ca_file.display(), "this server has made its certificate");
             options.cert_file = Some(made.cert_file);
             options.key_file = Some(made.key_file);
+        } else if self.makes_its_own {
+            tracing::warn!("ignoring --{auto} because --{cert} is set");
         }
         Ok(Some(options))
     }

@@ -220,7 +220,9 @@ async fn converse(
         () = stopped(&mut is_stopping) => None,
     };
     let Some(stream) = greeted else { return };
-    let common_name = kontiki_tls::common_name(&stream).map(CommonName);
+    let common_name = kontiki_tls::common_name(&stream)
+        .filter(|_| service.settings.auth.trusts_common_name)
+        .map(CommonName);
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();

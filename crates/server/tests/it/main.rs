@@ -8,6 +8,7 @@
 mod harness;
 
 mod auth;
+mod auto_tls;
 mod cluster;
 mod conformance;
 mod damage;

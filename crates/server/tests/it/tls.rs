@@ -15,11 +15,11 @@ use tokio::{
 
 use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
 
-fn certificates(dir: &Path) -> SelfMade {
+pub(crate) fn certificates(dir: &Path) -> SelfMade {
     make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
 }
 
-fn of(made: &SelfMade) -> TlsOptions {
+pub(crate) fn of(made: &SelfMade) -> TlsOptions {
     let mut options = TlsOptions::default();
     options.cert_file = Some(made.cert_file.clone());
     options.key_file = Some(made.key_file.clone());
@@ -27,7 +27,7 @@ fn of(made: &SelfMade) -> TlsOptions {
     options
 }
 
-fn secured(config: &ServerConfig) -> ServerConfig {
+pub(crate) fn secured(config: &ServerConfig) -> ServerConfig {
     let https =
         |urls: &[String]| urls.iter().map(|url| url.replace("http://", "https://")).collect();
     ServerConfig {
