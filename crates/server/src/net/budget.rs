@@ -29,6 +29,9 @@ const PARTS: usize = 4;
 /// How many of these parts a user has, over all his connections.
 const USER_PARTS: usize = 2;
 
+/// One stream message is charged at most this fraction of the budget.
+const STREAM_PARTS: usize = 16;
+
 /// A client can read so much at one go, however small the machine is: as much as one write can return.
 const ANSWER_BYTES_MIN: usize = 256 << 20;
 
@@ -166,10 +169,13 @@ impl Share {
         self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes)
     }
 
-    /// The same for a part of a stream, which lies here for as long as its client takes nothing. However
-    /// many do that, what is small finds memory.
+    /// Like [`try_take`](Self::try_take), for a stream message that is already encoded. It uses the large
+    /// pool, so that slow streams cannot starve small requests.
+    ///
+    /// The charge is capped. Holding back an oversized message frees no memory, and charging all of it
+    /// would block every other stream, or never succeed.
     pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
-        self.try_take_of(false, bytes)
+        self.try_take_of(false, bytes.min(self.budget.bytes_max / STREAM_PARTS))
     }
 
     fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
@@ -190,6 +196,16 @@ impl Share {
     /// Lets an answer keep its memory until all of it has left.
     pub(crate) fn hold(&self, answer: Bytes, mut charge: Charge) -> Bytes {
         charge.shrink(answer.len());
+        self.track(answer, Some(charge))
+    }
+
+    /// Holds a response that must be sent even if no memory is free. The stall timeout applies either way.
+    pub(crate) fn hold_required(&self, answer: Bytes) -> Bytes {
+        let charge = self.try_take(answer.len());
+        self.track(answer, charge)
+    }
+
+    fn track(&self, answer: Bytes, charge: Option<Charge>) -> Bytes {
         self.answers.moved();
         self.answers.count.fetch_add(1, Ordering::Relaxed);
         Bytes::from_owner(Held { answer, _charge: charge, answers: Arc::clone(&self.answers) })
@@ -250,7 +266,7 @@ impl Charge {
 /// An answer, as long as somebody sends it.
 struct Held {
     answer: Bytes,
-    _charge: Charge,
+    _charge: Option<Charge>,
     answers: Arc<Answers>,
 }
 
@@ -321,6 +337,22 @@ mod tests {
             watchers.iter().filter_map(|share| share.try_take_for_stream(MIB)).collect();
         assert_eq!(held.len(), 60, "all that there is for what is large");
         assert!(budget.share().take(SMALL_BYTES_MAX).await.is_ok());
+    }
+
+    #[test]
+    fn a_stream_message_larger_than_the_pool_is_admitted_on_a_busy_connection() {
+        let share = budget().share().of_user(&UserMemory::default());
+        let _other = share.try_take_for_stream(MIB).unwrap();
+        let _oversized = share.try_take_for_stream(410 * MIB).unwrap();
+        assert!(share.try_take_for_stream(MIB).is_some() && share.try_take(MIB).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_over_budget_is_subject_to_the_stall_timeout() {
+        let share = budget().share();
+        let _all = share.take(usize::MAX).await.unwrap();
+        let _response = share.hold_required(Bytes::from(vec![7; MIB]));
+        assert!(time::timeout(STALL_TIMEOUT * 2, share.stalled()).await.is_ok());
     }
 
     /// However many connections he opens.

@@ -18,14 +18,14 @@ use kontiki_store::{
     MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
 use tokio::sync::Notify;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::{
     api::access::{self, Caller, Permit},
     environment::BoxFuture,
     net::{
         budget::Share,
-        grpc::{Requests, ResponseSender},
+        grpc::{self, Requests, ResponseSender},
     },
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
     state::service::Service,
@@ -42,6 +42,12 @@ const CHARGED_BYTES_MIN: usize = 4 << 10;
 
 /// How long to wait when there is no memory for an answer.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A stream that gets no memory for this long ends, so that its client can resume elsewhere.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Events of a higher [`cost`] are encoded on another thread, to keep heartbeats on time.
+const INLINE_COST_MAX: usize = 16 << 20;
 
 /// The maximum number of revisions in one response of history, as in etcd.
 const BATCH_REVISIONS_MAX: usize = 1000;
@@ -73,6 +79,8 @@ pub(crate) async fn watch(
         ids: BTreeMap::new(),
         next_id: 0,
         outbox: Outbox::default(),
+        deferred: Vec::new(),
+        starved_since: None,
         behind: VecDeque::new(),
         may_read_history: true,
         wants_progress: false,
@@ -96,6 +104,10 @@ struct Session {
     auth_version: i64,
     /// To be sent.
     outbox: Outbox,
+    /// Must be encoded before anything else is added to the outbox.
+    deferred: Vec<Batch>,
+    /// When the next frame first found no memory.
+    starved_since: Option<Duration>,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
     /// The outbox has had room since history was last put into it. Otherwise a slow client would have a
@@ -130,6 +142,13 @@ fn denial(Failure(status): &Failure) -> Option<String> {
     Some(format!("rpc error: code = {code} desc = {}", status.message()))
 }
 
+/// The events of one response, before encoding.
+struct Batch {
+    watcher: WatcherId,
+    header: pb::ResponseHeader,
+    events: Vec<Arc<WatchEvent>>,
+}
+
 /// Past events for a watcher that is catching up.
 struct History {
     missed: MissedEvents,
@@ -161,6 +180,12 @@ impl Session {
                 permit.send(Ok(frame));
                 is_idle = !self.collect();
             }
+            if !self.deferred.is_empty() {
+                match self.encode_deferred().await {
+                    Ok(()) => continue,
+                    Err(failure) => break failure,
+                }
+            }
             if reading.is_none()
                 && self.may_read_history
                 && let Some(watcher) = self.behind.pop_front()
@@ -187,6 +212,7 @@ impl Session {
                     let Ok(permit) = permit else { return };
                     match self.next_frame() {
                         Some(frame) => permit.send(Ok(frame)),
+                        None if self.is_starved() => break out_of_memory(),
                         None => memory_backoff = Some(service.env.sleep(MEMORY_INTERVAL)),
                     }
                 }
@@ -207,7 +233,7 @@ impl Session {
     /// there is nothing.
     fn collect(&mut self) -> bool {
         self.may_read_history |= self.outbox.has_room();
-        while self.outbox.has_room() {
+        while self.outbox.has_room() && self.deferred.is_empty() {
             match self.stream.take(ANSWER_BYTES) {
                 Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
@@ -231,7 +257,38 @@ impl Session {
             return self.outbox.pop();
         }
         let charge = self.share.try_take_for_stream(length)?;
+        self.starved_since = None;
         Some(self.share.hold(self.outbox.pop()?, charge))
+    }
+
+    /// Records that the next frame found no memory, and returns whether it has waited for too long.
+    fn is_starved(&mut self) -> bool {
+        let now = self.service.env.now();
+        *self.starved_since.get_or_insert(now) + MEMORY_TIMEOUT <= now
+    }
+
+    /// Encodes large batches on another thread and queues them.
+    async fn encode_deferred(&mut self) -> Result<(), Failure> {
+        for Batch { watcher, header, events } in mem::take(&mut self.deferred) {
+            let Some(&Watcher { id, wanted, .. }) = self.watchers.get(&watcher) else { continue };
+            let encoded = self.service.run_blocking(move |service, _| {
+                wanted.check_length(&header, &events, grpc::ANSWER_BYTES_MAX)?;
+                let bytes_max = service.settings.limits.message_bytes_max();
+                let answers = EventAnswers::new(&header, &events, wanted, bytes_max);
+                drop(events);
+                let mut frames = Outbox::default();
+                frames.push_events(id, &answers, 1);
+                Ok((frames, answers.event_count))
+            });
+            let (frames, count) = encoded.await?;
+            self.cancel_unauthorized();
+            if let Some(watcher) = self.watchers.get_mut(&watcher) {
+                watcher.was_told |= 0 < count;
+                self.outbox.append(frames);
+                self.service.telemetry.meters.events_sent(count);
+            }
+        }
+        Ok(())
     }
 
     // ------------------------------------------------------------------------ requests
@@ -430,6 +487,10 @@ impl Session {
         self.cancel_unauthorized();
         let bytes_max = self.service.settings.limits.message_bytes_max();
         let header = self.service.header(revision);
+        if INLINE_COST_MAX < cost(events) || !self.deferred.is_empty() {
+            let batch = |&watcher| Batch { watcher, header, events: events.to_vec() };
+            return self.deferred.extend(watchers.iter().map(batch));
+        }
         let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
         // Both are in order, and most often the next is the next: to search for each takes longer than all
         // the rest.
@@ -473,7 +534,7 @@ impl Session {
 
     /// Up to which revision the client has everything. None while some is on its way.
     fn taken(&self) -> Option<i64> {
-        self.stream.synced().filter(|_| self.outbox.is_empty())
+        self.stream.synced().filter(|_| self.outbox.is_empty() && self.deferred.is_empty())
     }
 
     /// The same for all watchers together: none of them waits for a revision that is still to come.
@@ -529,4 +590,10 @@ async fn maybe<T>(future: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
 /// The memory of `events`, including their encoding.
 fn cost(events: &[Arc<WatchEvent>]) -> usize {
     events.iter().map(|event| event.cost()).sum()
+}
+
+/// etcd's clients resume their watches after `UNAVAILABLE`.
+fn out_of_memory() -> Failure {
+    Status::unavailable("timed out waiting for memory to send watch events; resume the watch")
+        .into()
 }

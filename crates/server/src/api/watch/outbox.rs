@@ -15,10 +15,14 @@ use prost::{
     Message,
     encoding::{self, encode_varint},
 };
+use tonic::Status;
 
 use crate::{
     api::to_wire,
-    net::{buffers, grpc::HEADER_LEN},
+    net::{
+        buffers,
+        grpc::{self, HEADER_LEN},
+    },
     proto::{
         etcdserverpb::{self as pb, watch_create_request::FilterType},
         mvccpb,
@@ -73,6 +77,29 @@ impl Wanted {
             fragments: request.fragment,
         }
     }
+
+    /// Encodes the events that pass the filters.
+    fn encode(self, events: &[Arc<WatchEvent>]) -> impl Iterator<Item = &[u8]> {
+        events
+            .iter()
+            .filter(move |event| if event.is_deletion() { self.deletions } else { self.puts })
+            .map(move |event| encoded(event, self.prev))
+    }
+
+    /// Fails if `events` need a single message of more than `bytes_max`.
+    pub(super) fn check_length(
+        self,
+        header: &pb::ResponseHeader,
+        events: &[Arc<WatchEvent>],
+        bytes_max: usize,
+    ) -> Result<(), Status> {
+        if self.fragments {
+            return Ok(());
+        }
+        let fixed = encoding::message::encoded_len(HEADER_FIELD, header) + ID_AND_FLAG_BYTES_MAX;
+        let events: usize = self.encode(events).map(field_len).sum();
+        grpc::length_prefix(fixed + events, bytes_max).map(drop)
+    }
 }
 
 impl Answers {
@@ -83,11 +110,7 @@ impl Answers {
         wanted: Wanted,
         bytes_max: usize,
     ) -> Self {
-        let is_wanted = |event: &&Arc<WatchEvent>| {
-            if event.is_deletion() { wanted.deletions } else { wanted.puts }
-        };
-        let events: Vec<&[u8]> =
-            events.iter().filter(is_wanted).map(|event| encoded(event, wanted.prev)).collect();
+        let events: Vec<&[u8]> = wanted.encode(events).collect();
         let mut field = BytesMut::new();
         encoding::message::encode(HEADER_FIELD, header, &mut field);
         let (mut rests, mut left) = (Vec::new(), &events[..]);
@@ -123,6 +146,10 @@ impl Outbox {
     /// How long the next frame is.
     pub(super) fn next_length(&self) -> Option<usize> {
         self.0.front().map(BytesMut::len)
+    }
+
+    pub(super) fn append(&mut self, mut other: Self) {
+        self.0.append(&mut other.0);
     }
 
     pub(super) fn pop(&mut self) -> Option<Bytes> {
@@ -205,4 +232,19 @@ fn encoded(event: &WatchEvent, with_prev: bool) -> &[u8] {
     let (length, both) = both.split_first_chunk::<4>().expect("it was made so");
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     if with_prev { both } else { &both[..length] }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unfragmented_responses_can_exceed_the_length_limit() {
+        let header = pb::ResponseHeader::default();
+        let wanted = Wanted::of(&pb::WatchCreateRequest::default());
+        assert!(wanted.check_length(&header, &[], 100).is_ok());
+        let status = wanted.check_length(&header, &[], 1).unwrap_err();
+        assert_eq!(status.code(), tonic::Code::ResourceExhausted);
+        assert!(Wanted { fragments: true, ..wanted }.check_length(&header, &[], 1).is_ok());
+    }
 }

@@ -47,7 +47,7 @@ pub(crate) const HEADER_LEN: usize = 5;
 
 /// The largest answer that is sent, in bytes: what grpc-go takes for the limit if nothing else is
 /// set, and what no client in use could take anyway.
-const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
+pub(crate) const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
 
 /// Requests and answers up to this are not counted: they take less than the call itself.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
@@ -246,10 +246,8 @@ pub(crate) fn reply<M: Message>(answer: &M) -> Response {
 /// is some: that of a write has to go out in any case.
 pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
     match encode_answer(answer) {
-        Ok(frame) => match share.try_take(frame.len()).filter(|_| is_charged(&frame)) {
-            Some(charge) => message(share.hold(frame, charge)),
-            None => message(frame),
-        },
+        Ok(frame) if is_charged(&frame) => message(share.hold_required(frame)),
+        Ok(frame) => message(frame),
         Err(status) => refuse(&status),
     }
 }
@@ -289,20 +287,21 @@ pub(crate) fn message(frame: Bytes) -> Response {
 /// When it takes more than `bytes_max`, in grpc-go's words.
 fn encode<M: Message>(message: &M, bytes_max: usize) -> Result<Bytes, Status> {
     let length = message.encoded_len();
-    let too_large = || {
-        let text =
-            format!("grpc: trying to send message larger than max ({length} vs. {bytes_max})");
-        Status::resource_exhausted(text)
-    };
-    if bytes_max < length {
-        return Err(too_large());
-    }
-    let prefix = u32::try_from(length).map_err(|_| too_large())?;
+    let prefix = length_prefix(length, bytes_max)?;
     let mut frame = BytesMut::with_capacity(HEADER_LEN + length);
     frame.put_u8(0);
     frame.put_u32(prefix);
     message.encode(&mut frame).expect("the buffer has room for all of it");
     Ok(frame.freeze())
+}
+
+/// Returns the length prefix of an outgoing message, or grpc-go's error if it exceeds `bytes_max`.
+pub(crate) fn length_prefix(length: usize, bytes_max: usize) -> Result<u32, Status> {
+    u32::try_from(length).ok().filter(|_| length <= bytes_max).ok_or_else(|| {
+        let text =
+            format!("grpc: trying to send message larger than max ({length} vs. {bytes_max})");
+        Status::resource_exhausted(text)
+    })
 }
 
 /// An answer that is only a status.

@@ -8,19 +8,15 @@
 //! he can reach. So one that names a foreign origin is refused, unless `--cors` allows it.
 
 mod json;
+mod lines;
 
-use std::{
-    pin::Pin,
-    sync::{Arc, LazyLock},
-    task::{Context, Poll, ready},
-};
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::{
     HeaderValue, Method, StatusCode,
     header::{CONTENT_TYPE, HOST, ORIGIN},
 };
-use http_body::Frame;
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
@@ -32,14 +28,15 @@ use crate::{
     api::{access::Caller, routes},
     net::{
         budget::Share,
-        grpc::{self, Body, Call, Request, Response, ResponseReceiver},
+        grpc::{self, Body, Call, Request, Response},
     },
     proto::StreamingRpc,
     state::service::Service,
     status::Failure,
     telemetry::trace,
 };
-use json::{Json, translate};
+use json::Json;
+use lines::Lines;
 
 /// Where each method is: `/v3` and this.
 pub(crate) const PATHS: &[(&str, &str)] = &[
@@ -166,7 +163,7 @@ async fn serve(
         let (service, share) = (Arc::clone(service), Arc::clone(share));
         let client = routes::Client { service, caller, share, needs_leader: false };
         tokio::spawn(client.stream(rpc, path, message, answers));
-        let lines = Lines { answered: Some(answered), kind: method.output() };
+        let lines = Lines::new(answered, method.output());
         return Ok(respond(StatusCode::OK, Body::Stream(tonic::body::Body::new(lines))));
     }
     if !is_one {
@@ -261,59 +258,9 @@ pub(crate) fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// The answers of a stream, a line each.
-struct Lines {
-    /// None after the last one.
-    answered: Option<ResponseReceiver>,
-    kind: MessageDescriptor,
-}
-
-impl http_body::Body for Lines {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(answered) = &mut self.answered else { return Poll::Ready(None) };
-        let Some(answer) = ready!(answered.poll_recv(cx)) else { return Poll::Ready(None) };
-        let mut lines = String::new();
-        let added = answer.and_then(|frames| add_lines(&mut lines, &self.kind, frames));
-        if let Err(status) = added {
-            self.answered = None;
-            let http = http_status(status.code());
-            // Newer clients read `code`, those of etcd 3.5 `grpc_code`.
-            let error = json!({ "error": {
-                "code": i32::from(status.code()),
-                "grpc_code": i32::from(status.code()),
-                "http_code": http.as_u16(),
-                "message": status.message(),
-                "http_status": http.canonical_reason(),
-                "details": [],
-            }});
-            lines += &format!("{error}\n");
-        }
-        Poll::Ready(Some(Ok(Frame::data(lines.into()))))
-    }
-}
-
-/// A line for each answer.
-fn add_lines(
-    lines: &mut String,
-    kind: &MessageDescriptor,
-    mut frames: Bytes,
-) -> Result<(), Status> {
-    while let Some(frame) = grpc::split_frame(&mut frames) {
-        let value = translate(kind.clone(), frame.slice(grpc::HEADER_LEN..))?;
-        *lines += &format!("{}\n", json!({ "result": value }));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{json::translate, *};
 
     #[test]
     fn every_path_leads_to_a_method_and_every_method_has_one() {

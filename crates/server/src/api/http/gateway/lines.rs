@@ -1,0 +1,150 @@
+//! The body of a streaming response: one line of JSON per message.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http_body::Frame;
+use prost_reflect::MessageDescriptor;
+use serde_json::json;
+use tonic::Status;
+
+use super::{
+    http_status,
+    json::{Json, translate},
+};
+use crate::net::grpc::{self, ResponseReceiver};
+
+/// Some clients expect complete lines in each HTTP chunk. Only larger messages than this are translated
+/// incrementally, because they would block the network thread.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
+
+pub(super) struct Lines {
+    /// `None` after an error.
+    responses: Option<ResponseReceiver>,
+    kind: MessageDescriptor,
+    /// Received gRPC frames that are not translated yet.
+    frames: Bytes,
+    /// A large message whose line is incomplete.
+    partial: Option<Json>,
+    must_yield: bool,
+}
+
+impl Lines {
+    pub(super) fn new(responses: ResponseReceiver, kind: MessageDescriptor) -> Self {
+        Self {
+            responses: Some(responses),
+            kind,
+            frames: Bytes::new(),
+            partial: None,
+            must_yield: false,
+        }
+    }
+
+    /// Translates the pending small messages, or a piece of a large one.
+    fn translate(&mut self) -> Result<String, Status> {
+        let mut text = String::new();
+        while self.partial.is_none()
+            && let Some(frame) = grpc::split_frame(&mut self.frames)
+        {
+            let message = frame.slice(grpc::HEADER_LEN..);
+            text += "{\"result\":";
+            if message.len() <= WHOLE_BYTES_MAX {
+                text += &format!("{}}}\n", translate(self.kind.clone(), message)?);
+            } else {
+                self.partial = Some(Json::of(self.kind.clone(), message));
+            }
+        }
+        if self.frames.is_empty() {
+            self.frames = Bytes::new(); // releases the memory charge
+        }
+        if let Some(json) = &mut self.partial {
+            self.must_yield = json.add_piece(&mut text)?;
+            if !self.must_yield {
+                text += "}\n";
+                self.partial = None;
+            }
+        }
+        Ok(text)
+    }
+}
+
+impl http_body::Body for Lines {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let Some(responses) = &mut this.responses else { return Poll::Ready(None) };
+        if std::mem::take(&mut this.must_yield) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let mut received = Ok(());
+        if this.partial.is_none() && this.frames.is_empty() {
+            let Some(response) = ready!(responses.poll_recv(cx)) else { return Poll::Ready(None) };
+            received = response.map(|frames| this.frames = frames);
+        }
+        let text = received.and_then(|()| this.translate()).unwrap_or_else(|status| {
+            this.responses = None;
+            error_line(&status)
+        });
+        Poll::Ready(Some(Ok(Frame::data(text.into()))))
+    }
+}
+
+fn error_line(status: &Status) -> String {
+    let http = http_status(status.code());
+    // Newer clients read `code`; clients of etcd 3.5 read `grpc_code`.
+    let error = json!({ "error": {
+        "code": i32::from(status.code()),
+        "grpc_code": i32::from(status.code()),
+        "http_code": http.as_u16(),
+        "message": status.message(),
+        "http_status": http.canonical_reason(),
+        "details": [],
+    }});
+    format!("{error}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use http_body::Body as _;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::{
+        api::http::gateway::method_at,
+        proto::{etcdserverpb as pb, mvccpb},
+    };
+
+    #[tokio::test]
+    async fn a_large_message_is_one_line_in_many_chunks() {
+        let kv = Some(mvccpb::KeyValue { value: vec![7; 50_000].into(), ..Default::default() });
+        let frames = [1, 100, 2].map(|count| {
+            let events = vec![mvccpb::Event { kv: kv.clone(), ..Default::default() }; count];
+            grpc::encode_answer(&pb::WatchResponse { events, ..Default::default() }).unwrap()
+        });
+        let (sender, receiver) = grpc::answers();
+        sender.try_send(Ok(frames.concat().into())).unwrap();
+        drop(sender);
+        let mut body = Lines::new(receiver, method_at("/watch").unwrap().output());
+        let mut text = String::new();
+        while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+            let chunk = frame.unwrap().into_data().unwrap();
+            assert!(chunk.len() < 200_000);
+            text += str::from_utf8(&chunk).unwrap();
+        }
+        let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        assert!(
+            lines.map(|line| line["result"]["events"].as_array().unwrap().len()).eq([1, 100, 2])
+        );
+    }
+}
