@@ -259,17 +259,18 @@ pub(crate) async fn unary(
 }
 
 /// Receives, decodes and authorizes a unary request.
-async fn receive<M: Message + Default + Guarded>(
+async fn receive<M: Message + Default + Guarded + 'static>(
     service: &Service,
     caller: &Caller,
     share: &Arc<Share>,
     call: Call,
 ) -> Result<Admitted<M>, Failure> {
+    let limits = &service.settings.limits;
     let received: Received<M> = match call {
-        Call::Http(call) => {
-            grpc::receive(*call, service.settings.limits.message_bytes_max(), share).await?
+        Call::Http(call) => grpc::receive(*call, limits, share).await?,
+        Call::Messages(mut messages) => {
+            grpc::received(messages.pop().unwrap_or_default(), limits, share).await?
         }
-        Call::Messages(mut messages) => grpc::received(messages.pop().unwrap_or_default(), share)?,
     };
     trace::received(received.message.subject(), received.bytes);
     access::admit_unary(service, caller, received).await

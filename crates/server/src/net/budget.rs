@@ -255,7 +255,7 @@ impl Answers {
 
 impl Charge {
     /// Gives back what is more than `bytes`.
-    fn shrink(&mut self, bytes: usize) {
+    pub(crate) fn shrink(&mut self, bytes: usize) {
         for permit in [&mut self.all, &mut self.own].into_iter().chain(&mut self.user) {
             let more = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
             drop(permit.split(more));

@@ -36,7 +36,7 @@ fn begin(to: SocketAddr, path: &str, more: &str, body: &str) -> (u16, BufReader<
     (status, answer)
 }
 
-async fn post(to: SocketAddr, path: &'static str, body: Value) -> (u16, Value) {
+pub(crate) async fn post(to: SocketAddr, path: &'static str, body: Value) -> (u16, Value) {
     let asked = tokio::task::spawn_blocking(move || {
         let (status, mut answer) = begin(to, path, "", &body.to_string());
         let mut text = String::new();

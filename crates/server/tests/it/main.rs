@@ -17,6 +17,7 @@ mod leases;
 mod members;
 mod page;
 mod range_stream;
+mod request_limits;
 mod streams;
 mod tls;
 mod watch;

@@ -5,11 +5,12 @@
 //! large (tonic has another code and text), and no copies. A request that came in one DATA frame,
 //! as all small ones do, is decoded where it lies, and its keys and values are slices of it.
 
+mod limits;
 mod stream;
+mod unpack;
 
 use std::{
     future::{Future, poll_fn},
-    io::Read,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -17,7 +18,6 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use flate2::read::GzDecoder;
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body::{Frame, SizeHint};
 use prost::Message;
@@ -25,9 +25,12 @@ use tokio::time;
 use tonic::{Code, Status};
 
 use crate::{
+    config::settings::Limits,
     net::budget::{Charge, Share},
     status::{Failure, Refusal},
 };
+use limits::Lists;
+use unpack::{Payload, check_encoding, decompress};
 
 pub(crate) use stream::{Requests, ResponseReceiver, ResponseSender, answers, stream};
 
@@ -78,18 +81,18 @@ pub(crate) struct Received<M> {
 /// What the client is to hear: grpc-go's own texts, as etcd's clients know them.
 pub(crate) async fn receive<M, B>(
     call: http::Request<B>,
-    bytes_max: usize,
+    limits: &Limits,
     share: &Arc<Share>,
 ) -> Result<Received<M>, Failure>
 where
-    M: Message + Default,
+    M: Message + Default + 'static,
     B: http_body::Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     let (head, mut body) = call.into_parts();
     let mut frame = next_data(&mut body).await?.ok_or_else(cut_short)?;
     let mut charge = None;
-    while !is_complete(&frame, bytes_max)? {
+    while !is_complete(&frame, limits.message_bytes_max())? {
         let length = announced(&frame).unwrap_or_default();
         if charge.is_none() && CHARGED_BYTES_MIN < length {
             charge = Some(share.take(length).await?);
@@ -107,33 +110,56 @@ where
     let is_compressed = frame[0] != 0;
     frame.advance(HEADER_LEN);
     if is_compressed {
-        frame = decompress(&frame, head.headers.get("grpc-encoding"), bytes_max)?;
+        check_encoding(head.headers.get("grpc-encoding"))?;
     }
-    let bytes = frame.len();
-    let message = M::decode(frame).map_err(|error| not_decoded(&error))?;
+    decode(Payload { bytes: frame, is_compressed, charge }, limits, share).await
+}
+
+/// Like [`receive`], for a message that is already in memory.
+pub(crate) async fn received<M: Message + Default + 'static>(
+    bytes: Bytes,
+    limits: &Limits,
+    share: &Arc<Share>,
+) -> Result<Received<M>, Failure> {
+    check_length(bytes.len(), limits.message_bytes_max())?;
+    let charge = if is_charged(&bytes) { Some(share.take(bytes.len()).await?) } else { None };
+    decode(Payload { bytes, is_compressed: false, charge }, limits, share).await
+}
+
+async fn decode<M: Message + Default + 'static>(
+    payload: Payload,
+    limits: &Limits,
+    share: &Arc<Share>,
+) -> Result<Received<M>, Failure> {
+    let (message, charge) = if payload.is_small() {
+        (payload.bytes, payload.charge)
+    } else {
+        // Boxed, so that it does not enlarge the future of every small request.
+        Box::pin(payload.unpack(Lists::of::<M>(), limits, share)).await?
+    };
+    let bytes = message.len();
+    let message = M::decode(message).map_err(|error| not_decoded(&error))?;
     Ok(Received { message, bytes, share: Arc::clone(share), charge })
 }
 
-/// The same for a message that is here already.
-pub(crate) fn received<M: Message + Default>(
-    message: Bytes,
-    share: &Arc<Share>,
-) -> Result<Received<M>, Failure> {
-    let bytes = message.len();
-    let message = M::decode(message).map_err(|error| not_decoded(&error))?;
-    Ok(Received { message, bytes, share: Arc::clone(share), charge: None })
-}
-
-/// All of a body that is no gRPC.
+/// Reads a body that is not gRPC. A large one is charged `bytes_max` while it arrives.
 ///
 /// # Errors
 ///
-/// When it is longer than `bytes_max`, or does not come.
-pub(crate) async fn read_all(call: Request, bytes_max: usize) -> Result<Bytes, Status> {
-    let (mut body, mut read) = (call.into_body(), BytesMut::new());
+/// If it exceeds `bytes_max`, stalls, or finds no memory.
+pub(crate) async fn read_all(
+    call: Request,
+    bytes_max: usize,
+    share: &Share,
+) -> Result<Bytes, Failure> {
+    let (mut body, mut read, mut charge) = (call.into_body(), BytesMut::new(), None);
     while let Some(data) = next_data(&mut body).await? {
-        if bytes_max < read.len() + data.len() {
-            return Err(Status::resource_exhausted(format!("more than {bytes_max} bytes")));
+        let length = read.len() + data.len();
+        if bytes_max < length {
+            return Err(Status::resource_exhausted(format!("more than {bytes_max} bytes")).into());
+        }
+        if charge.is_none() && CHARGED_BYTES_MIN < length {
+            charge = Some(share.take(bytes_max).await?);
         }
         read.put(data);
     }
@@ -167,47 +193,19 @@ pub(crate) fn split_frame(frames: &mut Bytes) -> Option<Bytes> {
 fn is_complete(frame: &[u8], bytes_max: usize) -> Result<bool, Status> {
     let Some(length) = announced(frame) else { return Ok(false) };
     let message = &frame[HEADER_LEN..];
-    if bytes_max < length {
-        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-        return Err(Status::resource_exhausted(text));
-    }
+    check_length(length, bytes_max)?;
     if length < message.len() {
         return Err(Status::internal("grpc: more than one message in a unary call"));
     }
     Ok(message.len() == length)
 }
 
-/// The message in a compressed frame. As in etcd, gzip is known and nothing else.
-fn decompress(
-    frame: &[u8],
-    encoding: Option<&HeaderValue>,
-    bytes_max: usize,
-) -> Result<Bytes, Status> {
-    match encoding.map_or(&b"identity"[..], HeaderValue::as_bytes) {
-        b"gzip" => {}
-        b"" | b"identity" => {
-            let text = "grpc: compressed flag set with identity or empty encoding";
-            return Err(Status::internal(text));
-        }
-        other => {
-            let name = String::from_utf8_lossy(other);
-            let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
-            return Err(Status::unimplemented(text));
-        }
-    }
-    let mut message = Vec::new();
-    // A small frame can hold a large message: one byte more than fits is enough to know.
-    let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
-    if let Err(error) = GzDecoder::new(frame).take(limit).read_to_end(&mut message) {
-        let text = format!("grpc: failed to decompress the received message: {error}");
-        return Err(Status::internal(text));
-    }
-    if bytes_max < message.len() {
-        let text =
-            format!("grpc: received message after decompression larger than max {bytes_max}");
+fn check_length(length: usize, bytes_max: usize) -> Result<(), Status> {
+    if bytes_max < length {
+        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
         return Err(Status::resource_exhausted(text));
     }
-    Ok(message.into())
+    Ok(())
 }
 
 /// The next bytes of the body; `None` at its end.
@@ -402,12 +400,18 @@ impl http_body::Body for Body {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
+    use std::{collections::VecDeque, io::Read as _};
 
     use flate2::{Compression, read::GzEncoder};
 
-    use super::*;
-    use crate::{net::budget::Budget, proto::etcdserverpb::PutRequest};
+    use super::{
+        limits::tests::{LIMITS, field},
+        *,
+    };
+    use crate::{
+        net::budget::Budget,
+        proto::etcdserverpb::{PutRequest, TxnRequest},
+    };
 
     /// A body that arrives in these pieces.
     struct Pieces(VecDeque<Bytes>);
@@ -435,13 +439,9 @@ mod tests {
         let mut call = http::Request::new(Pieces(pieces.into_iter().collect()));
         call.headers_mut().insert("grpc-encoding", HeaderValue::from_static(encoding));
         let share = Arc::new(Budget::new().share());
-        let mut receiving = std::pin::pin!(receive(call, 100, &share));
-        match receiving.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())) {
-            Poll::Ready(received) => {
-                received.map(|received| received.message).map_err(|Failure(status)| status)
-            }
-            Poll::Pending => panic!("the body never waits"),
-        }
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let received = runtime.block_on(receive(call, &LIMITS, &share));
+        received.map(|received| received.message).map_err(|Failure(status)| status)
     }
 
     fn request() -> PutRequest {
@@ -480,7 +480,7 @@ mod tests {
             (vec![doubled], Code::Internal),
             (vec![frame.clone(), frame.clone()], Code::Internal),
             (vec![compressed], Code::Internal),
-            (vec![Bytes::from_static(&[0, 0, 0, 0, 101])], Code::ResourceExhausted),
+            (vec![Bytes::from_static(&[0, 0, 32, 0, 1])], Code::ResourceExhausted),
             (vec![Bytes::from_static(&[0, 255, 255, 255, 255])], Code::ResourceExhausted),
         ];
         for (pieces, code) in cases {
@@ -511,7 +511,7 @@ mod tests {
         let begun = Bytes::from_static(&[0, 0, 16, 0, 0, 1, 2, 3]);
         for piece in [None, Some(begun)] {
             let call = http::Request::new(Endless(piece));
-            let received = receive::<PutRequest, _>(call, 2 << 20, &share).await;
+            let received = receive::<PutRequest, _>(call, &LIMITS, &share).await;
             assert_eq!(received.unwrap_err().0.code(), Code::Cancelled);
             assert_eq!(budget.usage().1, 0);
         }
@@ -537,20 +537,41 @@ mod tests {
         assert_eq!(receive_encoded([cut.into()], "gzip").unwrap_err().code(), Code::Internal);
     }
 
+    #[tokio::test]
+    async fn a_compressed_request_is_charged_and_limited_at_its_decoded_size() {
+        let budget = Budget::new();
+        let share = Arc::new(budget.share());
+        let charged = async |message: Vec<u8>| {
+            let mut call = http::Request::new(Pieces([gzipped(&message)].into()));
+            call.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
+            let received = receive::<TxnRequest, _>(call, &LIMITS, &share).await;
+            received.map(|_held| budget.usage().1 / 100_000).map_err(|failure| failure.0.code())
+        };
+        assert_eq!(charged(field(1, &field(3, &vec![7; 300_000]))).await, Ok(3));
+        assert_eq!(
+            charged(field(2, &field(4, &field(2, &[]).repeat(64))).repeat(64)).await,
+            Ok(10)
+        );
+        assert_eq!(charged(field(2, &[]).repeat(100_000)).await, Err(Code::InvalidArgument));
+    }
+
     /// What it is packed from counts, not how small it came.
     #[test]
     fn a_request_that_grows_too_large_is_refused() {
-        let refused = receive_encoded([gzipped(&[0; 10_000])], "gzip").unwrap_err();
+        let refused = receive_encoded([gzipped(&vec![0; (2 << 20) + 1])], "gzip").unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
-        let text = "grpc: received message after decompression larger than max 100";
+        let text = "grpc: received message after decompression larger than max 2097152";
         assert_eq!(refused.message(), text);
     }
 
     /// The length alone decides: what is too large is never kept.
     #[test]
     fn the_refusal_of_a_large_message_names_both_sizes() {
-        let status = receive_pieces([Bytes::from_static(&[0, 0, 0, 1, 0])]).unwrap_err();
-        assert_eq!(status.message(), "grpc: received message larger than max (256 vs. 100)");
+        let status = receive_pieces([Bytes::from_static(&[0, 1, 0, 0, 0])]).unwrap_err();
+        assert_eq!(
+            status.message(),
+            "grpc: received message larger than max (16777216 vs. 2097152)"
+        );
     }
 
     /// A range can select more than fits into a message, and that is no reason to panic.

@@ -9,18 +9,15 @@
 
 mod json;
 mod lines;
+mod request;
 
 use std::sync::{Arc, LazyLock};
 
-use bytes::Bytes;
 use http::{
     HeaderValue, Method, StatusCode,
     header::{CONTENT_TYPE, HOST, ORIGIN},
 };
-use prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
-};
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -93,9 +90,6 @@ pub(crate) const PATHS: &[(&str, &str)] = &[
     ("/election/resign", "v3electionpb.Election.Resign"),
 ];
 
-/// Text takes more room than the message that it stands for.
-const JSON_FACTOR: usize = 2;
-
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -152,9 +146,7 @@ async fn serve(
         return Err(Status::unimplemented("Method Not Allowed").into());
     }
     let caller = Caller::of(call.headers(), None, false);
-    let text =
-        grpc::read_all(call, service.settings.limits.message_bytes_max() * JSON_FACTOR).await?;
-    let messages = encode(&method, &text)?;
+    let messages = request::read(service, share, &method, call).await?;
     let is_one = messages.len() == 1;
     let message = Call::Messages(messages);
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
@@ -213,23 +205,6 @@ pub(crate) fn is_own(origin: &HeaderValue, call: &Request) -> bool {
     origin.is_some_and(|(_, own)| host == Some(own.as_bytes()))
 }
 
-/// Messages from their JSON, one after the other. As in etcd, fields that nobody knows are passed over.
-fn encode(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
-    let text = if text.iter().all(u8::is_ascii_whitespace) { b"{}" } else { text };
-    let mut reader = serde_json::Deserializer::from_slice(text);
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let mut messages = Vec::new();
-    loop {
-        let message =
-            DynamicMessage::deserialize_with_options(method.input(), &mut reader, &options)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        messages.push(message.encode_to_vec().into());
-        if reader.end().is_ok() {
-            return Ok(messages);
-        }
-    }
-}
-
 fn respond(status: StatusCode, body: Body) -> Response {
     let mut response = http::Response::new(body);
     *response.status_mut() = status;
@@ -260,7 +235,11 @@ pub(crate) fn http_status(code: Code) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
-    use super::{json::translate, *};
+    use bytes::Bytes;
+    use prost::Message as _;
+    use prost_reflect::DynamicMessage;
+
+    use super::{json::translate, request::encode, *};
 
     #[test]
     fn every_path_leads_to_a_method_and_every_method_has_one() {
