@@ -23,10 +23,10 @@ use tokio::io::{AsyncRead, ReadBuf};
 pub(crate) const FIELDS_BYTES_MAX: u32 = 1 << 20;
 
 /// What a client begins with, if it speaks HTTP/2.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Length (3 bytes), type, flags, stream (4).
-const HEAD_LEN: usize = 9;
+pub(super) const HEAD_LEN: usize = 9;
 
 /// The largest frame that a client may send, as long as nothing else is agreed on.
 const FRAME_BYTES_MAX: usize = 16 << 10;

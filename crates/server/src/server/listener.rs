@@ -45,6 +45,7 @@ use crate::{
         grpc::{self, Body, Request, Response},
         hang_up::HangUpReader,
         http2_fields::{FIELDS_BYTES_MAX, Tolerant},
+        read_quota::ReadQuota,
         sockets,
         write_buffer::{Turns, WriteBuffer},
     },
@@ -128,7 +129,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this long it is closed in any case. Supervisors wait for 30 s and more.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
-/// A connection has this long to say its first word. gRPC clients do so at once.
+/// The time limit for the first byte, for the HTTP/2 preface, and for each HTTP/1 request head.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that has to make room for another one has this long to say goodbye.
@@ -151,7 +152,7 @@ pub(crate) async fn serve(
 ) {
     let mut http = auto::Builder::new(TokioExecutor::new());
     // A client that has said all it wants to say may still read.
-    http.http1().timer(TokioTimer::new()).half_close(true);
+    http.http1().timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT).half_close(true);
     http.http2()
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -227,7 +228,8 @@ async fn converse(
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();
     let received = &HangUpReader::new(received);
-    let stream = tokio::io::join(Tolerant::new(received.share()), sent);
+    let quota = Arc::<ReadQuota>::default();
+    let stream = tokio::io::join(Tolerant::new(quota.reader(received.share())), sent);
     let (client, share) = (&client, Arc::new(service.budget.share()));
     let of_calls = Arc::clone(&share);
     let answer = service_fn(move |mut call: Request| {
@@ -256,11 +258,12 @@ async fn converse(
     let mut turns = Turns::new(connection, buffer);
     let ended = tokio::select! {
         biased;
-        ended = &mut turns => ended,
+        ended = quota.run(&mut turns) => ended,
+        () = never_established(&quota) => return,
         () = received.hung_up() => return,
         () = client.must_go() => {
             turns.connection().graceful_shutdown();
-            time::timeout(GOODBYE_TIMEOUT, turns).await.unwrap_or(Ok(()))
+            time::timeout(GOODBYE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
         }
         () = share.stalled() => {
             tracing::info!("a client does not take its answers: its connection is closed");
@@ -269,7 +272,7 @@ async fn converse(
         () = stopped(&mut is_stopping) => {
             turns.connection().graceful_shutdown();
             tokio::select! {
-                ended = turns => ended,
+                ended = quota.run(&mut turns) => ended,
                 () = share.quiet(DRAIN_TIMEOUT) => return,
             }
         }
@@ -277,6 +280,15 @@ async fn converse(
     if let Err(error) = ended {
         // A client that goes away, or that does not speak HTTP/2. Nobody has to do anything.
         tracing::debug!(%error, "a connection ended");
+    }
+}
+
+/// Completes if the client does not start HTTP in time. gRPC clients send their preface immediately, and
+/// may then stay idle indefinitely.
+async fn never_established(quota: &ReadQuota) {
+    time::sleep(SILENCE_TIMEOUT).await;
+    if quota.is_established() {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -18,6 +18,7 @@ mod members;
 mod page;
 mod range_stream;
 mod request_limits;
+mod silent_clients;
 mod streams;
 mod tls;
 mod watch;

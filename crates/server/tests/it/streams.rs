@@ -246,7 +246,7 @@ fn snapshot_messages_match_etcd() {
 
 async fn grant(client: &mut Client, id: i64) {
     let request = pb::LeaseGrantRequest { id, ttl: 600 };
-    let _: pb::LeaseGrantResponse = client.ask("Lease/LeaseGrant", request).await.unwrap();
+    client.ask::<_, pb::LeaseGrantResponse>("Lease/LeaseGrant", request).await.unwrap();
 }
 
 #[test]
