@@ -8,7 +8,6 @@ use std::any::TypeId;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
-use super::not_decoded;
 use crate::{
     config::settings::Limits,
     proto::{etcdserverpb as pb, kontikipb},
@@ -118,7 +117,7 @@ fn count_txn(
 /// Malformed input cannot be left to the decoder: it decodes a field that overruns its parent before
 /// it reports the error.
 fn next_delimited<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Failure> {
-    let malformed = |error| not_decoded(&error);
+    let malformed = |error| Status::internal(format!("grpc: error unmarshalling request: {error}"));
     while !message.is_empty() {
         let (field, wire_type) = decode_key(message).map_err(malformed)?;
         if wire_type == WireType::LengthDelimited {
