@@ -13,15 +13,15 @@ use crate::{
     status::Failure,
 };
 
-/// As much is sent in one message, as in etcd.
+/// The size of each message's blob, as in etcd.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// `Maintenance.Snapshot`, to its end.
+/// Serves `Maintenance.Snapshot`.
 pub(crate) async fn snapshot(
     service: Arc<Service>,
     caller: Caller,
     mut requests: Requests<pb::SnapshotRequest>,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) {
     let sent = async {
         let request = requests.next().await?.unwrap_or_default();
@@ -33,23 +33,23 @@ pub(crate) async fn snapshot(
         });
         let (file, length) = written.await?;
         permit.recheck(&service)?;
-        send(&service, file, length, &answers).await
+        send(&service, file, length, &responses).await
     };
     if let Err(Failure(status)) = sent.await {
-        // Whoever has gone does not hear it.
-        drop(answers.send(Err(status)).await);
+        // This fails only if the client has disconnected.
+        drop(responses.send(Err(status)).await);
     }
 }
 
-/// Sends a file and its checksum. Chunks are read while the client takes those before.
+/// Sends a file and its checksum. Each chunk is read while the previous one is in flight.
 async fn send(
     service: &Arc<Service>,
     file: File,
     length: u64,
-    answers: &ResponseSender,
+    responses: &ResponseSender,
 ) -> Result<(), Failure> {
     let file = Arc::new(file);
-    let mut sum = Context::new(&SHA256);
+    let mut checksum = Context::new(&SHA256);
     let mut at = 0;
     while at < length {
         let read_from = Arc::clone(&file);
@@ -60,14 +60,14 @@ async fn send(
             read.map(|()| chunk).map_err(|error| crate::status::no_backup(&error).into())
         });
         let chunk = chunk.await?;
-        sum.update(&chunk);
+        checksum.update(&chunk);
         at += chunk.len() as u64;
-        if !send_chunk(chunk.into(), length - at, answers).await? {
+        if !send_chunk(chunk.into(), length - at, responses).await? {
             return Ok(());
         }
     }
-    let sum = Bytes::copy_from_slice(sum.finish().as_ref());
-    send_chunk(sum, 0, answers).await.map(drop)
+    let checksum = Bytes::copy_from_slice(checksum.finish().as_ref());
+    send_chunk(checksum, 0, responses).await.map(drop)
 }
 
 /// Returns false if the client has disconnected. As in etcd, messages have no header, and
@@ -75,7 +75,7 @@ async fn send(
 async fn send_chunk(
     blob: Bytes,
     remaining_bytes: u64,
-    answers: &ResponseSender,
+    responses: &ResponseSender,
 ) -> Result<bool, Failure> {
     let version = API_VERSION.to_owned();
     let frame = grpc::encode_answer(&pb::SnapshotResponse {
@@ -84,5 +84,5 @@ async fn send_chunk(
         blob,
         version,
     })?;
-    Ok(answers.send(Ok(frame)).await.is_ok())
+    Ok(responses.send(Ok(frame)).await.is_ok())
 }

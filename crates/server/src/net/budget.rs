@@ -1,8 +1,8 @@
-//! Memory for what clients make a server hold: requests on their way in, answers on their way out.
+//! The memory budget for requests and responses in flight.
 //!
-//! There is one budget for all. Each connection may take a part of it, and so may each user over all
-//! connections. What is taken is given back when the bytes have left, or their connection has ended.
-//! Small requests do not wait for large ones: they have a pool of their own, also within a user's part.
+//! The budget is global, with a limit per connection and per user. Memory is released when the
+//! bytes are sent or the connection closes. Small requests have a separate pool, also within a
+//! user's limit, so they never wait for large ones.
 
 use std::{
     sync::{
@@ -20,34 +20,34 @@ use tokio::{
 
 use crate::{config::memory, status::Refusal};
 
-/// Whoever takes no more than this is small.
+/// Charges up to this size use the small pool.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// A quarter of the budget is for those, and as much for each connection.
+/// The small pool and each connection's limit are a quarter of the budget.
 const PARTS: usize = 4;
 
-/// How many of these parts a user has, over all his connections.
+/// A user's limit over all connections, in quarters.
 const USER_PARTS: usize = 2;
 
 /// One stream message is charged at most this fraction of the budget.
 const STREAM_PARTS: usize = 16;
 
-/// A client can read so much at one go, however small the machine is: as much as one write can return.
-const ANSWER_BYTES_MIN: usize = 256 << 20;
+/// The response size limit is never lower than this, which is the most that a write can return.
+const RESPONSE_BYTES_MIN: usize = 256 << 20;
 
-/// Semaphores count in 32 bits.
+/// The size of one permit. Permit counts have 32 bits.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// How long a request waits for memory before it is refused.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a request waits for memory before it is rejected.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client that takes nothing of its answers for this long loses its connection.
+/// A connection is closed if the client reads no pending response for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Distinguishes open connections.
 pub(crate) type ConnectionId = usize;
 
-/// The memory of a whole server, or the part of it that one user may take.
+/// The budget of a server or of one user.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: usize,
@@ -55,29 +55,29 @@ pub(crate) struct Budget {
     large: Arc<Semaphore>,
 }
 
-/// What one connection has of it.
+/// One connection's share of the budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     budget: Arc<Budget>,
     own: Arc<Semaphore>,
-    /// That of the user who has made the call, where servers ask for users.
+    /// The authenticated user's budget.
     user: Option<Arc<Budget>>,
-    answers: Arc<Answers>,
+    responses: Arc<PendingResponses>,
 }
 
-/// What a user may take over all his connections. It is sized when he makes his first call.
+/// A user's budget over all connections, created on first use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UserMemory(Arc<OnceLock<Arc<Budget>>>);
 
-/// The answers of one connection that have not left completely.
+/// Tracks the responses of a connection that are not fully sent.
 #[derive(Debug)]
-struct Answers {
+struct PendingResponses {
     count: AtomicUsize,
-    /// When the client took something last.
-    moved_at: Mutex<Instant>,
+    /// When the client last read something.
+    progress_at: Mutex<Instant>,
 }
 
-/// Memory that was taken. It is given back when this is dropped.
+/// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
     all: OwnedSemaphorePermit,
@@ -86,7 +86,7 @@ pub(crate) struct Charge {
 }
 
 impl Budget {
-    /// What suits this machine.
+    /// Sizes the budget from the available memory.
     pub(crate) fn new() -> Arc<Self> {
         Self::with_bytes(memory::client_bytes_max())
     }
@@ -104,7 +104,7 @@ impl Budget {
         Arc::clone(if is_small { &self.small } else { &self.large })
     }
 
-    /// How much there is, and how much of it is taken.
+    /// Returns the total and the reserved bytes.
     pub(crate) fn usage(&self) -> (usize, usize) {
         let free = self.small.available_permits() + self.large.available_permits();
         (self.bytes_max, self.bytes_max.saturating_sub(free * UNIT_BYTES))
@@ -113,35 +113,38 @@ impl Budget {
     /// The share of a new connection.
     pub(crate) fn share(self: &Arc<Self>) -> Share {
         let own = Arc::new(Semaphore::new(self.bytes_max / PARTS / UNIT_BYTES));
-        let answers = Answers { count: AtomicUsize::new(0), moved_at: Mutex::new(Instant::now()) };
-        Share { budget: Arc::clone(self), own, user: None, answers: Arc::new(answers) }
+        let responses = PendingResponses {
+            count: AtomicUsize::new(0),
+            progress_at: Mutex::new(Instant::now()),
+        };
+        Share { budget: Arc::clone(self), own, user: None, responses: Arc::new(responses) }
     }
 }
 
 impl Share {
-    /// The same share, for a call of a user.
+    /// Returns a share that also charges a user's budget.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
         let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
         let user = memory.0.get_or_init(|| Budget::with_bytes(bytes_max));
         Self { user: Some(Arc::clone(user)), ..self.clone() }
     }
 
-    /// No other connection of the moment has this one.
+    /// An ID that is unique among open connections.
     pub(crate) fn connection_id(&self) -> ConnectionId {
-        Arc::as_ptr(&self.answers).addr()
+        Arc::as_ptr(&self.responses).addr()
     }
 
-    /// The largest answer to a read: more would take the memory of everything else.
+    /// The size limit for the response to a read.
     pub(crate) fn answer_bytes_max(&self) -> usize {
-        self.budget.bytes_max.max(ANSWER_BYTES_MIN)
+        self.budget.bytes_max.max(RESPONSE_BYTES_MIN)
     }
 
-    /// Takes memory, and waits for it if need be. Whoever wants more than there is gets all of it:
-    /// one at a time.
+    /// Reserves memory, waiting if necessary. A request for more than the pool reserves the entire
+    /// pool.
     ///
     /// # Errors
     ///
-    /// When there is none for too long.
+    /// On timeout.
     pub(crate) async fn take(&self, bytes: usize) -> Result<Charge, Refusal> {
         // The common case needs no timer. Waiters are served first, so this is fair.
         if let Some(charge) = self.try_take(bytes) {
@@ -150,10 +153,10 @@ impl Share {
         let is_small = bytes <= SMALL_BYTES_MAX;
         let all_max = self.budget.bytes_max / PARTS * if is_small { 1 } else { 3 };
         let (own_units, all_units) = (self.own_units(bytes), units(bytes.min(all_max)));
-        // Its own first: so it never keeps from others what it cannot use yet.
-        let taken = time::timeout(PATIENCE, async {
+        // Acquire the narrowest limit first, so that a blocked connection holds no global memory.
+        let taken = time::timeout(WAIT_TIMEOUT, async {
             let own = Arc::clone(&self.own).acquire_many_owned(own_units).await.ok()?;
-            // No connection may take more than a user.
+            // The connection's limit never exceeds the user's.
             let user = match &self.user {
                 Some(user) => Some(user.pool(is_small).acquire_many_owned(own_units).await.ok()?),
                 None => None,
@@ -164,7 +167,7 @@ impl Share {
         taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
     }
 
-    /// As [`take`](Self::take), if nobody has to wait.
+    /// Like [`take`](Self::take), but returns `None` instead of waiting.
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Charge> {
         self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes)
     }
@@ -193,48 +196,52 @@ impl Share {
         units(bytes.min(self.budget.bytes_max / PARTS))
     }
 
-    /// Lets an answer keep its memory until all of it has left.
-    pub(crate) fn hold(&self, answer: Bytes, mut charge: Charge) -> Bytes {
-        charge.shrink(answer.len());
-        self.track(answer, Some(charge))
+    /// Keeps `charge` until the last byte of a response is dropped.
+    pub(crate) fn hold(&self, response: Bytes, mut charge: Charge) -> Bytes {
+        charge.shrink(response.len());
+        self.track(response, Some(charge))
     }
 
     /// Holds a response that must be sent even if no memory is free. The stall timeout applies either way.
-    pub(crate) fn hold_required(&self, answer: Bytes) -> Bytes {
-        let charge = self.try_take(answer.len());
-        self.track(answer, charge)
+    pub(crate) fn hold_required(&self, response: Bytes) -> Bytes {
+        let charge = self.try_take(response.len());
+        self.track(response, charge)
     }
 
-    fn track(&self, answer: Bytes, charge: Option<Charge>) -> Bytes {
-        self.answers.moved();
-        self.answers.count.fetch_add(1, Ordering::Relaxed);
-        Bytes::from_owner(Held { answer, _charge: charge, answers: Arc::clone(&self.answers) })
+    fn track(&self, response: Bytes, charge: Option<Charge>) -> Bytes {
+        self.responses.moved();
+        self.responses.count.fetch_add(1, Ordering::Relaxed);
+        Bytes::from_owner(Held {
+            response,
+            _charge: charge,
+            responses: Arc::clone(&self.responses),
+        })
     }
 
-    /// The client has taken something.
+    /// Records that the client has read something.
     pub(crate) fn moved(&self) {
-        if 0 < self.answers.count.load(Ordering::Relaxed) {
-            self.answers.moved();
+        if 0 < self.responses.count.load(Ordering::Relaxed) {
+            self.responses.moved();
         }
     }
 
-    /// Waits until the client has taken nothing for `patience`, from now on.
-    pub(crate) async fn quiet(&self, patience: Duration) {
+    /// Completes once the client has read nothing for `timeout`, counting from now.
+    pub(crate) async fn quiet(&self, timeout: Duration) {
         let began = Instant::now();
         loop {
-            let idle = self.answers.moved_at().max(began).elapsed();
-            if patience <= idle {
+            let idle = self.responses.progress_at().max(began).elapsed();
+            if timeout <= idle {
                 return;
             }
-            time::sleep(patience - idle).await;
+            time::sleep(timeout - idle).await;
         }
     }
 
-    /// Waits until the client has left its answers lying for too long.
+    /// Completes once pending responses have made no progress for [`STALL_TIMEOUT`].
     pub(crate) async fn stalled(&self) {
         loop {
-            let idle = self.answers.moved_at().elapsed();
-            let is_waiting = 0 < self.answers.count.load(Ordering::Relaxed);
+            let idle = self.responses.progress_at().elapsed();
+            let is_waiting = 0 < self.responses.count.load(Ordering::Relaxed);
             if is_waiting && STALL_TIMEOUT <= idle {
                 return;
             }
@@ -243,18 +250,18 @@ impl Share {
     }
 }
 
-impl Answers {
-    fn moved_at(&self) -> Instant {
-        *self.moved_at.lock().unwrap_or_else(PoisonError::into_inner)
+impl PendingResponses {
+    fn progress_at(&self) -> Instant {
+        *self.progress_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn moved(&self) {
-        *self.moved_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.progress_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 }
 
 impl Charge {
-    /// Gives back what is more than `bytes`.
+    /// Releases everything above `bytes`.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         for permit in [&mut self.all, &mut self.own].into_iter().chain(&mut self.user) {
             let more = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
@@ -263,23 +270,23 @@ impl Charge {
     }
 }
 
-/// An answer, as long as somebody sends it.
+/// A response that is being sent.
 struct Held {
-    answer: Bytes,
+    response: Bytes,
     _charge: Option<Charge>,
-    answers: Arc<Answers>,
+    responses: Arc<PendingResponses>,
 }
 
 impl AsRef<[u8]> for Held {
     fn as_ref(&self) -> &[u8] {
-        &self.answer
+        &self.response
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.answers.moved();
-        self.answers.count.fetch_sub(1, Ordering::Relaxed);
+        self.responses.moved();
+        self.responses.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -293,7 +300,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// A budget of 80 MiB: 20 for what is small, and 20 for each connection.
+    /// A budget of 80 MiB: 20 for the small pool, and 20 per connection.
     fn budget() -> Arc<Budget> {
         Budget::with_bytes(80 * MIB)
     }
@@ -304,10 +311,10 @@ mod tests {
         let share = budget.share();
         let charge = share.take(10 * MIB).await.unwrap();
         assert_eq!(budget.usage(), (80 * MIB, 10 * MIB));
-        let mut answer = share.hold(Bytes::from(vec![7; 4 * MIB]), charge);
+        let mut response = share.hold(Bytes::from(vec![7; 4 * MIB]), charge);
         assert_eq!(budget.usage().1, 4 * MIB, "it took less than was feared");
-        let last = answer.split_off(4 * MIB - 1);
-        drop(answer);
+        let last = response.split_off(4 * MIB - 1);
+        drop(response);
         assert_eq!(budget.usage().1, 4 * MIB);
         drop(last);
         assert_eq!(budget.usage().1, 0);
@@ -355,7 +362,7 @@ mod tests {
         assert!(time::timeout(STALL_TIMEOUT * 2, share.stalled()).await.is_ok());
     }
 
-    /// However many connections he opens.
+    /// The limit applies across connections.
     #[tokio::test(start_paused = true)]
     async fn a_user_leaves_room_for_others() {
         let (budget, ann, bob) = (budget(), UserMemory::default(), UserMemory::default());
@@ -380,7 +387,7 @@ mod tests {
         assert!(connect().take(SMALL_BYTES_MAX).await.is_ok());
     }
 
-    /// Otherwise it could never be answered.
+    /// Otherwise the request could never succeed.
     #[tokio::test]
     async fn whoever_needs_more_than_there_is_gets_all_of_it() {
         let budget = budget();
@@ -391,12 +398,12 @@ mod tests {
         assert_eq!(budget.usage().1, 0);
     }
 
-    /// A server that stops waits for a client that reads a large answer.
+    /// Shutdown waits for a client that is reading a large response.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_takes_its_answers_is_not_quiet() {
         let share = budget().share();
         let charge = share.take(MIB).await.unwrap();
-        let _answer = share.hold(Bytes::from(vec![7; MIB]), charge);
+        let _response = share.hold(Bytes::from(vec![7; MIB]), charge);
         time::sleep(Duration::from_secs(60)).await;
         let mut quiet = std::pin::pin!(share.quiet(Duration::from_secs(2)));
         for _ in 0..5 {
@@ -409,14 +416,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_takes_nothing_of_its_answers_has_stalled() {
         let share = budget().share();
-        let is_stalled = async |patience| time::timeout(patience, share.stalled()).await.is_ok();
+        let is_stalled = async |timeout| time::timeout(timeout, share.stalled()).await.is_ok();
         assert!(!is_stalled(STALL_TIMEOUT * 5).await, "nothing waits for it");
         let charge = share.take(MIB).await.unwrap();
-        let answer = share.hold(Bytes::from(vec![7; MIB]), charge);
+        let response = share.hold(Bytes::from(vec![7; MIB]), charge);
         assert!(!is_stalled(STALL_TIMEOUT / 2).await);
         share.moved();
         assert!(!is_stalled(STALL_TIMEOUT * 3 / 4).await);
         assert!(is_stalled(STALL_TIMEOUT).await);
-        drop(answer);
+        drop(response);
     }
 }

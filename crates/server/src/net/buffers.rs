@@ -1,64 +1,64 @@
-//! Buffers that are used again at once, while the caches of the processor still have them.
+//! A thread-local pool that reuses buffers while they are still in the CPU cache.
 //!
-//! An allocator hands out all the memory that it has before it comes back to the same: whoever
-//! writes a large answer after the other then waits for main memory each time.
+//! The allocator cycles through its free memory, so each large response would otherwise miss the
+//! cache.
 
 use std::{cell::RefCell, ops::RangeInclusive};
 
 use bytes::{Bytes, BytesMut};
 
-/// So many are kept by a thread.
-const KEPT_MAX: usize = 16;
+/// The maximum number of buffers per thread.
+const POOLED_MAX: usize = 16;
 
 /// Buffers outside of this range are left to the allocator.
-const KEPT_BYTES: RangeInclusive<usize> = 4 << 10..=128 << 10;
+const POOLED_BYTES: RangeInclusive<usize> = 4 << 10..=128 << 10;
 
 thread_local! {
-    /// The one that was used last is the last.
-    static KEPT: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
+    /// Ordered from least to most recently used.
+    static POOL: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An empty buffer with at least this capacity, and at most twice as much.
 pub(crate) fn take(capacity: usize) -> BytesMut {
     let fits = |buffer: &BytesMut| (capacity..=2 * capacity).contains(&buffer.capacity());
-    let kept = KEPT.with_borrow_mut(|kept| kept.iter().rposition(fits).map(|at| kept.remove(at)));
+    let kept = POOL.with_borrow_mut(|kept| kept.iter().rposition(fits).map(|at| kept.remove(at)));
     kept.unwrap_or_else(|| BytesMut::with_capacity(capacity))
 }
 
-/// Nobody needs this buffer any more.
+/// Returns a buffer to the pool.
 pub(crate) fn give_back(mut buffer: BytesMut) {
     buffer.clear();
-    // What was consumed at its front counts again; without any there is nothing to gain.
+    // Reclaim any capacity that was consumed at the front.
     let _gained = buffer.try_reclaim(buffer.capacity() + 1);
-    if KEPT_BYTES.contains(&buffer.capacity()) {
-        // A thread that ends keeps nothing.
-        let _ended = KEPT.try_with(|kept| {
+    if POOLED_BYTES.contains(&buffer.capacity()) {
+        // The pool is unavailable while the thread exits.
+        let _ended = POOL.try_with(|kept| {
             let mut kept = kept.borrow_mut();
-            if kept.len() < KEPT_MAX {
+            if kept.len() < POOLED_MAX {
                 kept.push(buffer);
             }
         });
     }
 }
 
-/// What was written into a buffer, which is given back when all of it has been sent.
+/// Freezes a buffer, which returns to the pool when its last slice is dropped.
 pub(crate) fn freeze(buffer: BytesMut) -> Bytes {
-    struct Lent(BytesMut);
+    struct Pooled(BytesMut);
 
-    impl AsRef<[u8]> for Lent {
+    impl AsRef<[u8]> for Pooled {
         fn as_ref(&self) -> &[u8] {
             &self.0
         }
     }
 
-    impl Drop for Lent {
+    impl Drop for Pooled {
         fn drop(&mut self) {
             give_back(std::mem::take(&mut self.0));
         }
     }
 
-    if KEPT_BYTES.contains(&buffer.capacity()) {
-        Bytes::from_owner(Lent(buffer))
+    if POOLED_BYTES.contains(&buffer.capacity()) {
+        Bytes::from_owner(Pooled(buffer))
     } else {
         buffer.freeze()
     }
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn no_more_is_kept_than_is_worth_it() {
-        let kept = || KEPT.with_borrow(Vec::len);
+        let kept = || POOL.with_borrow(Vec::len);
         for capacity in [100, 1 << 20] {
             drop(freeze(BytesMut::with_capacity(capacity)));
             assert_eq!(kept(), 0, "{capacity}");
         }
         (0..100).for_each(|_| give_back(BytesMut::with_capacity(8 << 10)));
-        assert_eq!(kept(), KEPT_MAX);
+        assert_eq!(kept(), POOLED_MAX);
         assert!(take(100).capacity() <= 200, "a small answer holds no large buffer");
     }
 }

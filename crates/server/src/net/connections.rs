@@ -1,8 +1,7 @@
-//! Which clients are connected, and how many may be: each takes a file handle, and the log, the
-//! store and the other members need some, too.
+//! Limits client connections, so that file descriptors remain for the log, the store and peers.
 //!
-//! When handles run short, the connection that has been idle for longest makes room for a new one.
-//! gRPC clients connect again with their next call, and notice nothing.
+//! At the limit, the longest-idle connection is evicted. gRPC clients reconnect on their next
+//! request.
 
 use std::{
     collections::BTreeMap,
@@ -17,27 +16,26 @@ use std::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::{Notify, Semaphore};
 
-/// A quarter of the handles is not for clients …
+/// A quarter of the file descriptors is reserved.
 const RESERVED_DIVISOR: u64 = 4;
 
-/// … but no more than these: about 300 files of the store, which has 64 MiB in each, and three
-/// connections for each other member.
+/// The reserve's upper bound: about 300 store files of 64 MiB, and three connections per peer.
 const RESERVED_MAX: u64 = 512;
 
-/// With fewer handles a server has hardly any for clients.
+/// A lower limit leaves few descriptors for clients and causes a warning.
 const FILES_MIN: u64 = 128;
 
-/// So many connections may be on their way out while new ones come in. They take from the reserve.
-const LEAVING_MAX: usize = 8;
+/// The maximum number of evicted connections that are still closing. They use the reserve.
+const CLOSING_MAX: usize = 8;
 
-/// How often the files of others are counted, at most.
+/// The minimum interval between counts of open files.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it is told that clients have to go.
+/// The minimum interval between eviction warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Lets this process open as many files as it may: the usual limit of 1,024 is meant for programs
-/// that use `select`, and may be raised by whoever wants more.
+/// Raises the soft limit on open files to the hard limit. The usual 1,024 only protects programs
+/// that use `select`.
 pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -49,15 +47,15 @@ pub(crate) fn raise_file_limit() {
     }
 }
 
-/// All connections of clients.
+/// The registry of client connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// How many files this process may open, without those that are reserved.
+    /// The limit on open files, minus the reserve.
     files_max: usize,
     table: Mutex<Table>,
-    /// Places for connections that were told to go and are not gone.
-    leaving: Semaphore,
-    /// Counts the calls that have ended, to tell who has been idle for longest.
+    /// Permits for evicted connections that are still closing.
+    closing: Semaphore,
+    /// Counts completed requests, as a logical clock for idle times.
     ended_calls: AtomicU64,
 }
 
@@ -65,21 +63,21 @@ pub(crate) struct Connections {
 struct Table {
     clients: BTreeMap<u64, Arc<Client>>,
     next_id: u64,
-    /// How many files others than clients have taken, and when that was counted.
+    /// The number of open files other than client sockets, and when they were counted.
     other_files: Option<(Instant, usize)>,
     warned_at: Option<Instant>,
 }
 
-/// What is known of a client.
+/// The activity of one connection.
 #[derive(Debug, Default)]
 struct Client {
     open_calls: AtomicUsize,
-    /// [`Connections::ended_calls`] when its last one ended, or when it connected.
+    /// [`Connections::ended_calls`] when it connected or its last request ended.
     idle_since: AtomicU64,
     must_go: Notify,
 }
 
-/// A connection that was let in. It counts until this is dropped.
+/// An admitted connection, which is unregistered on drop.
 #[derive(Debug)]
 pub(crate) struct Connection {
     id: u64,
@@ -87,12 +85,12 @@ pub(crate) struct Connection {
     connections: Arc<Connections>,
 }
 
-/// A call that is not answered completely.
+/// A request in flight.
 #[derive(Debug)]
 pub(crate) struct OpenCall(Arc<Client>, Arc<Connections>);
 
 impl Connections {
-    /// For a process with the limit that it has now.
+    /// Uses the current limit on open files.
     pub(crate) fn new() -> Self {
         let files_max = getrlimit(Resource::Nofile).current;
         if let Some(files_max) = files_max.filter(|&files_max| files_max < FILES_MIN) {
@@ -111,19 +109,19 @@ impl Connections {
         Self {
             files_max: usize::try_from(files_max).unwrap_or(usize::MAX),
             table: Mutex::default(),
-            leaving: Semaphore::new(LEAVING_MAX),
+            closing: Semaphore::new(CLOSING_MAX),
             ended_calls: AtomicU64::new(0),
         }
     }
 
-    /// Lets a new connection in. If there are too many, the one that has been idle for longest is
-    /// told to go; if all of them are busy, nobody is let in.
+    /// Admits a connection. At the limit, evicts the longest-idle one, or returns `None` if all are
+    /// busy.
     pub(crate) async fn admit(self: &Arc<Self>) -> Option<Connection> {
-        self.admit_beside(open_files).await
+        self.admit_with(open_files).await
     }
 
     /// As [`admit`](Self::admit); `open_files` counts the files of this process.
-    async fn admit_beside(
+    async fn admit_with(
         self: &Arc<Self>,
         open_files: impl FnOnce() -> Option<usize>,
     ) -> Option<Connection> {
@@ -139,9 +137,9 @@ impl Connections {
         Some(Connection { id, client, connections: Arc::clone(self) })
     }
 
-    /// Tells the connection to go that has been idle for longest. False if none is idle.
+    /// Evicts the longest-idle connection. Returns false if none is idle.
     pub(crate) async fn make_room(&self) -> bool {
-        let Ok(place) = self.leaving.acquire().await else { return false };
+        let Ok(permit) = self.closing.acquire().await else { return false };
         let mut table = self.table();
         let idle = table.clients.iter().filter(|(_, client)| client.is_idle());
         let longest = idle.min_by_key(|(id, client)| (client.idle_since(), **id));
@@ -160,22 +158,22 @@ impl Connections {
         }
         let Some(client) = longest.and_then(|id| table.clients.remove(&id)) else { return false };
         client.must_go.notify_one();
-        place.forget(); // it is back when the connection has ended
+        permit.forget(); // restored when the connection is dropped
         true
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Nobody panics while holding it.
+        // No code panics while holding the lock.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Table {
-    /// Whether there are so many clients that others may find no file handle.
+    /// Whether another client would use the reserve.
     fn is_full(&mut self, files_max: usize, open_files: impl FnOnce() -> Option<usize>) -> bool {
         let clients = self.clients.len();
         if clients < files_max / 2 {
-            return false; // it takes time to count
+            return false; // counting files is expensive
         }
         let counted = self.other_files.filter(|(at, _)| at.elapsed() < COUNT_INTERVAL);
         let (at, others) = counted.unwrap_or_else(|| {
@@ -187,7 +185,7 @@ impl Table {
     }
 }
 
-/// How many files this process has open, where the system tells.
+/// The number of open files, if the system reports it.
 fn open_files() -> Option<usize> {
     Some(fs::read_dir("/proc/self/fd").or_else(|_| fs::read_dir("/dev/fd")).ok()?.count())
 }
@@ -203,13 +201,13 @@ impl Client {
 }
 
 impl Connection {
-    /// Counts a call that begins.
+    /// Marks the connection as busy until the guard is dropped.
     pub(crate) fn begin_call(&self) -> OpenCall {
         self.client.open_calls.fetch_add(1, Ordering::Relaxed);
         OpenCall(Arc::clone(&self.client), Arc::clone(&self.connections))
     }
 
-    /// Waits until another client needs the place.
+    /// Completes when the connection is evicted.
     pub(crate) async fn must_go(&self) {
         self.client.must_go.notified().await;
     }
@@ -217,9 +215,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let was_told_to_go = self.connections.table().clients.remove(&self.id).is_none();
-        if was_told_to_go {
-            self.connections.leaving.add_permits(1);
+        let was_evicted = self.connections.table().clients.remove(&self.id).is_none();
+        if was_evicted {
+            self.connections.closing.add_permits(1);
         }
     }
 }
@@ -244,10 +242,10 @@ mod tests {
         waiting.poll(&mut task::Context::from_waker(task::Waker::noop())).is_ready()
     }
 
-    /// Connects a client to a process that has 20 files open beside those of its clients.
+    /// Connects a client to a process with 20 other open files.
     async fn connect(connections: &Arc<Connections>) -> Option<Connection> {
         let clients = connections.table().clients.len();
-        connections.admit_beside(|| Some(20 + clients)).await
+        connections.admit_with(|| Some(20 + clients)).await
     }
 
     #[tokio::test]
@@ -271,12 +269,12 @@ mod tests {
         assert_eq!(clients.iter().filter(|client| must_go(client)).count(), 1);
     }
 
-    /// Else they would take all that is reserved.
+    /// Otherwise closing connections would exhaust the reserve.
     #[tokio::test]
     async fn no_more_come_in_than_go() {
         let connections = Arc::new(Connections::with_files(Some(28)));
         let mut clients = vec![connect(&connections).await.unwrap()];
-        for _ in 0..9 + LEAVING_MAX {
+        for _ in 0..9 + CLOSING_MAX {
             clients.push(connect(&connections).await.unwrap());
         }
         let mut next = pin!(connect(&connections));

@@ -1,5 +1,5 @@
-//! TLS handshakes take turns. Each costs the network thread some hundred microseconds of cryptography, so
-//! a thousand clients that connect at once would hold up the calls of all others.
+//! Paces TLS handshakes. Each takes several hundred microseconds on the network thread, so a burst
+//! of connections would delay all requests.
 
 use std::{
     future::{Future, poll_fn},
@@ -11,15 +11,14 @@ use std::{
 
 use tokio::time::{self, Instant};
 
-/// The time between two steps of handshakes, while more than one waits. About half of it is left to
-/// calls.
+/// The minimum interval between handshake steps. About half of it remains for requests.
 const STEP_INTERVAL: Duration = Duration::from_micros(500);
 
-/// How long a client has for its part of a handshake. Waiting for turns does not count: with ten thousand
-/// clients that reconnect at once, all would run out of time half way, and come again.
+/// The time limit for a handshake, excluding pacing delays. Otherwise a large burst of clients
+/// would all time out and reconnect.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The turns of one server.
+/// The handshake schedule of one server.
 #[derive(Debug)]
 pub(crate) struct Handshakes {
     next: Mutex<Instant>,
@@ -30,8 +29,7 @@ impl Handshakes {
         Self { next: Mutex::new(Instant::now()) }
     }
 
-    /// Runs a handshake. Each time when it can go on, it waits for its turn. `None` if the client takes
-    /// too long.
+    /// Runs a handshake, waiting for a slot before each step. Returns `None` on timeout.
     pub(crate) async fn run<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
         let mut handshake = pin!(handshake);
         let mut timeout = pin!(time::sleep(TIMEOUT));
@@ -55,7 +53,7 @@ impl Handshakes {
         .await
     }
 
-    /// The next turn that is free.
+    /// Reserves the next free slot.
     fn reserve(&self) -> Instant {
         let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let turn = Instant::now().max(*next);
@@ -68,7 +66,7 @@ impl Handshakes {
 mod tests {
     use super::*;
 
-    /// A thousand that are ready at once are spread over half a second, and one alone does not wait.
+    /// A thousand handshakes are spread over half a second. A single one does not wait.
     #[tokio::test(start_paused = true)]
     async fn many_handshakes_take_turns() {
         let handshakes = Handshakes::new();

@@ -1,9 +1,8 @@
-//! Notices an HTTP/1 client that hangs up while it waits for a lock, an election or events.
+//! Detects an HTTP/1 client that disconnects while it waits for a lock, an election or events.
 //!
-//! HTTP/1 cancels a call by closing the connection. That looks the same as a script that closes its
-//! sending side after the request and reads on, so hyper is told not to look for it. That suits calls that
-//! end by themselves. For the others it is looked for here: a client that has given up would otherwise
-//! be granted a lock that it never releases.
+//! HTTP/1 cancels a request by closing the connection. That is indistinguishable from a half-close,
+//! so hyper is configured to ignore it. Requests that can wait indefinitely check for it here.
+//! Otherwise a disconnected client could acquire a lock and never release it.
 
 use std::{
     future::poll_fn,
@@ -15,13 +14,13 @@ use std::{
 
 use tokio::io::{AsyncBufRead as _, AsyncRead, BufReader, ReadBuf};
 
-/// The receiving side of a connection. All handles are polled by the connection's one task.
+/// The read half of a connection. All handles are polled by the connection's task.
 #[derive(Debug)]
 pub(crate) struct HangUpReader<R>(Arc<Mutex<Shared<R>>>);
 
 #[derive(Debug)]
 struct Shared<R> {
-    /// Looks one byte ahead. Ordinary reads pass by a buffer that small.
+    /// Provides one byte of lookahead. Ordinary reads bypass such a small buffer.
     socket: BufReader<R>,
     is_armed: bool,
 }
@@ -37,16 +36,16 @@ impl<R: AsyncRead + Unpin> HangUpReader<R> {
         Self(Arc::clone(&self.0))
     }
 
-    /// Sets whether the end of the input cancels the current call.
+    /// Sets whether EOF cancels the current request.
     pub(crate) fn set_armed(&self, is_armed: bool) {
         self.lock().is_armed = is_armed;
     }
 
-    /// Waits until the input ends while it is armed. To be polled after the connection, which arms it.
+    /// Completes on EOF while armed. Must be polled after the connection, which arms it.
     pub(crate) async fn hung_up(&self) {
         poll_fn(|cx| {
             let mut shared = self.lock();
-            // A byte that waits is of a request, and hyper will read it.
+            // A buffered byte belongs to a request, and hyper will read it.
             if !shared.is_armed || !shared.socket.buffer().is_empty() {
                 return Poll::Pending;
             }

@@ -1,11 +1,10 @@
-//! Header fields of HTTP/2 that etcd takes and `h2` refuses.
+//! Rewrites HTTP/2 header fields that etcd accepts and `h2` rejects.
 //!
-//! gRPC for C++, Python and older Go puts the whole list of endpoints, a URL or the path of a
-//! socket into `:authority`, and some proxies leave fields of HTTP/1.1 in a request. etcd looks at
-//! none of them; `h2` resets each such call, and has no switch for it. A client writes the same in
-//! all its calls, so the first one of a connection decides: if it is proper, the bytes of the
-//! connection are not looked at any more. If not, each list of header fields is decoded and
-//! written anew, without what is refused.
+//! gRPC for C++, Python and older Go puts an endpoint list, a URL or a socket path into
+//! `:authority`, and some proxies forward HTTP/1.1 connection headers. etcd ignores these, but `h2`
+//! always resets the stream. A client sends the same fields in every request, so the first header
+//! block decides. If it is valid, the connection is passed through. Otherwise every block is
+//! re-encoded without the invalid fields.
 
 use std::{
     io,
@@ -18,17 +17,16 @@ use http::uri::Authority;
 use loona_hpack::{Decoder, encoder::encode_integer_into};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The largest list of header fields that a client may send: metadata, most of all. Proxies and
-/// tracing add kilobytes to it.
+/// The size limit for a header list. Proxies and tracing add kilobytes of metadata.
 pub(crate) const FIELDS_BYTES_MAX: u32 = 1 << 20;
 
-/// What a client begins with, if it speaks HTTP/2.
+/// The HTTP/2 client connection preface.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Length (3 bytes), type, flags, stream (4).
 pub(super) const HEAD_LEN: usize = 9;
 
-/// The largest frame that a client may send, as long as nothing else is agreed on.
+/// The default of `SETTINGS_MAX_FRAME_SIZE`.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 
 const HEADERS: u8 = 1;
@@ -39,15 +37,15 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// An index that no table has: whoever decodes it ends the connection.
+/// An invalid HPACK index, which makes the decoder close the connection.
 const INVALID_FIELD: u8 = 0x80;
 
-/// What a client sends, as `h2` takes it.
+/// A reader that makes a client's input acceptable to `h2`.
 #[derive(Debug)]
 pub(crate) struct Tolerant<R> {
     from: R,
     filter: Filter,
-    /// Goes to the reader first.
+    /// Filtered bytes that are not read yet.
     ready: BytesMut,
 }
 
@@ -87,48 +85,49 @@ impl<R: AsyncRead + Unpin> AsyncRead for Tolerant<R> {
     }
 }
 
-/// Where in the stream of bytes the next one lies.
+/// Where the next input byte belongs.
 #[derive(Debug)]
-enum Place {
-    /// So many bytes of the [`PREFACE`] were there.
+enum Position {
+    /// This many bytes of the [`PREFACE`] have matched.
     Preface(usize),
     /// In the head of a frame, which [`Filter::frame`] collects.
     Head,
-    /// So many bytes before the end of a frame that is not looked into.
+    /// This many bytes remain of a frame that is passed through.
     Passing(usize),
-    /// In a frame with header fields, so long in all, which [`Filter::frame`] collects.
+    /// In a header frame of this total length, which [`Filter::frame`] collects.
     Fields(usize),
-    /// Nothing is looked at any more.
+    /// The rest of the connection is passed through.
     Open,
 }
 
-/// Turns the bytes of one connection into those that `h2` is to see.
+/// The rewriting state of one connection.
 struct Filter {
-    place: Place,
+    position: Position,
     frame: BytesMut,
-    /// The frames of the list that is not complete yet, as they came.
+    /// The original frames of an incomplete header block.
     held: BytesMut,
-    /// The fields in them, still encoded.
+    /// The HPACK data of those frames.
     block: Vec<u8>,
-    /// Stream and flags of the first of them.
+    /// The stream ID and flags of the block's first frame.
     opened: Option<([u8; 4], u8)>,
     decoder: Decoder<'static>,
-    /// The first list needed it, so all are written anew: `h2` has not seen the client's table.
+    /// After the first block is rewritten, all must be, because `h2` lacks the client's dynamic
+    /// table.
     is_rewriting: bool,
 }
 
 impl std::fmt::Debug for Filter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Filter").field("place", &self.place).finish_non_exhaustive()
+        f.debug_struct("Filter").field("place", &self.position).finish_non_exhaustive()
     }
 }
 
 impl Default for Filter {
     fn default() -> Self {
         let mut decoder = Decoder::new();
-        decoder.set_max_allowed_table_size(4096); // what HTTP/2 begins with, and `h2` keeps
+        decoder.set_max_allowed_table_size(4096); // the HTTP/2 default, which `h2` keeps
         Self {
-            place: Place::Preface(0),
+            position: Position::Preface(0),
             frame: BytesMut::new(),
             held: BytesMut::new(),
             block: Vec::new(),
@@ -140,32 +139,32 @@ impl Default for Filter {
 }
 
 impl Filter {
-    /// How many bytes from here on are not looked at.
+    /// The number of upcoming bytes that need no inspection.
     fn unchanged(&self) -> usize {
-        match self.place {
-            Place::Open => usize::MAX,
-            Place::Passing(left) => left,
-            Place::Preface(_) | Place::Head | Place::Fields(_) => 0,
+        match self.position {
+            Position::Open => usize::MAX,
+            Position::Passing(left) => left,
+            Position::Preface(_) | Position::Head | Position::Fields(_) => 0,
         }
     }
 
-    /// So many of them have passed.
+    /// Records that `count` such bytes were passed through.
     fn skip(&mut self, count: usize) {
-        if let Place::Passing(left) = &mut self.place {
+        if let Position::Passing(left) = &mut self.position {
             *left -= count;
             if *left == 0 {
-                self.place = Place::Head;
+                self.position = Position::Head;
             }
         }
     }
 
     fn push(&mut self, mut input: &[u8], out: &mut BytesMut) {
         while !input.is_empty() {
-            let taken = match self.place {
-                Place::Preface(seen) => self.preface(seen, input, out),
-                Place::Head => self.collect(HEAD_LEN, input),
-                Place::Fields(length) => self.collect(length, input),
-                Place::Passing(_) | Place::Open => {
+            let taken = match self.position {
+                Position::Preface(seen) => self.preface(seen, input, out),
+                Position::Head => self.collect(HEAD_LEN, input),
+                Position::Fields(length) => self.collect(length, input),
+                Position::Passing(_) | Position::Open => {
                     let count = self.unchanged().min(input.len());
                     out.put_slice(&input[..count]);
                     self.skip(count);
@@ -173,9 +172,9 @@ impl Filter {
                 }
             };
             input.advance(taken);
-            match self.place {
-                Place::Head if self.frame.len() == HEAD_LEN => self.begin_frame(out),
-                Place::Fields(length) if self.frame.len() == length => self.end_fields(out),
+            match self.position {
+                Position::Head if self.frame.len() == HEAD_LEN => self.begin_frame(out),
+                Position::Fields(length) if self.frame.len() == length => self.end_fields(out),
                 _ => {}
             }
         }
@@ -184,10 +183,10 @@ impl Filter {
     fn preface(&mut self, seen: usize, input: &[u8], out: &mut BytesMut) -> usize {
         let same = PREFACE[seen..].iter().zip(input).take_while(|(a, b)| a == b).count();
         out.put_slice(&input[..same]);
-        self.place = match seen + same {
-            all if all == PREFACE.len() => Place::Head,
-            part if same == input.len() => Place::Preface(part),
-            _ => Place::Open, // HTTP/1.1
+        self.position = match seen + same {
+            all if all == PREFACE.len() => Position::Head,
+            part if same == input.len() => Position::Preface(part),
+            _ => Position::Open, // HTTP/1.1
         };
         same
     }
@@ -199,7 +198,7 @@ impl Filter {
         count
     }
 
-    /// Decides what to do with a frame whose head is there.
+    /// Handles a complete frame head.
     fn begin_frame(&mut self, out: &mut BytesMut) {
         let head = &self.frame;
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
@@ -209,69 +208,70 @@ impl Filter {
             _ if self.opened.is_none() => {
                 out.put_slice(&self.frame);
                 self.frame.clear();
-                self.place = if length == 0 { Place::Head } else { Place::Passing(length) };
+                self.position =
+                    if length == 0 { Position::Head } else { Position::Passing(length) };
                 return;
             }
             _ => false,
         };
         if !is_expected || FRAME_BYTES_MAX < length {
-            return self.give_up(out);
+            return self.pass_through(out);
         }
-        self.place = Place::Fields(HEAD_LEN + length);
+        self.position = Position::Fields(HEAD_LEN + length);
         if length == 0 {
             self.end_fields(out);
         }
     }
 
-    /// Takes the fields out of a frame that is complete.
+    /// Handles a complete header frame.
     fn end_fields(&mut self, out: &mut BytesMut) {
         let (kind, flags) = (self.frame[3], self.frame[4]);
-        let Some(fragment) = fragment(&self.frame) else { return self.give_up(out) };
+        let Some(fragment) = fragment(&self.frame) else { return self.pass_through(out) };
         self.block.extend_from_slice(fragment);
         if kind == HEADERS {
             let stream = [self.frame[5], self.frame[6], self.frame[7], self.frame[8]];
             self.opened = Some((stream, flags));
         }
         self.held.unsplit(self.frame.split());
-        self.place = Place::Head;
+        self.position = Position::Head;
         if FIELDS_BYTES_MAX as usize <= self.block.len() {
-            return self.give_up(out);
+            return self.pass_through(out);
         }
         if flags & END_HEADERS != 0 {
             self.end_block(out);
         }
     }
 
-    /// Passes on a list of header fields that is complete.
+    /// Forwards a complete header block.
     fn end_block(&mut self, out: &mut BytesMut) {
         let block = std::mem::take(&mut self.block);
-        let Some((mended, is_changed)) = mend(&mut self.decoder, &block) else {
-            return self.give_up(out);
+        let Some((rewritten, is_changed)) = rewrite(&mut self.decoder, &block) else {
+            return self.pass_through(out);
         };
         self.is_rewriting |= is_changed;
         if !self.is_rewriting {
-            return self.give_up(out); // as it is, and so is all that follows
+            return self.pass_through(out); // valid, so stop filtering
         }
         if let Some((stream, flags)) = self.opened.take() {
-            write_fields(&mended, stream, flags & END_STREAM, out);
+            write_fields(&rewritten, stream, flags & END_STREAM, out);
         }
         self.held.clear();
     }
 
-    /// Passes on all as it came, from here to the end: it is proper, or `h2` says what is wrong.
-    /// It does so in any case if it has not seen the client's table.
-    fn give_up(&mut self, out: &mut BytesMut) {
+    /// Stops filtering and leaves any error to `h2`. If blocks were already rewritten, forces a
+    /// connection error, because `h2` lacks the dynamic table.
+    fn pass_through(&mut self, out: &mut BytesMut) {
         if self.is_rewriting {
             write_fields(&[INVALID_FIELD], [0, 0, 0, 1], 0, out);
         }
         out.unsplit(self.held.split());
         out.unsplit(self.frame.split());
         (self.block, self.opened) = (Vec::new(), None);
-        self.place = Place::Open;
+        self.position = Position::Open;
     }
 }
 
-/// The encoded fields in a frame; `None` if its lengths do not fit.
+/// Returns a frame's header block fragment, or `None` if its lengths are inconsistent.
 fn fragment(frame: &[u8]) -> Option<&[u8]> {
     let (flags, mut fields) = (frame[4], &frame[HEAD_LEN..]);
     if frame[3] == HEADERS {
@@ -286,31 +286,31 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
     Some(fields)
 }
 
-/// Decodes a list of header fields and encodes it anew, without a table and without what is
-/// refused. Says whether there was such a thing; `None` if it cannot be decoded.
-fn mend(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<(Vec<u8>, bool)> {
-    let (mut mended, mut is_changed, mut bytes) = (Vec::new(), false, 0);
+/// Re-encodes a header block without indexing or invalid fields, and returns whether any field
+/// changed. Returns `None` if the block is malformed or too large.
+fn rewrite(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<(Vec<u8>, bool)> {
+    let (mut rewritten, mut is_changed, mut bytes) = (Vec::new(), false, 0);
     let decoded = decoder.decode_with_cb(block, |name, value| {
         bytes += name.len() + value.len() + 32; // as HTTP/2 counts them
         if FIELDS_BYTES_MAX as usize <= bytes {
-            return; // a small block can name a large field of the table again and again
+            return; // a small block can repeat a large table entry many times
         }
-        let proper = proper(&name, &value);
-        is_changed |= proper != Some(&*value);
-        if let Some(value) = proper {
-            mended.push(0); // a literal that is in no table
+        let sanitized = sanitized(&name, &value);
+        is_changed |= sanitized != Some(&*value);
+        if let Some(value) = sanitized {
+            rewritten.push(0); // literal without indexing
             for text in [&*name, value] {
                 // Writing to memory does not fail.
-                drop(encode_integer_into(text.len(), 7, 0, &mut mended));
-                mended.extend_from_slice(text);
+                drop(encode_integer_into(text.len(), 7, 0, &mut rewritten));
+                rewritten.extend_from_slice(text);
             }
         }
     });
-    (decoded.is_ok() && bytes < FIELDS_BYTES_MAX as usize).then_some((mended, is_changed))
+    (decoded.is_ok() && bytes < FIELDS_BYTES_MAX as usize).then_some((rewritten, is_changed))
 }
 
-/// What stands in the place of this value; `None` if the field goes.
-fn proper<'a>(name: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
+/// Returns a valid value for a field, or `None` to drop the field.
+fn sanitized<'a>(name: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     match name {
         b":authority" if Authority::try_from(value).is_err() => Some(b"localhost"),
         b"te" => Some(b"trailers"),
@@ -321,7 +321,7 @@ fn proper<'a>(name: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     }
 }
 
-/// Writes a list of header fields in as many frames as it takes.
+/// Writes a header block as HEADERS and CONTINUATION frames.
 fn write_fields(block: &[u8], stream: [u8; 4], end_stream: u8, out: &mut BytesMut) {
     let (mut kind, mut flags, mut left) = (HEADERS, end_stream, block);
     loop {
@@ -359,14 +359,14 @@ mod tests {
         [&length[1..], &[kind, flags], &[0, 0, 0, 7], payload].concat()
     }
 
-    /// What comes out when the bytes arrive in pieces of `size`.
+    /// Filters input that arrives in pieces of `size`.
     fn pass(input: &[u8], size: usize) -> Vec<u8> {
         let (mut filter, mut out) = (Filter::default(), BytesMut::new());
         input.chunks(size).for_each(|piece| filter.push(piece, &mut out));
         out.to_vec()
     }
 
-    /// All lists of fields in a stream, as `h2` reads them, and how many other frames it has.
+    /// Returns the decoded header lists and the number of other frames.
     fn read(stream: &[u8]) -> (Vec<Fields>, usize) {
         let mut left = stream.strip_prefix(PREFACE).unwrap();
         let (mut decoder, mut block, mut all, mut others) = (Decoder::new(), vec![], vec![], 0);
@@ -388,7 +388,7 @@ mod tests {
         (all, others)
     }
 
-    /// Two calls of one client, with all that a frame of header fields may have.
+    /// Two requests that use padding, priority and continuation frames.
     fn two_calls(first: &Fields, second: &Fields) -> Vec<u8> {
         let mut encoder = Encoder::new();
         let mut encode =
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn what_is_forbidden_is_taken_out() {
         let token = ("token", "a");
-        let proper = call("localhost", &[("te", "trailers"), token]);
+        let sanitized = call("localhost", &[("te", "trailers"), token]);
         let authorities =
             ["a:1,b:2", "ipv4:10.0.0.1:1,10.0.0.2:1", "", "http://a:1/", "/run/s.sock"];
         for authority in authorities {
@@ -430,12 +430,12 @@ mod tests {
             let stream = two_calls(&sent, &sent);
             for size in 1..stream.len() {
                 let (calls, others) = read(&pass(&stream, size));
-                assert_eq!((&calls[..], others), (&[proper.clone(), proper.clone()][..], 3));
+                assert_eq!((&calls[..], others), (&[sanitized.clone(), sanitized.clone()][..], 3));
             }
         }
     }
 
-    /// More than one frame can hold, before and after.
+    /// The block spans several frames, before and after rewriting.
     #[test]
     fn long_metadata_is_kept() {
         let long = "x".repeat(3 * FRAME_BYTES_MAX);
@@ -450,21 +450,21 @@ mod tests {
         assert_eq!(calls, [call("localhost", &[("token", &long)])]);
     }
 
-    /// Fields without an end, and ones that a table makes large, are not collected.
+    /// Neither endless continuations nor HPACK expansion are buffered.
     #[test]
     fn what_is_collected_has_a_bound() {
         let mut endless = [PREFACE, &frame(HEADERS, 0, &[])].concat();
         endless.extend(frame(CONTINUATION, 0, &[0; FRAME_BYTES_MAX]).repeat(80));
         let (mut filter, mut out) = (Filter::default(), BytesMut::new());
         filter.push(&endless, &mut out);
-        assert!(matches!(filter.place, Place::Open));
+        assert!(matches!(filter.position, Position::Open));
         assert_eq!(out, endless, "and so h2 ends the connection");
 
         let field = (b"token".to_vec(), vec![b'x'; 4000]);
         let mut block = Encoder::new().encode([(&field.0[..], &field.1[..])]);
-        block.extend([0x80 | 62; 10_000]); // the newest entry of the table, again and again
+        block.extend([0x80 | 62; 10_000]); // repeats the newest table entry
         let (mut decoder, began) = (Decoder::new(), block.len());
-        assert_eq!(mend(&mut decoder, &block), None, "{began} bytes would be 40 MB");
+        assert_eq!(rewrite(&mut decoder, &block), None, "{began} bytes would be 40 MB");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The addresses that clients are listened for at.
+//! Listening sockets and advertised addresses.
 
 use std::{
     collections::BTreeSet,
@@ -12,24 +12,21 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 
 use crate::net::connections::raise_file_limit;
 
-/// Clients that wait to be accepted: all that come back at once after a restart. The system may
-/// allow fewer (`net.core.somaxconn`).
+/// Large enough for all clients to reconnect after a restart. `net.core.somaxconn` may lower it.
 const BACKLOG: i32 = 4096;
 
-/// A silent connection is asked whether its host is still there, first after so long …
+/// The idle time before the first TCP keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
-/// … then at this interval.
+/// The interval between further probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Listens at all `addresses` (`host:port`). A name stands for each of its addresses, and
-/// `0.0.0.0` for all of the machine, those of IPv6 too, as in etcd: what it covers is not bound
-/// again. Clients are many: before the first of them comes, the process gets all the file handles
-/// that it may have.
+/// Raises the limit on open files and binds all `addresses` (`host:port`). A name binds each of its
+/// addresses. As in etcd, `0.0.0.0` includes IPv6, and other addresses with its port are skipped.
 ///
 /// # Errors
 ///
-/// The address that cannot be had, and why.
+/// The address that could not be bound, and the cause.
 pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (String, io::Error)> {
     raise_file_limit();
     let mut wanted = Vec::new();
@@ -38,18 +35,18 @@ pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (St
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort(); // IPv4 first
         found.dedup();
-        wanted.push((is_everywhere(&found), address, found));
+        wanted.push((is_wildcard(&found), address, found));
     }
-    wanted.sort_by_key(|(is_everywhere, ..)| !is_everywhere);
+    wanted.sort_by_key(|(is_wildcard, ..)| !is_wildcard);
     let (mut covered, mut listeners) = (BTreeSet::new(), Vec::new());
-    for (is_everywhere, address, found) in wanted {
+    for (is_wildcard, address, found) in wanted {
         let port = found.first().map_or(0, SocketAddr::port);
         if covered.contains(&port) {
             continue;
         }
-        let bound = if is_everywhere {
+        let bound = if is_wildcard {
             covered.insert(port);
-            bind_everywhere(port).map(|socket| vec![socket])
+            bind_wildcard(port).map(|socket| vec![socket])
         } else {
             bind_each(&found)
         };
@@ -58,7 +55,7 @@ pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (St
     Ok(listeners)
 }
 
-/// The same for the one address that other members are listened for at.
+/// Converts a wildcard peer address to dual-stack if IPv6 is available.
 pub(crate) fn everywhere(address: &str) -> String {
     match address.strip_prefix("0.0.0.0:") {
         Some(port) if bind((Ipv6Addr::UNSPECIFIED, 0).into()).is_ok() => format!("[::]:{port}"),
@@ -66,12 +63,12 @@ pub(crate) fn everywhere(address: &str) -> String {
     }
 }
 
-fn is_everywhere(found: &[SocketAddr]) -> bool {
+fn is_wildcard(found: &[SocketAddr]) -> bool {
     found.iter().any(|at| at.ip().is_unspecified())
 }
 
-/// One socket for all addresses of the machine; without IPv6 it is for IPv4 alone.
-fn bind_everywhere(port: u16) -> io::Result<TcpListener> {
+/// Binds a dual-stack wildcard socket, falling back to IPv4.
+fn bind_wildcard(port: u16) -> io::Result<TcpListener> {
     match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             bind((Ipv4Addr::UNSPECIFIED, port).into())
@@ -80,8 +77,8 @@ fn bind_everywhere(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-/// A socket for each address. One of IPv6 that the machine does not have is left out if there is
-/// another: many a hosts file names `::1` all the same.
+/// Binds each address. An unavailable IPv6 address is skipped if another was bound, because hosts
+/// files often list `::1` on machines without IPv6.
 fn bind_each(found: &[SocketAddr]) -> io::Result<Vec<TcpListener>> {
     let mut listeners = Vec::new();
     for at in found {
@@ -97,7 +94,7 @@ fn bind_each(found: &[SocketAddr]) -> io::Result<Vec<TcpListener>> {
             Err(error) => return Err(error),
         }
         if at.port() == 0 {
-            break; // each would get a port of its own
+            break; // each address would get a different port
         }
     }
     Ok(listeners)
@@ -108,31 +105,30 @@ fn bind(at: SocketAddr) -> io::Result<TcpListener> {
     if at.is_ipv6() {
         socket.set_only_v6(!at.ip().is_unspecified())?;
     }
-    socket.set_reuse_address(true)?; // what is left of the last run's connections is in nobody's way
+    socket.set_reuse_address(true)?; // ignore connections in TIME_WAIT
     socket.set_nonblocking(true)?;
     socket.bind(&at.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
-/// Sets up a client's connection: answers leave at once, and a host that has vanished is found
-/// out and gives its file back.
+/// Disables Nagle's algorithm, and enables TCP keepalive to detect dead hosts.
 pub(crate) fn prepare(stream: &TcpStream) {
-    let asked = TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL);
+    let keepalive =
+        TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL);
     let prepared =
-        stream.set_nodelay(true).and_then(|()| SockRef::from(stream).set_tcp_keepalive(&asked));
+        stream.set_nodelay(true).and_then(|()| SockRef::from(stream).set_tcp_keepalive(&keepalive));
     if let Err(error) = prepared {
         tracing::debug!(%error, "cannot set up a client's connection");
     }
 }
 
-/// Where clients are told to go that are listened for everywhere: to `host`, which the other
-/// members use.
+/// Returns the address to advertise, replacing a wildcard with `host`.
 pub(crate) fn reachable(at: SocketAddr, host: &str) -> String {
     if at.ip().is_unspecified() { format!("{host}:{}", at.port()) } else { at.to_string() }
 }
 
-/// A URL for clients: nobody can go to `0.0.0.0`, which guides have operators advertise.
+/// Like [`reachable`], for a URL. Many guides tell operators to advertise `0.0.0.0`.
 pub(crate) fn reachable_url(url: &str, host: &str) -> String {
     let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
     match address.trim_end_matches('/').parse::<SocketAddr>() {
@@ -151,7 +147,7 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// The port of a socket that is bound and let go.
+    /// Returns a port that was just free.
     fn free_port() -> u16 {
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
     }

@@ -1,4 +1,4 @@
-//! Which connections are encrypted: those to URLs that begin with `https://`.
+//! Loads the TLS configuration for `https://` listeners.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +9,10 @@ use crate::{
     config::{host_and_port, is_https},
 };
 
-/// What clients speak over TLS.
+/// The ALPN protocols for clients.
 const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
-/// The ends of this server that speak TLS.
+/// The TLS contexts for clients and peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Protection {
     pub(crate) clients: Option<Tls>,
@@ -20,41 +20,41 @@ pub(crate) struct Protection {
 }
 
 impl Protection {
-    /// Reads the certificates that the URLs ask for.
+    /// Loads the certificates that the listen URLs require.
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Result<Self, StartError> {
         let others = options.listen_client_http_urls.iter().chain(&options.listen_metrics_urls);
         let urls = config.listen_client_urls.iter().chain(others);
-        let asks = urls.map(String::as_str).find(|url| is_https(url));
+        let https_url = urls.map(String::as_str).find(|url| is_https(url));
         let clients = Side {
             listen: "listen-client-urls",
             cert: "cert-file",
-            asks,
+            https_url,
             options: &options.client_tls,
-            makes_its_own: options.client_auto_tls,
-            own_dir: config.data_dir.join("tls/client"),
+            auto_tls: options.client_auto_tls,
+            generated_dir: config.data_dir.join("tls/client"),
             urls: [&config.listen_client_urls, &config.advertise_client_urls],
             failed: StartError::ClientTls,
         };
-        let mut spoken = clients.read()?;
-        if let Some(tls) = &mut spoken {
+        let mut loaded = clients.read()?;
+        if let Some(tls) = &mut loaded {
             tls.protocols = PROTOCOLS.map(str::to_owned).to_vec();
         }
-        let spoken = spoken.map(Tls::new).transpose().map_err(StartError::ClientTls)?;
-        clients.warn_of_names(spoken.as_ref());
-        let client_tls = spoken;
+        let loaded = loaded.map(Tls::new).transpose().map_err(StartError::ClientTls)?;
+        clients.warn_of_uncovered_hosts(loaded.as_ref());
+        let client_tls = loaded;
         let peers = Side {
             listen: "listen-peer-urls",
             cert: "peer-cert-file",
-            asks: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
+            https_url: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
             options: &options.peer_tls,
-            makes_its_own: options.peer_auto_tls,
-            own_dir: config.data_dir.join("tls/peer"),
+            auto_tls: options.peer_auto_tls,
+            generated_dir: config.data_dir.join("tls/peer"),
             urls: [&config.listen_peer_urls, &config.initial_advertise_peer_urls],
             failed: StartError::PeerTls,
         };
-        let mut spoken = peers.read()?;
-        if let Some(tls) = &mut spoken {
-            // Certificates that each server makes by itself prove nothing to the others.
+        let mut loaded = peers.read()?;
+        if let Some(tls) = &mut loaded {
+            // Peers cannot verify generated certificates.
             tls.skips_verification |= peers.generates_certificate();
             if tls.trusted_ca_file.is_none() {
                 tracing::warn!(
@@ -63,23 +63,23 @@ impl Protection {
                 );
             }
         }
-        let spoken = spoken.map(Tls::new).transpose().map_err(StartError::PeerTls)?;
+        let loaded = loaded.map(Tls::new).transpose().map_err(StartError::PeerTls)?;
         if !peers.generates_certificate() {
-            peers.warn_of_names(spoken.as_ref());
+            peers.warn_of_uncovered_hosts(loaded.as_ref());
         }
-        Ok(Self { clients: client_tls, peers: spoken })
+        Ok(Self { clients: client_tls, peers: loaded })
     }
 }
 
-/// The flags of one side.
+/// The TLS settings for either clients or peers.
 struct Side<'a> {
     listen: &'static str,
     cert: &'static str,
-    /// A URL that asks for TLS.
-    asks: Option<&'a str>,
+    /// The first listen URL that requires TLS.
+    https_url: Option<&'a str>,
     options: &'a TlsOptions,
-    makes_its_own: bool,
-    own_dir: PathBuf,
+    auto_tls: bool,
+    generated_dir: PathBuf,
     urls: [&'a [String]; 2],
     failed: fn(TlsError) -> StartError,
 }
@@ -87,13 +87,13 @@ struct Side<'a> {
 impl Side<'_> {
     /// As in etcd, a configured certificate overrides automatic TLS.
     fn generates_certificate(&self) -> bool {
-        self.makes_its_own && self.options.cert_file.is_none()
+        self.auto_tls && self.options.cert_file.is_none()
     }
 
     fn read(&self) -> Result<Option<TlsOptions>, StartError> {
         let Self { listen, cert, .. } = self;
-        let has_certificate = self.options.cert_file.is_some() || self.makes_its_own;
-        let Some(url) = self.asks else {
+        let has_certificate = self.options.cert_file.is_some() || self.auto_tls;
+        let Some(url) = self.https_url else {
             if has_certificate {
                 tracing::warn!("no URL in --{listen} begins with https://: --{cert} is not used");
             }
@@ -107,18 +107,18 @@ impl Side<'_> {
         }
         let mut options = self.options.clone();
         if self.generates_certificate() {
-            let made = self.make_own(&self.own_dir).map_err(self.failed)?;
-            tracing::info!(ca_file = %made.ca_file.display(), "this server has made its certificate");
+            let made = self.generate(&self.generated_dir).map_err(self.failed)?;
+            tracing::info!(ca_file = %made.ca_file.display(), "using a generated certificate");
             options.cert_file = Some(made.cert_file);
             options.key_file = Some(made.key_file);
-        } else if self.makes_its_own {
+        } else if self.auto_tls {
             tracing::warn!("ignoring --{auto} because --{cert} is set");
         }
         Ok(Some(options))
     }
 
-    /// Warns of URLs that the others are told and that the certificate is not for.
-    fn warn_of_names(&self, tls: Option<&Tls>) {
+    /// Warns about advertised URLs that the certificate does not cover.
+    fn warn_of_uncovered_hosts(&self, tls: Option<&Tls>) {
         let Some(tls) = tls else { return };
         for url in self.urls[1].iter().filter(|url| is_https(url)) {
             let Some(host) = host(url).filter(|host| !tls.names(host)) else { continue };
@@ -131,7 +131,7 @@ impl Side<'_> {
         }
     }
 
-    fn make_own(&self, dir: &Path) -> Result<kontiki_tls::SelfMade, TlsError> {
+    fn generate(&self, dir: &Path) -> Result<kontiki_tls::SelfMade, TlsError> {
         let urls = self.urls.iter().copied().flatten();
         let mut names: Vec<String> = urls.filter_map(|url| host(url)).collect();
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));

@@ -1,8 +1,8 @@
-//! What a connection sends leaves in as few system calls as possible.
+//! Coalesces a connection's writes to save system calls.
 //!
-//! `h2` writes each DATA frame of some size by itself, and flushes after it: a call to the system for
-//! each answer, and for each event of each watcher. Here all that one turn of the connection's task
-//! writes is gathered, and sent at the end of the turn.
+//! `h2` flushes after each sizable DATA frame, which costs a system call per response and per watch
+//! event. This module buffers the output of one poll of the connection's task (a turn) and sends it
+//! at the end.
 
 use std::{
     io::{self, IoSlice},
@@ -17,43 +17,43 @@ use tokio::io::AsyncWrite;
 
 use crate::net::buffers;
 
-/// So much is gathered before it is sent within a turn. Larger writes are not copied.
+/// The buffer is flushed early at this size. Larger writes bypass it.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The writing half of a socket, for a connection that is polled by its [`Turns`].
 #[derive(Debug)]
-pub(crate) struct WriteBuffer<W>(Arc<Mutex<Gathered<W>>>);
+pub(crate) struct WriteBuffer<W>(Arc<Mutex<Buffered<W>>>);
 
 #[derive(Debug)]
-struct Gathered<W> {
+struct Buffered<W> {
     socket: W,
     bytes: BytesMut,
-    /// How much the last turn has written. A buffer that grows is copied each time.
-    usual: usize,
+    /// The size of the last flush, used to preallocate the next buffer.
+    last_len: usize,
 }
 
-/// Runs a connection, and sends after each turn what it has written. Ends when all is sent.
+/// Drives a connection and flushes after each turn. Completes when all output is sent.
 pub(crate) struct Turns<'a, C: Future, W> {
     connection: Pin<&'a mut C>,
-    gathered: Arc<Mutex<Gathered<W>>>,
+    buffered: Arc<Mutex<Buffered<W>>>,
     ended: Option<C::Output>,
 }
 
 impl<W: AsyncWrite + Unpin> WriteBuffer<W> {
     pub(crate) fn new(socket: W) -> Self {
-        Self(Arc::new(Mutex::new(Gathered { socket, bytes: BytesMut::new(), usual: 0 })))
+        Self(Arc::new(Mutex::new(Buffered { socket, bytes: BytesMut::new(), last_len: 0 })))
     }
 
-    /// A second hold on it, for [`Turns::new`].
+    /// Returns another handle, for [`Turns::new`].
     pub(crate) fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<W: AsyncWrite + Unpin> Gathered<W> {
+impl<W: AsyncWrite + Unpin> Buffered<W> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.bytes.is_empty() {
-            self.usual = self.bytes.len();
+            self.last_len = self.bytes.len();
         }
         while !self.bytes.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.bytes)) {
@@ -69,8 +69,8 @@ impl<W: AsyncWrite + Unpin> Gathered<W> {
     }
 }
 
-fn lock<W>(gathered: &Mutex<Gathered<W>>) -> MutexGuard<'_, Gathered<W>> {
-    gathered.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<W>(buffered: &Mutex<Buffered<W>>) -> MutexGuard<'_, Buffered<W>> {
+    buffered.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
@@ -87,18 +87,18 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut gathered = lock(&self.0);
+        let mut buffered = lock(&self.0);
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if BYTES_MAX < gathered.bytes.len() + length {
-            ready!(gathered.poll_send(cx))?;
+        if BYTES_MAX < buffered.bytes.len() + length {
+            ready!(buffered.poll_send(cx))?;
         }
         if BYTES_MAX < length {
-            return Pin::new(&mut gathered.socket).poll_write_vectored(cx, slices);
+            return Pin::new(&mut buffered.socket).poll_write_vectored(cx, slices);
         }
-        if gathered.bytes.is_empty() {
-            gathered.bytes = buffers::take(gathered.usual.max(length));
+        if buffered.bytes.is_empty() {
+            buffered.bytes = buffers::take(buffered.last_len.max(length));
         }
-        slices.iter().for_each(|slice| gathered.bytes.extend_from_slice(slice));
+        slices.iter().for_each(|slice| buffered.bytes.extend_from_slice(slice));
         Poll::Ready(Ok(length))
     }
 
@@ -106,22 +106,22 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
         true
     }
 
-    /// At the end of the turn.
+    /// Flushing is deferred to the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut gathered = lock(&self.0);
-        ready!(gathered.poll_send(cx))?;
-        Pin::new(&mut gathered.socket).poll_shutdown(cx)
+        let mut buffered = lock(&self.0);
+        ready!(buffered.poll_send(cx))?;
+        Pin::new(&mut buffered.socket).poll_shutdown(cx)
     }
 }
 
 impl<'a, C: Future, W> Turns<'a, C, W> {
-    /// `connection` writes to the other hold on `buffer`.
+    /// `connection` writes to another handle of `buffer`.
     pub(crate) fn new(connection: Pin<&'a mut C>, buffer: WriteBuffer<W>) -> Self {
-        Self { connection, gathered: buffer.0, ended: None }
+        Self { connection, buffered: buffer.0, ended: None }
     }
 
     pub(crate) fn connection(&mut self) -> Pin<&mut C> {
@@ -133,14 +133,14 @@ impl<C: Future<Output: Unpin>, W: AsyncWrite + Unpin> Future for Turns<'_, C, W>
     type Output = C::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
-        let Self { connection, gathered, ended } = self.get_mut();
+        let Self { connection, buffered, ended } = self.get_mut();
         if ended.is_none()
             && let Poll::Ready(end) = connection.as_mut().poll(cx)
         {
             *ended = Some(end);
         }
-        // Of a broken socket the connection hears when it next reads or writes.
-        let is_sent = lock(gathered).poll_send(cx).is_ready();
+        // The connection sees a socket error on its next read or write.
+        let is_sent = lock(buffered).poll_send(cx).is_ready();
         if !is_sent {
             return Poll::Pending;
         }
@@ -156,7 +156,7 @@ mod tests {
 
     use super::*;
 
-    /// A socket that counts how often it is written to.
+    /// A socket that records each write.
     struct Counting(Vec<Vec<u8>>);
 
     impl AsyncWrite for Counting {
@@ -208,7 +208,7 @@ mod tests {
         let mut turns = pin!(Turns::new(connection, held));
         let first = poll_fn(|cx| Poll::Ready(turns.as_mut().poll(cx))).await;
         assert!(first.is_pending());
-        assert!(lock(&turns.gathered).bytes.len() <= BYTES_MAX);
+        assert!(lock(&turns.buffered).bytes.len() <= BYTES_MAX);
         let mut all = vec![0; 200_000 + 2 * BYTES_MAX];
         let (_, read) = tokio::join!(turns, far.read_exact(&mut all));
         assert_eq!(read.unwrap(), all.len());

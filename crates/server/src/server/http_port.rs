@@ -1,5 +1,4 @@
-//! `--listen-client-http-urls`: JSON, figures and health for clients that speak no gRPC, apart from those
-//! that do.
+//! `--listen-client-http-urls`: separate listeners for the JSON gateway, metrics and probes.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! The clients' sockets: HTTP/2 and HTTP/1.1, with TLS or without, one task for each connection. How it
-//! begins tells which it is; only gRPC needs HTTP/2.
+//! Accepts client connections and serves each in its own task. The first bytes select HTTP/2 or
+//! HTTP/1.1, with or without TLS. Only gRPC requires HTTP/2.
 //!
-//! Settings follow etcd's where a client could tell, and the measurements of
-//! `docs/performance.md` where it could not.
+//! Settings that clients can observe follow etcd. The others follow the measurements in
+//! `docs/performance.md`.
 
 use std::{
     convert::Infallible,
@@ -53,62 +53,62 @@ use crate::{
     telemetry::trace::{self, Trace},
 };
 
-/// How much of a request may be on its way before it is taken: enough for the largest request
-/// without a stop. A guess; a window that adapts costs a ping for each measurement.
+/// The flow control window of a stream fits the largest default request. An adaptive window would
+/// cost a ping per measurement.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// The same for all requests of a connection together.
+/// The flow control window of a connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Calls that a client has given up before they were looked at. Impatient clients do that by the
-/// hundred; beyond this it is a flood, and the connection ends.
-const ABANDONED_CALLS_MAX: usize = 10_000;
+/// The limit on requests that are canceled before they are accepted. Legitimate clients cancel
+/// hundreds at once. Exceeding it closes the connection.
+const PENDING_RESETS_MAX: usize = 10_000;
 
 /// etcd's `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How clients are served at one address.
+/// The settings of one listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Manner {
-    speaks: Speaks,
+    protocols: Protocols,
     streams_max: u32,
-    /// `None`: a silent client is not asked whether it is there.
+    /// `None` disables keepalive pings.
     keepalive_interval: Option<Duration>,
     keepalive_timeout: Duration,
 }
 
-/// What is answered at an address.
+/// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Speaks {
-    Everything,
-    /// HTTP has addresses of its own.
+enum Protocols {
+    All,
+    /// Plain HTTP has separate listeners.
     Grpc,
-    /// One of those.
+    /// Plain HTTP only.
     Http,
 }
 
 impl Manner {
-    /// What the settings want for `--listen-client-urls`.
+    /// The settings for `--listen-client-urls`.
     pub(crate) fn new(streams_max: u32, options: &ServerOptions) -> Self {
         let has_http = !options.listen_client_http_urls.is_empty();
         let interval = options.grpc_keepalive_interval.unwrap_or(KEEPALIVE_INTERVAL);
         Self {
-            speaks: if has_http { Speaks::Grpc } else { Speaks::Everything },
+            protocols: if has_http { Protocols::Grpc } else { Protocols::All },
             streams_max,
             keepalive_interval: (!interval.is_zero()).then_some(interval),
             keepalive_timeout: options.grpc_keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT),
         }
     }
 
-    /// The same for `--listen-client-http-urls`.
+    /// The settings for `--listen-client-http-urls`.
     pub(crate) fn http(self) -> Self {
-        Self { speaks: Speaks::Http, ..self }
+        Self { protocols: Protocols::Http, ..self }
     }
 }
 
-impl Speaks {
-    /// The answer to a request that belongs to another address.
+impl Protocols {
+    /// Rejects a request that belongs to another listener.
     fn refuse(self, call: &Request) -> Option<Response> {
         match (self, routes::is_grpc(call)) {
             (Self::Grpc, false) => Some(http::elsewhere()),
@@ -122,28 +122,25 @@ impl Speaks {
     }
 }
 
-/// When the server stops, a connection is closed once nothing of an answer has left for this long. A
-/// guess.
+/// During shutdown, a connection is closed after making no progress for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After this long it is closed in any case. Supervisors wait for 30 s and more.
+/// The time limit for draining. Supervisors usually wait at least 30 s.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 /// The time limit for the first byte, for the HTTP/2 preface, and for each HTTP/1 request head.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that has to make room for another one has this long to say goodbye.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for closing an evicted or rejected connection gracefully.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// tokio ends threads for blocking calls when they were idle for 10 s. One is kept at work.
+/// Keeps one blocking thread alive. tokio ends them after 10 s of idleness.
 const THREAD_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long to wait when the system has no socket to give: it has none for the moment, and to
-/// ask at once again would keep the thread busy.
+/// The backoff after a failed `accept`, which avoids a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Takes connections on `listener`, with `tls` or without, until `is_stopping` turns true, then lets
-/// calls in flight end.
+/// Accepts connections until `is_stopping` becomes true, then drains requests in flight.
 pub(crate) async fn serve(
     (listener, tls): (TcpListener, Option<Tls>),
     service: Arc<Service>,
@@ -151,7 +148,7 @@ pub(crate) async fn serve(
     mut is_stopping: watch::Receiver<bool>,
 ) {
     let mut http = auto::Builder::new(TokioExecutor::new());
-    // A client that has said all it wants to say may still read.
+    // A client may half-close the connection and still read the response.
     http.http1().timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT).half_close(true);
     http.http2()
         .timer(TokioTimer::new())
@@ -159,7 +156,7 @@ pub(crate) async fn serve(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(manner.streams_max)
         .max_header_list_size(FIELDS_BYTES_MAX)
-        .max_pending_accept_reset_streams(ABANDONED_CALLS_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(manner.keepalive_interval)
         .keep_alive_timeout(manner.keepalive_timeout)
         .auto_date_header(false);
@@ -174,25 +171,25 @@ pub(crate) async fn serve(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, address)) => {
-                    // Dropped, it is closed: the client tries another server, or again.
+                    // Dropping the socket closes it, and the client retries.
                     let Some(client) = clients.admit().await else { continue };
                     let (http, service) = (http.clone(), Arc::clone(&service));
                     let (tls, is_stopping) = (tls.clone(), is_stopping.clone());
                     let socket = (stream, address, tls);
-                    let client = (client, manner.speaks);
-                    connections.spawn(converse(http, socket, client, service, is_stopping));
-                    // However many come at once, those that are here have their turn in between.
+                    let client = (client, manner.protocols);
+                    connections.spawn(serve_connection(http, socket, client, service, is_stopping));
+                    // Let existing connections run during a burst of new ones.
                     tokio::task::yield_now().await;
                 }
                 Err(error) => {
-                    // Most often there is no file handle.
+                    // The usual cause is a lack of file descriptors.
                     if !clients.make_room().await {
                         tracing::warn!(%error, "cannot accept a client");
                     }
                     time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
-            // Without a thread, and at a limit on threads, tokio's next blocking call would panic.
+            // `spawn_blocking` panics if the pool is empty and no thread can be created.
             _ = thread_kept.tick() => drop(tokio::task::spawn_blocking(|| {})),
         }
     }
@@ -205,22 +202,22 @@ pub(crate) async fn serve(
     }
 }
 
-/// Serves one connection to its end.
-async fn converse(
+/// Serves one connection until it closes.
+async fn serve_connection(
     http: auto::Builder<TokioExecutor>,
     (stream, address, tls): (TcpStream, SocketAddr, Option<Tls>),
-    (client, speaks): (Connection, Speaks),
+    (client, protocols): (Connection, Protocols),
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
     sockets::prepare(&stream);
-    let greeted = tokio::select! {
+    let accepted = tokio::select! {
         biased;
-        greeted = greet(&service, stream, tls) => greeted,
+        accepted = handshake(&service, stream, tls) => accepted,
         () = client.must_go() => None,
         () = stopped(&mut is_stopping) => None,
     };
-    let Some(stream) = greeted else { return };
+    let Some(stream) = accepted else { return };
     let common_name = kontiki_tls::common_name(&stream)
         .filter(|_| service.settings.auth.trusts_common_name)
         .map(CommonName);
@@ -231,7 +228,7 @@ async fn converse(
     let quota = Arc::<ReadQuota>::default();
     let stream = tokio::io::join(Tolerant::new(quota.reader(received.share())), sent);
     let (client, share) = (&client, Arc::new(service.budget.share()));
-    let of_calls = Arc::clone(&share);
+    let request_share = Arc::clone(&share);
     let answer = service_fn(move |mut call: Request| {
         if call.version() < Version::HTTP_2 {
             received.set_armed(gateway::may_wait_for_ever(call.uri().path()));
@@ -240,18 +237,18 @@ async fn converse(
             call.extensions_mut().insert(name.clone());
         }
         let (service, share, open) =
-            (Arc::clone(&service), Arc::clone(&of_calls), client.begin_call());
+            (Arc::clone(&service), Arc::clone(&request_share), client.begin_call());
         async move {
-            // Where it is written matters: a future that is handed on is copied.
+            // Construct the future in place, because passing it on would copy it.
             let (answer, trace) = trace::follow(address, async {
-                let answer = match speaks.refuse(&call) {
+                let answer = match protocols.refuse(&call) {
                     Some(refused) => refused,
                     None => routes::answer(&service, &share, call).await,
                 };
                 (answer, trace::take())
             })
             .await;
-            Ok::<_, Infallible>(answer.map(|body| Counted { body, share, trace, _open: open }))
+            Ok::<_, Infallible>(answer.map(|body| TrackedBody { body, share, trace, _open: open }))
         }
     });
     let connection = pin!(http.serve_connection(TokioIo::new(stream), answer));
@@ -263,10 +260,10 @@ async fn converse(
         () = received.hung_up() => return,
         () = client.must_go() => {
             turns.connection().graceful_shutdown();
-            time::timeout(GOODBYE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
+            time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
         }
         () = share.stalled() => {
-            tracing::info!("a client does not take its answers: its connection is closed");
+            tracing::info!("closing a connection whose client does not read its responses");
             return;
         }
         () = stopped(&mut is_stopping) => {
@@ -278,7 +275,7 @@ async fn converse(
         }
     };
     if let Err(error) = ended {
-        // A client that goes away, or that does not speak HTTP/2. Nobody has to do anything.
+        // A disconnect or protocol error needs no operator action.
         tracing::debug!(%error, "a connection ended");
     }
 }
@@ -292,55 +289,55 @@ async fn never_established(quota: &ReadQuota) {
     }
 }
 
-/// Waits for the client's first byte, and does the handshake of TLS where that is spoken. `None` if
-/// nothing comes of it.
-async fn greet(service: &Service, stream: TcpStream, tls: Option<Tls>) -> Option<Stream> {
+/// Waits for the first byte and performs the TLS handshake, if any. Returns `None` on failure or
+/// timeout.
+async fn handshake(service: &Service, stream: TcpStream, tls: Option<Tls>) -> Option<Stream> {
     let mut first = [0];
     let Ok(Ok(1..)) = time::timeout(SILENCE_TIMEOUT, stream.peek(&mut first)).await else {
         return None;
     };
     let Some(tls) = tls else { return Some(Stream::Left(stream)) };
     if first[0].is_ascii_uppercase() {
-        // If it does not listen it does not matter.
-        drop(time::timeout(GOODBYE_TIMEOUT, tell_of_tls(stream)).await);
+        // The explanation is best effort.
+        drop(time::timeout(CLOSE_TIMEOUT, reject_plaintext(stream)).await);
         return None;
     }
     let accepted = service.handshakes.run(tls.accept(stream)).await?;
-    accepted.inspect_err(|error| tracing::info!(%error, "a client is not let in")).ok()
+    accepted.inspect_err(|error| tracing::info!(%error, "TLS handshake with a client failed")).ok()
 }
 
-/// Tells a client that speaks HTTP in plain text what is wrong, in its own language.
-async fn tell_of_tls(mut stream: TcpStream) -> io::Result<()> {
+/// Tells a plaintext client, in its HTTP version, that TLS is required.
+async fn reject_plaintext(mut stream: TcpStream) -> io::Result<()> {
     let mut request = [0; 1024];
     let count = stream.read(&mut request).await?;
     if request[..count].starts_with(b"PRI ") {
-        // Empty settings, and the end of the connection: INADEQUATE_SECURITY (RFC 9113, 7).
+        // Empty SETTINGS, then GOAWAY with INADEQUATE_SECURITY (RFC 9113, 7).
         const WHY: &[u8; 39] = b"this server speaks TLS: use https://...";
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
         stream.write_all(&[0, 0, 8 + 39, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 12]).await?;
         stream.write_all(WHY).await?;
     } else {
         // As Go's servers do.
-        const ANSWER: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\n\
+        const RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\n\
                                 Client sent an HTTP request to an HTTPS server.\n";
-        stream.write_all(ANSWER).await?;
+        stream.write_all(RESPONSE).await?;
     }
     stream.shutdown().await?;
-    // What is not read would take the answer back.
+    // Closing with unread input would reset the connection and discard the response.
     while stream.read(&mut request).await? != 0 {}
     Ok(())
 }
 
-/// The body of an answer, which makes its connection busy.
-struct Counted {
+/// A response body that keeps its connection marked as busy.
+struct TrackedBody {
     body: Body,
     share: Arc<Share>,
-    /// It ends with the answer.
+    /// Ends when the body is dropped.
     trace: Option<Trace>,
     _open: OpenCall,
 }
 
-impl http_body::Body for Counted {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -365,7 +362,7 @@ impl http_body::Body for Counted {
     }
 }
 
-/// Waits until the server stops. A sender that is gone means the same.
+/// Completes when the server stops or the sender is dropped.
 async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
     drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
 }

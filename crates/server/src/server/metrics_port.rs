@@ -1,5 +1,5 @@
-//! `--listen-metrics-urls`: figures and health on ports of their own, for networks that clients
-//! must not be reached from. Nothing else is answered there.
+//! `--listen-metrics-urls`: listeners that serve only metrics and probes, for networks that must
+//! not reach the API.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,13 +15,13 @@ use tokio::{
 
 use crate::{RunningServer, StartError, api::http, config, net::sockets, state::service::Service};
 
-/// Whoever asks says what for within this time, and may be silent for as long in between.
+/// The time limit for the TLS handshake and for each request head.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections at a time on each port: a few who scrape and probe.
+/// The connection limit per port, which suffices for scrapers and probes.
 const CONNECTIONS_MAX: usize = 64;
 
-/// How long to wait when the system has no socket to give.
+/// The backoff after a failed `accept`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 impl RunningServer {
@@ -57,7 +57,7 @@ async fn serve(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(converse((stream, tls.clone()), Arc::clone(&service)));
+                    connections.spawn(serve_connection((stream, tls.clone()), Arc::clone(&service)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection for metrics");
@@ -68,12 +68,12 @@ async fn serve(
     }
 }
 
-/// Waits until the server stops. A sender that is gone means the same.
+/// Completes when the server stops or the sender is dropped.
 async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
     drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
 }
 
-async fn converse((stream, tls): (TcpStream, Option<Tls>), service: Arc<Service>) {
+async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<Service>) {
     sockets::prepare(&stream);
     let stream = match tls {
         Some(tls) => match time::timeout(SILENCE_TIMEOUT, tls.accept(stream)).await {

@@ -1,7 +1,7 @@
-//! The service `Watch`: one task for each stream, which has its client's watchers.
+//! The `Watch` service. One task serves all watchers of a stream.
 //!
-//! A client that takes nothing keeps no more than a frame or two waiting for it: the others stay in the
-//! store, where its watchers have their places.
+//! Only a few frames are buffered for a slow client. Its remaining events stay in the store, which
+//! tracks each watcher's position.
 
 mod outbox;
 
@@ -31,16 +31,15 @@ use crate::{
     state::service::Service,
     status::{Failure, Refusal},
 };
-use outbox::{Answers as EventAnswers, Outbox, Wanted};
+use outbox::{EncodedEvents, EventOptions, Outbox};
 
-/// Events are put into one answer until they take this much. Those of one revision are never taken
-/// apart.
-const ANSWER_BYTES: usize = 1 << 20;
+/// The target size of a batch of events. A revision is never split between batches.
+const BATCH_BYTES: usize = 1 << 20;
 
-/// What is larger counts as memory that the client takes.
+/// Smaller frames are not charged to the memory budget.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
 
-/// How long to wait when there is no memory for an answer.
+/// The retry interval while the memory budget is exhausted.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that gets no memory for this long ends, so that its client can resume elsewhere.
@@ -52,7 +51,7 @@ const INLINE_COST_MAX: usize = 16 << 20;
 /// The maximum number of revisions in one response of history, as in etcd.
 const BATCH_REVISIONS_MAX: usize = 1000;
 
-/// `watch_id` of what concerns all watchers of a stream, or none.
+/// The `watch_id` of responses that belong to no single watcher.
 const NO_WATCHER: i64 = -1;
 
 /// Serves `Watch.Watch`.
@@ -61,7 +60,7 @@ pub(crate) async fn watch(
     caller: Caller,
     share: Arc<Share>,
     requests: Requests<pb::WatchRequest>,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) {
     let notify = Arc::new(Notify::new());
     let (woken, wakeups) = (Arc::clone(&notify), Arc::clone(&service.wakeups));
@@ -85,7 +84,7 @@ pub(crate) async fn watch(
         may_read_history: true,
         wants_progress: false,
     };
-    session.run(requests, answers).await;
+    session.run(requests, responses).await;
 }
 
 /// One client's stream.
@@ -94,15 +93,15 @@ struct Session {
     caller: Caller,
     share: Arc<Share>,
     stream: Arc<WatchStream>,
-    /// There is something for one of the watchers.
+    /// Notified when a watcher has new events.
     notify: Arc<Notify>,
     watchers: BTreeMap<WatcherId, Watcher>,
-    /// The watchers by the ids that the client knows.
+    /// Maps the client's watch IDs to the store's.
     ids: BTreeMap<i64, WatcherId>,
     next_id: i64,
     /// All watchers were authorized against this version of the auth table, or a later one.
     auth_version: i64,
-    /// To be sent.
+    /// Encoded responses that are not sent yet.
     outbox: Outbox,
     /// Must be encoded before anything else is added to the outbox.
     deferred: Vec<Batch>,
@@ -110,28 +109,28 @@ struct Session {
     starved_since: Option<Duration>,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
-    /// The outbox has had room since history was last put into it. Otherwise a slow client would have a
-    /// part of the history waiting for each of its watchers.
+    /// The outbox has had room since history was last queued. Without this, a slow client would
+    /// buffer a batch of history for each of its watchers.
     may_read_history: bool,
-    /// The client has asked how far it is, and is not answered yet.
+    /// A progress request is pending.
     wants_progress: bool,
 }
 
 struct Watcher {
-    /// As the client knows it.
+    /// The client's watch ID.
     id: i64,
     /// Checked again when the auth table changes.
     permit: Box<Permit>,
-    /// It wants to hear of nothing before this revision.
+    /// The requested start revision.
     start: i64,
-    wanted: Wanted,
-    /// Word of the revision is sent when there was nothing else for a while.
+    wanted: EventOptions,
+    /// Periodic progress notifications were requested.
     wants_progress: bool,
-    /// It was sent something since that was looked at last.
-    was_told: bool,
+    /// Events were sent in the current progress interval.
+    sent_events: bool,
 }
 
-/// Why a watcher is not let in, in the words of etcd. `None` if that is not why.
+/// etcd's cancel reason for an auth failure, or `None` for other failures.
 fn denial(Failure(status): &Failure) -> Option<String> {
     let code = match status.code() {
         Code::PermissionDenied => "PermissionDenied",
@@ -156,11 +155,11 @@ struct History {
     complete_to: i64,
 }
 
-/// A part of the history, for the watcher that lacks it.
+/// The result of reading a watcher's history.
 type Read = (WatcherId, Result<Result<History, StoreError>, Failure>);
 
 impl Session {
-    async fn run(mut self, mut requests: Requests<pb::WatchRequest>, answers: ResponseSender) {
+    async fn run(mut self, mut requests: Requests<pb::WatchRequest>, responses: ResponseSender) {
         let service = Arc::clone(&self.service);
         let mut reading: Option<BoxFuture<'_, Read>> = None;
         let mut has_requests = true;
@@ -171,10 +170,10 @@ impl Session {
         let mut permissions = service.auth.changes();
         let end = loop {
             let mut is_idle = !self.collect();
-            // As a rule the client has taken all before: then nothing else is looked at first.
+            // Fast path: the client has usually read everything, so send without polling the rest.
             if !is_idle
                 && memory_backoff.is_none()
-                && let Ok(permit) = answers.try_reserve()
+                && let Ok(permit) = responses.try_reserve()
                 && let Some(frame) = self.next_frame()
             {
                 permit.send(Ok(frame));
@@ -199,7 +198,7 @@ impl Session {
                     Ok(Some(request)) => if let Err(failure) = self.on_request(request).await {
                         break failure;
                     },
-                    Ok(None) => has_requests = false, // it may go on listening
+                    Ok(None) => has_requests = false, // a half-closed stream still receives events
                     Err(failure) => break failure,
                 },
                 Some((watcher, read)) = maybe(&mut reading) => {
@@ -208,7 +207,7 @@ impl Session {
                         break failure;
                     }
                 }
-                permit = answers.reserve(), if !is_idle && memory_backoff.is_none() => {
+                permit = responses.reserve(), if !is_idle && memory_backoff.is_none() => {
                     let Ok(permit) = permit else { return };
                     match self.next_frame() {
                         Some(frame) => permit.send(Ok(frame)),
@@ -225,16 +224,16 @@ impl Session {
                 }
             }
         };
-        // Whoever does not take it has gone.
-        drop(answers.send(Err(end.0)).await);
+        // This fails only if the client has disconnected.
+        drop(responses.send(Err(end.0)).await);
     }
 
-    /// Takes what there is for the watchers out of the store, as much as is sent together. False if
-    /// there is nothing.
+    /// Moves events from the store to the outbox until it is full. Returns whether there is
+    /// anything to send.
     fn collect(&mut self) -> bool {
         self.may_read_history |= self.outbox.has_room();
         while self.outbox.has_room() && self.deferred.is_empty() {
-            match self.stream.take(ANSWER_BYTES) {
+            match self.stream.take(BATCH_BYTES) {
                 Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
                 None => break,
@@ -274,16 +273,16 @@ impl Session {
             let encoded = self.service.run_blocking(move |service, _| {
                 wanted.check_length(&header, &events, grpc::ANSWER_BYTES_MAX)?;
                 let bytes_max = service.settings.limits.message_bytes_max();
-                let answers = EventAnswers::new(&header, &events, wanted, bytes_max);
+                let responses = EncodedEvents::new(&header, &events, wanted, bytes_max);
                 drop(events);
                 let mut frames = Outbox::default();
-                frames.push_events(id, &answers, 1);
-                Ok((frames, answers.event_count))
+                frames.push_events(id, &responses, 1);
+                Ok((frames, responses.event_count))
             });
             let (frames, count) = encoded.await?;
             self.cancel_unauthorized();
             if let Some(watcher) = self.watchers.get_mut(&watcher) {
-                watcher.was_told |= 0 < count;
+                watcher.sent_events |= 0 < count;
                 self.outbox.append(frames);
                 self.service.telemetry.meters.events_sent(count);
             }
@@ -305,7 +304,7 @@ impl Session {
         Ok(())
     }
 
-    /// Ends a watcher, and says so. Of one that is not there nothing is said.
+    /// Cancels a watcher. An unknown ID gets no response.
     fn cancel(&mut self, watch_id: i64) {
         if self.remove(watch_id) {
             let response = self.response(self.revision());
@@ -349,7 +348,7 @@ impl Session {
             }
         };
         let revision = self.revision();
-        let filter = Wanted::of(&request);
+        let filter = EventOptions::of(&request);
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         let is_open = request.range_end == [0][..];
         if !request.range_end.is_empty() && !is_open && request.range_end <= key {
@@ -387,7 +386,7 @@ impl Session {
                 permit,
                 start: request.start_revision,
                 wants_progress: request.progress_notify,
-                was_told: false,
+                sent_events: false,
             },
         );
         Ok(())
@@ -404,7 +403,7 @@ impl Session {
         });
     }
 
-    /// Adds a watcher to the store; beside this thread if something is being applied.
+    /// Adds a watcher to the store, on a blocking thread if the store is busy.
     async fn add(
         &self,
         wanted: WatchRequest,
@@ -416,7 +415,7 @@ impl Session {
         self.service.run_blocking(move |service, _| Ok(service.store.watch(&stream, &wanted))).await
     }
 
-    /// The id that the client wants, or the next one that it does not use.
+    /// Returns the requested ID unless it is in use. For 0, assigns the next free ID.
     fn free_id(&mut self, wanted: i64) -> Option<i64> {
         if wanted != 0 {
             return (!self.ids.contains_key(&wanted)).then_some(wanted);
@@ -428,7 +427,7 @@ impl Session {
         Some(self.next_id - 1)
     }
 
-    /// Ends a watcher. False if there is none of this id.
+    /// Removes a watcher, and returns whether it existed.
     fn remove(&mut self, id: i64) -> bool {
         let Some(watcher) = self.ids.remove(&id) else { return false };
         self.watchers.remove(&watcher);
@@ -439,7 +438,7 @@ impl Session {
 
     // ------------------------------------------------------------------------- answers
 
-    /// What a watcher has missed, or that it is gone.
+    /// Queues a watcher's history, or cancels the watcher if the history is compacted.
     fn send_missed(
         &mut self,
         watcher: WatcherId,
@@ -469,13 +468,14 @@ impl Session {
                 self.remove(id);
                 self.send_compacted(id);
             }
-            // A store that has failed: the client goes on at another server.
+            // The store has failed. The client resumes on another member.
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    /// Tells watchers of events. What they want to hear is encoded once for all who want the same.
+    /// Queues events, encoded once for all watchers with the same options. The header has the
+    /// revision of the last event, or `complete_to` if that is higher.
     fn send_events(
         &mut self,
         watchers: &[WatcherId],
@@ -491,9 +491,9 @@ impl Session {
             let batch = |&watcher| Batch { watcher, header, events: events.to_vec() };
             return self.deferred.extend(watchers.iter().map(batch));
         }
-        let (mut made, mut sent): (Vec<EventAnswers>, _) = (Vec::new(), 0);
-        // Both are in order, and most often the next is the next: to search for each takes longer than all
-        // the rest.
+        let (mut encodings, mut sent): (Vec<EncodedEvents>, _) = (Vec::new(), 0);
+        // Both lists are sorted and usually contiguous. A lookup per watcher would dominate the
+        // cost.
         let mut others = self.watchers.range_mut(..);
         for (at, id) in watchers.iter().enumerate() {
             let mut next = others.next();
@@ -502,49 +502,52 @@ impl Session {
                 next = others.next();
             }
             let Some((_, watcher)) = next.filter(|(next, _)| *next == id) else { continue };
-            let answers = match made.iter().position(|answers| answers.wanted == watcher.wanted) {
-                Some(known) => &made[known],
-                None => {
-                    made.push_mut(EventAnswers::new(&header, events, watcher.wanted, bytes_max))
-                }
-            };
-            watcher.was_told |= 0 < answers.event_count;
-            sent += answers.event_count;
-            self.outbox.push_events(watcher.id, answers, watchers.len() - at);
+            let responses =
+                match encodings.iter().position(|responses| responses.wanted == watcher.wanted) {
+                    Some(known) => &encodings[known],
+                    None => encodings.push_mut(EncodedEvents::new(
+                        &header,
+                        events,
+                        watcher.wanted,
+                        bytes_max,
+                    )),
+                };
+            watcher.sent_events |= 0 < responses.event_count;
+            sent += responses.event_count;
+            self.outbox.push_events(watcher.id, responses, watchers.len() - at);
         }
         self.service.telemetry.meters.events_sent(sent);
     }
 
-    /// Says how far it is to each watcher that wants to know and has heard nothing for a while. One that
-    /// waits for a revision that is still to come hears nothing until then.
+    /// Sends progress notifications to the idle watchers that requested them, except those that
+    /// start at a future revision.
     fn send_progress(&mut self) {
-        let taken = self.taken();
-        let mut quiet = Vec::new();
+        let delivered = self.delivered();
+        let mut idle = Vec::new();
         for watcher in self.watchers.values_mut() {
-            if !mem::take(&mut watcher.was_told) && watcher.wants_progress {
-                quiet.push((watcher.id, watcher.start));
+            if !mem::take(&mut watcher.sent_events) && watcher.wants_progress {
+                idle.push((watcher.id, watcher.start));
             }
         }
-        for (watch_id, start) in quiet {
-            if let Some(revision) = taken.filter(|revision| start <= revision + 1) {
+        for (watch_id, start) in idle {
+            if let Some(revision) = delivered.filter(|revision| start <= revision + 1) {
                 self.send(&pb::WatchResponse { watch_id, ..self.response(revision) });
             }
         }
     }
 
-    /// Up to which revision the client has everything. None while some is on its way.
-    fn taken(&self) -> Option<i64> {
+    /// The revision up to which all events were sent, or `None` while some are pending.
+    fn delivered(&self) -> Option<i64> {
         self.stream.synced().filter(|_| self.outbox.is_empty() && self.deferred.is_empty())
     }
 
-    /// The same for all watchers together: none of them waits for a revision that is still to come.
+    /// Like [`delivered`](Self::delivered), but `None` if any watcher starts at a future revision.
     fn synced(&self) -> Option<i64> {
         let newest = self.watchers.values().map(|watcher| watcher.start).max().unwrap_or(0);
-        self.taken().filter(|revision| newest <= revision + 1)
+        self.delivered().filter(|revision| newest <= revision + 1)
     }
 
-    /// The revision that watchers are told of now. Before the first watcher of a server it is that of
-    /// the store.
+    /// The latest revision published to watchers, or the store's revision before the first watcher.
     fn revision(&self) -> i64 {
         match self.stream.revision() {
             0 => self.service.store.revision(),
@@ -552,7 +555,7 @@ impl Session {
         }
     }
 
-    /// History has ended before what a watcher wants.
+    /// Reports that a watcher's next revision is compacted.
     fn send_compacted(&mut self, watch_id: i64) {
         let compact_revision = self.service.store.compact_revision();
         let response = self.response(0); // as in etcd
@@ -573,9 +576,9 @@ impl Session {
 async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
     let read = service.run_blocking(move |service, _| {
         let revision = service.store.revision();
-        Ok(service.store.read_missed(watcher, ANSWER_BYTES).map(|missed| {
+        Ok(service.store.read_missed(watcher, BATCH_BYTES).map(|missed| {
             // The store stops early only at the size limit.
-            let complete_to = if cost(&missed.events) < ANSWER_BYTES { revision } else { 0 };
+            let complete_to = if cost(&missed.events) < BATCH_BYTES { revision } else { 0 };
             History { missed, complete_to }
         }))
     });

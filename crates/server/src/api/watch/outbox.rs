@@ -1,7 +1,7 @@
-//! What a stream of watchers is to be sent, as it goes over the wire.
+//! The encoded responses of a watch stream.
 //!
-//! Events are encoded once, however many are told of them. The answers to watchers that want the same
-//! differ in nothing but the watcher's id:
+//! Events are encoded once for all watchers. Responses to watchers with the same options differ
+//! only in the watch ID:
 //!
 //! ```text
 //!   │ gRPC │ header │ watch_id │ events │ gRPC │ header │ watch_id │ events │ …
@@ -29,10 +29,10 @@ use crate::{
     },
 };
 
-/// Small answers are sent together, up to so much.
+/// Small responses share a buffer of up to this size.
 const JOINED_BYTES_MAX: usize = 64 << 10;
 
-/// The fields of `WatchResponse` that are written here one by one.
+/// The field numbers of `WatchResponse`.
 const HEADER_FIELD: u32 = 1;
 const WATCH_ID_FIELD: u32 = 2;
 const FRAGMENT_FIELD: u32 = 7;
@@ -41,33 +41,33 @@ const EVENTS_FIELD: u32 = 11;
 /// The maximum size of the fields `watch_id` and `fragment`.
 const ID_AND_FLAG_BYTES_MAX: usize = 11 + 2;
 
-/// To be sent, in order: each has one answer, or many small ones.
+/// A queue of buffers, each with one large response or several small ones.
 #[derive(Debug, Default)]
 pub(super) struct Outbox(VecDeque<BytesMut>);
 
-/// What a watcher wants to hear of events.
+/// The options of a watcher that affect its responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
-    /// What a key was before.
+pub(super) struct EventOptions {
+    /// Include previous values.
     pub(super) prev: bool,
     pub(super) puts: bool,
     pub(super) deletions: bool,
-    /// Large answers in parts.
+    /// Split large responses.
     pub(super) fragments: bool,
 }
 
-/// The answers to all who want to hear the same of some events.
+/// A batch of events, encoded for all watchers with the same options.
 #[derive(Debug)]
-pub(super) struct Answers {
-    pub(super) wanted: Wanted,
+pub(super) struct EncodedEvents {
+    pub(super) wanted: EventOptions,
     pub(super) event_count: usize,
     /// The field `header`.
     header: BytesMut,
-    /// What follows the watcher's id, of each answer.
-    rests: Vec<BytesMut>,
+    /// The fields after the watch ID, for each fragment.
+    tails: Vec<BytesMut>,
 }
 
-impl Wanted {
+impl EventOptions {
     pub(super) fn of(request: &pb::WatchCreateRequest) -> Self {
         let skips = |kind: FilterType| request.filters.contains(&i32::from(kind));
         Self {
@@ -102,18 +102,18 @@ impl Wanted {
     }
 }
 
-impl Answers {
-    /// Fragments have less than `bytes_max`, but for events that are larger.
+impl EncodedEvents {
+    /// Fragments are smaller than `bytes_max`, unless a single event exceeds it.
     pub(super) fn new(
         header: &pb::ResponseHeader,
         events: &[Arc<WatchEvent>],
-        wanted: Wanted,
+        wanted: EventOptions,
         bytes_max: usize,
     ) -> Self {
         let events: Vec<&[u8]> = wanted.encode(events).collect();
         let mut field = BytesMut::new();
         encoding::message::encode(HEADER_FIELD, header, &mut field);
-        let (mut rests, mut left) = (Vec::new(), &events[..]);
+        let (mut tails, mut left) = (Vec::new(), &events[..]);
         while !left.is_empty() {
             let mut bytes = field.len() + ID_AND_FLAG_BYTES_MAX;
             let fits = |event: &&&[u8]| {
@@ -121,11 +121,11 @@ impl Answers {
                 !wanted.fragments || bytes < bytes_max
             };
             let count = left.iter().take_while(fits).count().max(1);
-            let (answer, others) = left.split_at(count);
-            rests.push(encode_events(answer, !others.is_empty()));
+            let (fragment, others) = left.split_at(count);
+            tails.push(encode_events(fragment, !others.is_empty()));
             left = others;
         }
-        Self { wanted, event_count: events.len(), header: field, rests }
+        Self { wanted, event_count: events.len(), header: field, tails }
     }
 }
 
@@ -134,7 +134,7 @@ impl Outbox {
         self.0.is_empty()
     }
 
-    /// Whether another answer is sent together with what is here.
+    /// Whether another response could join the next buffer to be sent.
     pub(super) fn has_room(&self) -> bool {
         match self.0.len() {
             0 => true,
@@ -143,7 +143,7 @@ impl Outbox {
         }
     }
 
-    /// How long the next frame is.
+    /// The length of the next buffer.
     pub(super) fn next_length(&self) -> Option<usize> {
         self.0.front().map(BytesMut::len)
     }
@@ -162,18 +162,25 @@ impl Outbox {
         response.encode(frame).expect("the buffer grows as needed");
     }
 
-    /// Tells a watcher of events. So many watchers, this one included, are told next.
-    pub(super) fn push_events(&mut self, watch_id: i64, answers: &Answers, watchers: usize) {
-        for rest in &answers.rests {
+    /// Queues events for one watcher. `watchers` counts it and those that follow, to size the
+    /// buffer.
+    pub(super) fn push_events(
+        &mut self,
+        watch_id: i64,
+        responses: &EncodedEvents,
+        watchers: usize,
+    ) {
+        for rest in &responses.tails {
             let id_len = encoding::int64::encoded_len(WATCH_ID_FIELD, &watch_id);
-            let frame = self.frame(answers.header.len() + id_len + rest.len(), watchers);
-            frame.put_slice(&answers.header);
+            let frame = self.frame(responses.header.len() + id_len + rest.len(), watchers);
+            frame.put_slice(&responses.header);
             encoding::int64::encode(WATCH_ID_FIELD, &watch_id, frame);
             frame.put_slice(rest);
         }
     }
 
-    /// Where a message of this length goes, after its gRPC header. About so many like it follow.
+    /// Writes a gRPC header and returns the buffer for the message. About `count` similar messages
+    /// are expected.
     fn frame(&mut self, length: usize, count: usize) -> &mut BytesMut {
         let framed = HEADER_LEN + length;
         if self.0.back().is_none_or(|last| JOINED_BYTES_MAX < last.len() + framed) {
@@ -207,7 +214,7 @@ fn encode_events(events: &[&[u8]], is_fragment: bool) -> BytesMut {
     fields
 }
 
-/// An event as it goes over the wire, with what was before or without. Both are encoded once:
+/// Returns an encoded event, with or without its previous value. One cached encoding serves both:
 ///
 /// ```text
 ///   │ length of the event alone │ event │ prev_kv │
@@ -241,10 +248,10 @@ mod tests {
     #[test]
     fn only_unfragmented_responses_can_exceed_the_length_limit() {
         let header = pb::ResponseHeader::default();
-        let wanted = Wanted::of(&pb::WatchCreateRequest::default());
+        let wanted = EventOptions::of(&pb::WatchCreateRequest::default());
         assert!(wanted.check_length(&header, &[], 100).is_ok());
         let status = wanted.check_length(&header, &[], 1).unwrap_err();
         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
-        assert!(Wanted { fragments: true, ..wanted }.check_length(&header, &[], 1).is_ok());
+        assert!(EventOptions { fragments: true, ..wanted }.check_length(&header, &[], 1).is_ok());
     }
 }

@@ -1,9 +1,8 @@
-//! gRPC calls on HTTP/2: one message in, one message and a status out, or streams of them.
+//! gRPC framing over HTTP/2, for unary and streaming RPCs.
 //!
-//! A frame of gRPC is one byte for compression, four for the length, and a message. What this
-//! module adds to that, and why it is not tonic's codec: etcd's answer to a message that is too
-//! large (tonic has another code and text), and no copies. A request that came in one DATA frame,
-//! as all small ones do, is decoded where it lies, and its keys and values are slices of it.
+//! A frame consists of a compression flag, a four-byte length and a message. Unlike tonic's codec,
+//! this one returns etcd's errors for oversized messages and avoids copies. A request that arrives
+//! in one DATA frame is decoded in place, and its keys and values are slices of that frame.
 
 mod limits;
 mod stream;
@@ -34,31 +33,30 @@ use unpack::{Payload, check_encoding, decompress};
 
 pub(crate) use stream::{Requests, ResponseReceiver, ResponseSender, answers, stream};
 
-/// A call as hyper hands it over.
+/// An incoming HTTP request.
 pub(crate) type Request = http::Request<hyper::body::Incoming>;
-/// A call, from wherever it comes.
+/// The source of an RPC's request messages.
 pub(crate) enum Call {
     Http(Box<Request>),
-    /// The messages themselves: one, if it is no stream.
+    /// Encoded messages: exactly one for a unary RPC.
     Messages(Vec<Bytes>),
 }
 
-/// What goes back to hyper.
+/// An outgoing HTTP response.
 pub(crate) type Response = http::Response<Body>;
 
 pub(crate) const HEADER_LEN: usize = 5;
 
-/// The largest answer that is sent, in bytes: what grpc-go takes for the limit if nothing else is
-/// set, and what no client in use could take anyway.
+/// The size limit for a response, which is grpc-go's default.
 pub(crate) const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
 
-/// Requests and answers up to this are not counted: they take less than the call itself.
+/// Messages up to this size are not charged, because the request's task takes more memory.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
 
-/// How much of an answer is handed over at a time.
+/// The size of the pieces in which a response is passed to hyper.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// A request that has begun goes on within this time, or ends.
+/// The maximum pause within a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -68,17 +66,17 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 pub(crate) struct Received<M> {
     pub(crate) message: M,
     pub(crate) bytes: usize,
-    /// The memory of its connection.
+    /// The connection's share of the memory budget.
     pub(crate) share: Arc<Share>,
-    /// What a large request has taken of it.
+    /// The memory reserved for a large request.
     pub(crate) charge: Option<Charge>,
 }
 
-/// Reads the one message of a unary call.
+/// Reads the message of a unary request.
 ///
 /// # Errors
 ///
-/// What the client is to hear: grpc-go's own texts, as etcd's clients know them.
+/// The status for the client, with grpc-go's text.
 pub(crate) async fn receive<M, B>(
     call: http::Request<B>,
     limits: &Limits,
@@ -101,8 +99,8 @@ where
         joined.put(next_data(&mut body).await?.ok_or_else(cut_short)?);
         frame = joined.freeze();
     }
-    // The end of the stream may come by itself, in an empty frame. To answer before it is read
-    // would reset the stream.
+    // END_STREAM may arrive in a separate empty frame. Responding before reading it would reset the
+    // stream.
     if !body.is_end_stream() && next_data(&mut body).await?.is_some_and(|data| !data.is_empty()) {
         return Err(Status::internal("grpc: more than one message in a unary call").into());
     }
@@ -166,11 +164,10 @@ pub(crate) async fn read_all(
     Ok(read.freeze())
 }
 
-/// The answer to a message that is none.
+/// Maps a decoding error to a status.
 fn not_decoded(error: &prost::DecodeError) -> Failure {
     let error = error.to_string();
-    // The decoder protects the stack, and only transactions can nest. Its error names every
-    // level, and says at the end which it is.
+    // Only transactions can reach the recursion limit. The error lists each level before its cause.
     if error.ends_with("recursion limit reached") {
         return Refusal::TooManyOperations.into();
     }
@@ -183,7 +180,7 @@ fn announced(frame: &[u8]) -> Option<usize> {
     Some(usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX))
 }
 
-/// Takes the first of some frames.
+/// Splits off the first frame.
 pub(crate) fn split_frame(frames: &mut Bytes) -> Option<Bytes> {
     let length = announced(frames)?.saturating_add(HEADER_LEN);
     Some(frames.split_to(length.min(frames.len())))
@@ -215,13 +212,13 @@ where
     B::Error: std::fmt::Display,
 {
     let mut next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-    // Most often it is there, and needs no timer.
+    // The data is usually ready, so avoid creating a timer.
     let frame = match poll_fn(|cx| Poll::Ready(Pin::new(&mut next).poll(cx))).await {
         Poll::Ready(frame) => frame,
         Poll::Pending => match time::timeout(BODY_TIMEOUT, next).await {
             Ok(frame) => frame,
             Err(_) => {
-                return Err(Status::cancelled("the rest of the request did not come in time"));
+                return Err(Status::cancelled("timed out reading the request body"));
             }
         },
     };
@@ -235,13 +232,13 @@ fn cut_short() -> Status {
     Status::internal("grpc: the request ended before its message did")
 }
 
-/// A successful answer that is small.
+/// Builds a small response, without charging it.
 pub(crate) fn reply<M: Message>(answer: &M) -> Response {
     encode_answer(answer).map_or_else(|status| refuse(&status), message)
 }
 
-/// A successful answer, unless it is too large to be sent. It takes memory of its connection if there
-/// is some: that of a write has to go out in any case.
+/// Builds a response and charges it if memory is free. The response to a write must be sent either
+/// way.
 pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
     match encode_answer(answer) {
         Ok(frame) if is_charged(&frame) => message(share.hold_required(frame)),
@@ -250,7 +247,7 @@ pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
     }
 }
 
-/// The same if there is memory for it.
+/// Builds a response, or returns `None` if no memory is free.
 pub(crate) fn try_reply<M: Message>(answer: &M, share: &Share) -> Option<Response> {
     let frame = encode_answer(answer).ok()?;
     if !is_charged(&frame) {
@@ -259,21 +256,21 @@ pub(crate) fn try_reply<M: Message>(answer: &M, share: &Share) -> Option<Respons
     share.try_take(frame.len()).map(|charge| message(share.hold(frame, charge)))
 }
 
-/// What is small takes less than the call itself.
+/// Whether a message counts against the memory budget.
 fn is_charged(frame: &Bytes) -> bool {
     CHARGED_BYTES_MIN < frame.len()
 }
 
-/// The frame of an answer.
+/// Encodes a response as a frame.
 ///
 /// # Errors
 ///
-/// When it is too large to be sent.
+/// If it exceeds the size limit.
 pub(crate) fn encode_answer<M: Message>(answer: &M) -> Result<Bytes, Status> {
     encode(answer, ANSWER_BYTES_MAX)
 }
 
-/// A successful answer.
+/// Builds a response from an encoded frame.
 pub(crate) fn message(frame: Bytes) -> Response {
     response(Body::Message(frame))
 }
@@ -282,7 +279,7 @@ pub(crate) fn message(frame: Bytes) -> Response {
 ///
 /// # Errors
 ///
-/// When it takes more than `bytes_max`, in grpc-go's words.
+/// If it exceeds `bytes_max`.
 fn encode<M: Message>(message: &M, bytes_max: usize) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let prefix = length_prefix(length, bytes_max)?;
@@ -302,11 +299,11 @@ pub(crate) fn length_prefix(length: usize, bytes_max: usize) -> Result<u32, Stat
     })
 }
 
-/// An answer that is only a status.
+/// Builds a trailers-only response.
 pub(crate) fn refuse(status: &Status) -> Response {
     let mut response = response(Body::Done);
     if status.add_header(response.headers_mut()).is_err() {
-        // Only binary details could be unfit for a header, and no status of ours has any.
+        // Only binary details can be invalid in a header, and our statuses have none.
         response.headers_mut().insert("grpc-status", HeaderValue::from(Code::Internal as i32));
     }
     response
@@ -318,18 +315,18 @@ fn response(body: Body) -> Response {
     response
 }
 
-/// The body of an answer.
+/// The body of a response.
 #[derive(Debug)]
 pub(crate) enum Body {
     /// A message to send, then the trailers.
     Message(Bytes),
     /// The trailers: `grpc-status: 0`.
     Trailers,
-    /// Nothing, or nothing more.
+    /// An empty or finished body.
     Done,
-    /// An answer to something that is not gRPC: bytes, and no trailers.
+    /// A plain HTTP body without trailers.
     Plain(Bytes),
-    /// Many messages, one after the other.
+    /// A stream of messages.
     Frames(stream::Frames),
     /// A stream that tonic drives.
     Stream(tonic::body::Body),
@@ -344,7 +341,7 @@ impl http_body::Body for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = match &mut *self {
-            // Piece by piece, so that it shows whether the client takes them.
+            // Sending in pieces reveals whether the client is reading.
             Self::Message(message) if PIECE_BYTES < message.len() => {
                 Frame::data(message.split_to(PIECE_BYTES))
             }
@@ -385,7 +382,7 @@ impl http_body::Body for Body {
         }
     }
 
-    /// HTTP/1.1 says the length before the body, if it is known.
+    /// Lets HTTP/1.1 send `Content-Length`.
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Plain(bytes) => {
@@ -489,7 +486,7 @@ mod tests {
         }
     }
 
-    /// A body of which the rest never comes.
+    /// A body that never ends.
     struct Endless(Option<Bytes>);
 
     impl http_body::Body for Endless {
@@ -555,7 +552,7 @@ mod tests {
         assert_eq!(charged(field(2, &[]).repeat(100_000)).await, Err(Code::InvalidArgument));
     }
 
-    /// What it is packed from counts, not how small it came.
+    /// The limit applies after decompression.
     #[test]
     fn a_request_that_grows_too_large_is_refused() {
         let refused = receive_encoded([gzipped(&vec![0; (2 << 20) + 1])], "gzip").unwrap_err();
@@ -564,7 +561,7 @@ mod tests {
         assert_eq!(refused.message(), text);
     }
 
-    /// The length alone decides: what is too large is never kept.
+    /// The length prefix is checked before the message is buffered.
     #[test]
     fn the_refusal_of_a_large_message_names_both_sizes() {
         let status = receive_pieces([Bytes::from_static(&[0, 1, 0, 0, 0])]).unwrap_err();
@@ -574,7 +571,7 @@ mod tests {
         );
     }
 
-    /// A range can select more than fits into a message, and that is no reason to panic.
+    /// A range can exceed the message limit, which must not cause a panic.
     #[test]
     fn an_answer_that_is_too_large_is_refused() {
         let length = request().encoded_len();

@@ -1,8 +1,7 @@
-//! An answer as JSON, a piece at a time: the client that takes it slowly, and the one that takes nothing,
-//! hold the message and not several times as much.
+//! Translates a response to JSON incrementally, so that a slow client holds only the encoded
+//! message in memory.
 //!
-//! The fields of a message are translated one by one as they come. One that is large itself is gone
-//! into:
+//! Fields are translated in wire order. Large nested messages are split recursively:
 //!
 //! ```text
 //!   message   │ header │ kvs │ kvs │ … │ count │
@@ -26,14 +25,14 @@ use tonic::Status;
 
 use crate::{net::grpc::Body, state::service::Service, status::Failure};
 
-/// How much is translated at a time, about.
+/// The approximate size of one piece of output.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// What has been translated of a message.
+/// A translation in progress.
 #[derive(Debug)]
 pub(super) struct Json {
     is_begun: bool,
-    /// The message, and the one in it that is gone into, and so on.
+    /// The stack of open messages, outermost first.
     open: Vec<Open>,
 }
 
@@ -41,7 +40,7 @@ pub(super) struct Json {
 struct Open {
     kind: MessageDescriptor,
     rest: Bytes,
-    /// The field whose values are in an array that is open.
+    /// The repeated field whose JSON array is open.
     list: Option<u32>,
     has_fields: bool,
 }
@@ -51,7 +50,7 @@ impl Open {
         Self { kind, rest, list: None, has_fields: false }
     }
 
-    /// What comes before a value of a field.
+    /// Writes the separator and key that precede a value.
     fn begin(&mut self, number: u32, name: &str, is_list: bool, text: &mut String) {
         if self.list == Some(number) {
             return text.push(',');
@@ -64,7 +63,7 @@ impl Open {
         }
         self.has_fields = true;
         text.push('"');
-        text.push_str(name); // a name of a `.proto` file needs no escapes
+        text.push_str(name); // protobuf field names need no escaping
         text.push_str("\":");
         if is_list {
             text.push('[');
@@ -78,11 +77,11 @@ impl Json {
         Self { is_begun: false, open: vec![Open::new(kind, message)] }
     }
 
-    /// Adds the next piece. False if there is no more.
+    /// Appends the next piece. Returns false after the last one.
     ///
     /// # Errors
     ///
-    /// When the bytes are no message of this kind.
+    /// If the message is malformed.
     pub(super) fn add_piece(&mut self, text: &mut String) -> Result<bool, Status> {
         let end = text.len() + PIECE_BYTES;
         if !mem::replace(&mut self.is_begun, true) {
@@ -126,7 +125,7 @@ fn add_field(open: &mut Open, text: &mut String) -> Result<Option<Open>, Status>
     Ok(None)
 }
 
-/// Takes a field off a message: its number, all of it, and its content if that has a length.
+/// Splits off the first field. Returns its number, its full encoding and its payload.
 fn split_field(message: &mut Bytes) -> Result<(u32, Bytes, Bytes), Status> {
     let internal = |error: prost::DecodeError| Status::internal(error.to_string());
     let mut left = &message[..];
@@ -136,7 +135,7 @@ fn split_field(message: &mut Bytes) -> Result<(u32, Bytes, Bytes), Status> {
         WireType::Varint => decode_varint(&mut left).map(|_| 0).map_err(internal)?,
         WireType::ThirtyTwoBit => 4,
         WireType::SixtyFourBit => 8,
-        WireType::StartGroup | WireType::EndGroup => u64::MAX, // no message of the API has them
+        WireType::StartGroup | WireType::EndGroup => u64::MAX, // the API has no groups
     };
     let start = message.len() - left.len();
     let length = usize::try_from(length).unwrap_or(usize::MAX);
@@ -148,7 +147,7 @@ fn split_field(message: &mut Bytes) -> Result<(u32, Bytes, Bytes), Status> {
     Ok((number, record, content))
 }
 
-/// The JSON of a message, at once.
+/// Translates a message in one step.
 pub(super) fn translate(kind: MessageDescriptor, message: Bytes) -> Result<Value, Status> {
     let message = DynamicMessage::decode(kind, message)
         .map_err(|error| Status::internal(error.to_string()))?;
@@ -161,8 +160,8 @@ pub(super) fn translate(kind: MessageDescriptor, message: Bytes) -> Result<Value
         .map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The body that has it. What is small is there at once; the pieces of what is not are made as the client
-/// takes them, beside the network thread.
+/// Returns the response body. A large message is translated on a blocking thread as the client
+/// reads it.
 pub(super) fn body(service: &Arc<Service>, mut json: Json) -> Result<Body, Failure> {
     let mut text = String::new();
     if !json.open.iter().any(|open| PIECE_BYTES < open.rest.len()) {
@@ -187,13 +186,13 @@ async fn send(service: Arc<Service>, mut json: Json, pieces: mpsc::Sender<Result
                 let Some(rest) = rest else { return };
                 json = rest;
             }
-            // The connection ends, so that nobody takes it for the whole.
+            // Abort the body, so that the client cannot mistake it for a complete one.
             Err(Failure(status)) => return place.send(Err(status)),
         }
     }
 }
 
-/// The pieces on their way out.
+/// A body that is fed by a channel.
 struct Pieces(mpsc::Receiver<Result<Bytes, Status>>);
 
 impl http_body::Body for Pieces {
@@ -218,7 +217,7 @@ mod tests {
         proto::{etcdserverpb as pb, mvccpb},
     };
 
-    /// A range of so many keys, with values of this size.
+    /// A response with `count` values of `size` bytes.
     fn range(count: usize, size: usize) -> pb::RangeResponse {
         let kv = |number| mvccpb::KeyValue {
             key: format!("k{number}").into(),

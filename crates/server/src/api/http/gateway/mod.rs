@@ -1,11 +1,11 @@
 //! The API as JSON over plain HTTP, at `/v3/…`: etcd's gateway.
 //!
-//! Messages are translated by their descriptions: fields have the names of the `.proto` files, bytes are
-//! base64, 64-bit numbers are strings, and what is not set is left out. A stream of answers is one
-//! JSON object a line.
+//! Translation uses the protobuf descriptors: fields keep their `.proto` names, bytes are base64,
+//! 64-bit integers are strings, and default values are omitted. Streams have one JSON object per
+//! line.
 //!
-//! A web page can send such a request from the browser of anybody who reads it, to servers that only
-//! he can reach. So one that names a foreign origin is refused, unless `--cors` allows it.
+//! To prevent cross-site request forgery, cross-origin requests are rejected unless `--cors` allows
+//! them.
 
 mod json;
 mod lines;
@@ -35,7 +35,7 @@ use crate::{
 use json::Json;
 use lines::Lines;
 
-/// Where each method is: `/v3` and this.
+/// The path of each method, relative to `/v3`.
 pub(crate) const PATHS: &[(&str, &str)] = &[
     ("/kv/range", "etcdserverpb.KV.Range"),
     ("/kv/put", "etcdserverpb.KV.Put"),
@@ -102,12 +102,12 @@ pub(crate) fn is_for(path: &str) -> bool {
     path.starts_with("/v3/")
 }
 
-/// Whether a call of this path may last until its client cancels it.
+/// Whether a request for this path may last until the client cancels it.
 pub(crate) fn may_wait_for_ever(path: &str) -> bool {
     matches!(path, "/v3/watch" | "/v3/lock/lock" | "/v3/election/campaign" | "/v3/election/observe")
 }
 
-/// Answers one request.
+/// Handles one request.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     let page = call.headers().get(ORIGIN).filter(|origin| is_allowed(service, origin)).cloned();
     let mut response = match serve(service, share, call).await {
@@ -134,7 +134,7 @@ async fn serve(
     call: Request,
 ) -> Result<Response, Failure> {
     if *call.method() == Method::OPTIONS {
-        return Ok(respond(StatusCode::OK, Body::Done)); // a browser asks whether it may ask
+        return Ok(respond(StatusCode::OK, Body::Done)); // CORS preflight
     }
     check_origin(service, &call)?;
     if service.settings.http.has_no_gateway {
@@ -177,13 +177,13 @@ fn method_at(path: &str) -> Option<MethodDescriptor> {
     DESCRIPTORS.get_service_by_name(service)?.methods().find(|found| found.name() == method)
 }
 
-/// Whether `--cors` names the origin of a web page.
+/// Whether `--cors` allows an origin.
 pub(crate) fn is_allowed(service: &Service, origin: &HeaderValue) -> bool {
     let mut allowed = service.settings.http.cors.iter();
     allowed.any(|allowed| allowed == "*" || allowed.as_bytes() == origin.as_bytes())
 }
 
-/// Refuses a web page of somewhere else.
+/// Rejects cross-origin requests that are not allowed.
 fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
     let Some(origin) = call.headers().get(ORIGIN) else { return Ok(()) };
     if is_own(origin, call) || is_allowed(service, origin) {
@@ -194,9 +194,9 @@ fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
     Err(Status::permission_denied(text))
 }
 
-/// Whether a web page asks the server that it is from.
+/// Whether a request is same-origin.
 pub(crate) fn is_own(origin: &HeaderValue, call: &Request) -> bool {
-    // HTTP/2 names the host in the URL, and HTTP/1.1 beside it.
+    // HTTP/2 has the host in the URI, and HTTP/1.1 in a header.
     let host = match call.uri().authority() {
         Some(authority) => Some(authority.as_str().as_bytes()),
         None => call.headers().get(HOST).map(HeaderValue::as_bytes),
@@ -212,7 +212,7 @@ fn respond(status: StatusCode, body: Body) -> Response {
     response
 }
 
-/// As grpc-gateway does.
+/// Maps a gRPC code to an HTTP status, like grpc-gateway.
 pub(crate) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -93,7 +93,7 @@ fn count_elements(text: &[u8], list_max: usize, total_max: usize) -> Option<usiz
     Some(total)
 }
 
-/// Messages from their JSON, one after the other. As in etcd, fields that nobody knows are passed over.
+/// Translates a sequence of JSON objects. As in etcd, unknown fields are ignored.
 pub(super) fn encode(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
     let text = if text.iter().all(u8::is_ascii_whitespace) { b"{}" } else { text };
     let mut reader = serde_json::Deserializer::from_slice(text);
