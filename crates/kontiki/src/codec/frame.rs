@@ -46,8 +46,7 @@ pub(crate) fn put_frame(out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
     let (header, payload) = frame.split_at_mut(HEADER_BYTES);
     let length = u32::try_from(payload.len()).expect("messages are bounded").to_le_bytes();
     let checksum = checksum(length, payload).to_le_bytes();
-    header[..4].copy_from_slice(&length);
-    header[4..].copy_from_slice(&checksum);
+    header.copy_from_slice([length, checksum].as_flattened());
 }
 
 /// Removes the first frame from `buf` and returns its payload, or `None` if the frame is
@@ -64,15 +63,14 @@ pub(crate) fn take_frame(
     if bytes_max < bytes {
         return Err(FrameError::TooLarge { bytes, bytes_max });
     }
-    if buf.len() - HEADER_BYTES < bytes {
-        return Ok(None);
-    }
-    buf.advance(HEADER_BYTES);
+    let end = HEADER_BYTES.saturating_add(bytes);
+    let Some(payload) = buf.get(HEADER_BYTES..end) else { return Ok(None) };
     let payload = if bytes <= COPIED_BYTES_MAX {
-        let payload = Bytes::copy_from_slice(&buf[..bytes]);
-        buf.advance(bytes);
+        let payload = Bytes::copy_from_slice(payload);
+        buf.advance(end);
         payload
     } else {
+        buf.advance(HEADER_BYTES);
         buf.split_to(bytes).freeze()
     };
     if checksum(length, &payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
@@ -116,7 +114,7 @@ mod tests {
         let whole = frame(b"a message");
         for bit in 0..whole.len() * 8 {
             let mut bytes = BytesMut::from(&whole[..]);
-            bytes[bit / 8] ^= 1 << (bit % 8);
+            *bytes.get_mut(bit / 8).unwrap() ^= 1 << (bit % 8);
             // A longer length waits for bytes that never come; everything else is an error.
             assert!(!matches!(take_frame(&mut bytes, 1 << 20), Ok(Some(_))), "bit {bit}");
         }

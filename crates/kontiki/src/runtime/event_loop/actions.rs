@@ -95,17 +95,16 @@ impl<S: StateMachine> EventLoop<S> {
                     drop(reply.send(result));
                 }
             }
-            NodeAction::Stop(fault) => {
-                if !matches!(fault, Fault::Shutdown) {
-                    let error = with_causes(&fault);
-                    tracing::error!(
-                        target: targets::NODE_ACTIONS,
-                        id = %self.identity.id, error, "the node stops",
-                    );
-                }
-                self.fault = Some(fault);
-            }
+            NodeAction::Stop(fault) => self.on_stop(fault),
         }
+    }
+
+    fn on_stop(&mut self, fault: Fault) {
+        if !matches!(fault, Fault::Shutdown) {
+            let (id, error) = (self.identity.id, with_causes(&fault));
+            tracing::error!(target: targets::NODE_ACTIONS, %id, error, "the node stops");
+        }
+        self.fault = Some(fault);
     }
 
     fn submit_to_log(&mut self, now: Timestamp, job: LogJob) {
@@ -203,9 +202,7 @@ impl<S: StateMachine> EventLoop<S> {
         for (index, id) in waiters {
             if let Some(Waiter::Propose { span, .. }) = self.node.waiter(*id) {
                 span.in_scope(|| {
-                    tracing::debug!(
-                    target: targets::NODE_ACTIONS,
-                    %index, "committed")
+                    tracing::debug!(target: targets::NODE_ACTIONS, %index, "committed");
                 });
             }
         }
