@@ -168,8 +168,13 @@ async fn a_leader_without_space_hands_over() {
 async fn a_full_disk_delays_no_vote() {
     let cluster = Cluster::new(3);
     let (mut nodes, disks) = start_three(&cluster).await;
-    let old = leader(&nodes).await;
-    let full = (old + 1) % 3;
+    // The first handshake with a peer needs disk space. Replicating to both peers completes it.
+    let full = leader(&nodes).await;
+    for node in &nodes {
+        node.propose("before").await.unwrap();
+    }
+    let old = (full + 1) % 3;
+    nodes[full].transfer_leadership(Some(nodes[old].identity().id)).await.unwrap();
     disks[full].0.store(true, Ordering::Relaxed);
     eventually("entries wait for space", || async {
         nodes[old].propose(vec![1; 50_000]).await.unwrap();
