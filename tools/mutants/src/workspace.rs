@@ -136,7 +136,15 @@ impl Workspace {
 
     /// Runs Cargo and returns its JSON messages.
     fn cargo(&self, krate: &str, arguments: &[&str]) -> Result<Vec<Value>> {
-        let output = Command::new(env!("CARGO"))
+        let mut cargo = Command::new(env!("CARGO"));
+        // `cargo run` sets these for this package. Build scripts that watch them would rerun.
+        for (name, _) in env::vars_os() {
+            let has_prefix = |prefix| name.to_string_lossy().starts_with(prefix);
+            if has_prefix("CARGO_PKG_") || has_prefix("CARGO_MANIFEST_") {
+                cargo.env_remove(name);
+            }
+        }
+        let output = cargo
             .args(arguments)
             .args(["--message-format=json-render-diagnostics", "--manifest-path"])
             .arg(self.crate_dir(krate).join("Cargo.toml"))
