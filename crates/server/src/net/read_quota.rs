@@ -19,6 +19,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::net::http2_fields::{HEAD_LEN, PREFACE};
@@ -27,7 +28,7 @@ use crate::net::http2_fields::{HEAD_LEN, PREFACE};
 const FRAMES_PER_TURN: usize = 512;
 
 /// A cancellation counts as this many frames, because nobody benefits from the work before it.
-const RESET_COST: usize = 64;
+const RESET_COST: usize = 32;
 
 const RST_STREAM: u8 = 3;
 
@@ -45,6 +46,8 @@ pub(crate) struct QuotaReader<R> {
     inner: R,
     quota: Arc<ReadQuota>,
     position: Position,
+    /// Input that was read from the socket and is left for later turns.
+    deferred: Bytes,
 }
 
 /// Where the next input byte belongs.
@@ -52,13 +55,18 @@ pub(crate) struct QuotaReader<R> {
 enum Position {
     Preface { matched: usize },
     Head { bytes: [u8; HEAD_LEN], filled: usize },
-    Payload { remaining: usize },
+    Payload { remaining: usize, is_reset: bool },
     Http1,
 }
 
 impl ReadQuota {
     pub(crate) fn reader<R>(self: &Arc<Self>, inner: R) -> QuotaReader<R> {
-        QuotaReader { inner, quota: Arc::clone(self), position: Position::Preface { matched: 0 } }
+        QuotaReader {
+            inner,
+            quota: Arc::clone(self),
+            position: Position::Preface { matched: 0 },
+            deferred: Bytes::new(),
+        }
     }
 
     /// Drives a connection, starting a new turn at each poll.
@@ -77,10 +85,14 @@ impl ReadQuota {
 }
 
 impl<R> QuotaReader<R> {
-    /// Follows the frame boundaries in `input` and charges for each frame.
-    fn charge(&mut self, mut input: &[u8]) {
+    /// Follows the frame boundaries in `input` and charges for each frame. Returns how many bytes
+    /// belong to this turn.
+    ///
+    /// A turn ends right after a cancellation if possible. Pausing between a request and its
+    /// cancellation would execute the request.
+    fn charge(&mut self, mut input: &[u8]) -> usize {
         const FRAME_START: Position = Position::Head { bytes: [0; HEAD_LEN], filled: 0 };
-        let mut cost = 0;
+        let (length, mut spent) = (input.len(), self.quota.spent.load(Relaxed));
         loop {
             let mut take = |wanted: usize| {
                 let taken;
@@ -106,24 +118,33 @@ impl<R> QuotaReader<R> {
                         break;
                     }
                     let [a, b, c, kind, ..] = *bytes;
-                    cost += if kind == RST_STREAM { RESET_COST } else { 1 };
-                    Position::Payload { remaining: u32::from_be_bytes([0, a, b, c]) as usize }
+                    let is_reset = kind == RST_STREAM;
+                    spent += if is_reset { RESET_COST } else { 1 };
+                    Position::Payload {
+                        remaining: u32::from_be_bytes([0, a, b, c]) as usize,
+                        is_reset,
+                    }
                 }
-                Position::Payload { remaining } => {
+                Position::Payload { remaining, is_reset } => {
                     *remaining -= take(*remaining).len();
                     if 0 < *remaining {
                         break;
                     }
                     self.quota.is_established.store(true, Relaxed);
+                    if *is_reset && FRAMES_PER_TURN <= spent {
+                        self.position = FRAME_START;
+                        break;
+                    }
                     FRAME_START
                 }
                 Position::Http1 => {
                     self.quota.is_established.store(true, Relaxed);
-                    break;
+                    return length;
                 }
             };
         }
-        self.quota.spent.fetch_add(cost, Relaxed);
+        self.quota.spent.store(spent, Relaxed);
+        length - input.len()
     }
 }
 
@@ -137,9 +158,22 @@ impl<R: AsyncRead + Unpin> AsyncRead for QuotaReader<R> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        if !self.deferred.is_empty() {
+            let input = std::mem::take(&mut self.deferred);
+            let count = self.charge(&input[..input.len().min(buf.remaining())]);
+            buf.put_slice(&input[..count]);
+            if count < input.len() {
+                self.deferred = input.slice(count..);
+            }
+            return Poll::Ready(Ok(()));
+        }
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
-        self.charge(&buf.filled()[start..]);
+        let end = start + self.charge(&buf.filled()[start..]);
+        if end < buf.filled().len() {
+            self.deferred = Bytes::copy_from_slice(&buf.filled()[end..]);
+            buf.set_filled(end);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -173,7 +207,7 @@ mod tests {
         let input = [preface(), data, frame(RST_STREAM, 0, 1, &[0; 4])].concat();
         for size in 1..=input.len() {
             let mut reader = Arc::<ReadQuota>::default().reader(());
-            input.chunks(size).for_each(|chunk| reader.charge(chunk));
+            input.chunks(size).for_each(|chunk| assert_eq!(reader.charge(chunk), chunk.len()));
             assert_eq!(reader.quota.spent.load(Relaxed), 2 + RESET_COST, "{size}");
         }
     }
@@ -190,7 +224,6 @@ mod tests {
         }
     }
 
-    /// A write needs several turns of other tasks, so the backlog must not fit into a few turns.
     #[tokio::test]
     async fn canceled_requests_are_spread_over_many_turns() {
         const REQUESTS: u32 = 5_000;
@@ -219,7 +252,7 @@ mod tests {
             if is_done { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        let busiest = turns.chunks(20).map(|turns| turns.iter().sum::<usize>()).max().unwrap();
-        assert!(busiest < 1_000, "{busiest} requests in 20 turns");
+        let busiest = turns.into_iter().max().unwrap();
+        assert!(busiest <= 20, "{busiest} requests in one turn");
     }
 }
