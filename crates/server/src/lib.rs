@@ -44,6 +44,8 @@ mod net;
 pub mod proto;
 mod server;
 mod shutdown;
+#[doc(hidden)]
+pub mod simulation;
 mod state;
 pub mod status;
 mod storage;

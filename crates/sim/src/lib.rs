@@ -10,6 +10,8 @@ mod check;
 pub mod labs;
 mod report;
 pub mod scenario;
+#[cfg(feature = "server")]
+pub mod server;
 pub mod swarm;
 mod workload;
 mod world;

@@ -186,8 +186,8 @@ const FIELDS: &[Field] = &[
         "trial",
         |s| s.trial as u64,
         |s, value| {
-            let known = usize::try_from(value).ok().and_then(|at| Trial::ALL.get(at));
-            s.trial = known.copied().unwrap_or(Trial::None);
+            let mut known = Trial::ALL.into_iter().chain([Trial::Server]);
+            s.trial = known.find(|trial| *trial as u64 == value).unwrap_or(Trial::None);
         },
     ),
     field!(pair "delay-min", 0, setup.network.delay),

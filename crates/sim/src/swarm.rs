@@ -30,7 +30,9 @@ use crate::{
     report::trace::{Failure, Listeners, Recorder, RunName, tell_run},
     scenario::Scenario,
 };
-use play::Play;
+pub(crate) use play::Play;
+#[cfg(feature = "server")]
+pub(crate) use runner::run_seeds;
 
 /// Runs the world of this seed.
 ///
@@ -57,7 +59,21 @@ pub fn run_with_digest(seed: u64) -> Result<(Seen, u64), Failure> {
 ///
 /// As [`run`].
 pub fn play(scenario: &Scenario) -> Result<Seen, Failure> {
-    Play::new(scenario).run().map(|(seen, _)| seen)
+    play_recorded(scenario, Recorder::default())
+}
+
+fn play_recorded(scenario: &Scenario, recorder: Recorder) -> Result<Seen, Failure> {
+    let recorder = Rc::new(RefCell::new(recorder));
+    #[cfg(feature = "server")]
+    if scenario.trial == Trial::Server {
+        return crate::server::play(scenario, recorder).map(|summary| summary.seen);
+    }
+    let mut play = Play::new(scenario);
+    if scenario.trial == Trial::Server {
+        return Err(play.world.failure("this scenario needs the `server` feature of kontiki-sim"));
+    }
+    play.world.set_recorder(recorder);
+    play.run().map(|(seen, _)| seen)
 }
 
 /// As [`play()`], and tells the listeners every event when it happens. `replay` is the command that
@@ -72,11 +88,6 @@ pub fn play_told(
     listeners: &Listeners,
 ) -> Result<Seen, Failure> {
     let run = RunName { name, seed: scenario.setup.seed, nodes: scenario.setup.nodes, replay };
-    let play = || {
-        let mut play = Play::new(scenario);
-        let recorder = Recorder::telling(listeners.clone());
-        play.world.set_recorder(Rc::new(RefCell::new(recorder)));
-        play.run().map(|(seen, _)| seen)
-    };
+    let play = || play_recorded(scenario, Recorder::telling(listeners.clone()));
     tell_run(listeners, &run, play, |played| Some(played.as_ref().err()?.what.clone()))
 }

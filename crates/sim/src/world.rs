@@ -7,6 +7,7 @@
 //!
 //! After every event the [`Ledger`] checks the invariants. The first that breaks ends the run.
 
+pub(crate) mod application;
 mod clients;
 mod congestion;
 pub mod disk;
@@ -43,6 +44,7 @@ use crate::{
     report::trace::{Failure, Note, Recorder},
     workload::{leases::Holder, locks::Locker, versions::Versions, watchers::Watchers},
     world::{
+        application::Application,
         disk::{Habits, SimDisk},
         machine::MachineKind,
         network::{Network, NetworkSettings, nanos},
@@ -155,12 +157,16 @@ impl Setup {
     }
 }
 
+pub(crate) const CLUSTER_ID: u64 = 0x6b6f_6e74_696b_6921;
+
 /// Small, so that a log has many segments and a restart is cheap.
 const SEGMENT_BYTES: u64 = 64 * 1024;
 
 /// A cluster, its network and its disks.
 #[derive(Debug)]
 pub struct World {
+    /// Runs on the nodes instead of the built-in state machine.
+    pub(crate) application: Option<Rc<dyn Application>>,
     pub(crate) setup: Setup,
     pub(crate) dice: Dice,
     /// Nanoseconds since the beginning.
@@ -250,15 +256,21 @@ impl World {
     /// Makes the world. No process runs yet.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
+        let genesis = genesis(setup.nodes);
+        Self::with_genesis(setup, &genesis)
+    }
+
+    pub(crate) fn with_genesis(setup: Setup, genesis: &Membership) -> Self {
         let dice = Dice::new(setup.seed);
         let mut world = Self {
+            application: None,
             dice,
             now: 0,
             heap: BinaryHeap::new(),
             next_due: 0,
             network: Network::new(setup.network.clone(), dice, queue_bytes_max(&setup.config)),
             nodes: Vec::new(),
-            ledger: Ledger::new(Arc::new(genesis(setup.nodes))),
+            ledger: Ledger::new(Arc::new(genesis.clone())),
             truth: Truth::default(),
             requests: Requests::default(),
             recorder: Rc::default(),
@@ -289,7 +301,6 @@ impl World {
         if world.setup.machine == MachineKind::Store {
             world.truth.keep_history();
         }
-        let genesis = genesis(world.setup.nodes);
         for _ in 0..world.setup.nodes {
             let id = world.add_node();
             world.nodes[place(id)].genesis = Some(genesis.clone());
@@ -309,6 +320,7 @@ impl World {
             kv_durable: Index::ZERO,
             kv_is_rotten: false,
             kv_is_lost: false,
+            store_rollbacks: 0,
             has_diverged: false,
             backup: None,
             process: None,
@@ -500,10 +512,22 @@ impl World {
     /// When an invariant breaks.
     pub fn step(&mut self) -> Result<bool, Failure> {
         let Some(Reverse(due)) = self.heap.pop() else { return Ok(false) };
-        self.now = self.now.max(due.at);
-        self.recorder.borrow_mut().at(Duration::from_nanos(self.now));
+        self.advance_to(self.now.max(due.at));
         self.happen(due.to, due.what).map_err(|broken| self.failure(broken))?;
+        self.poll_application()?;
         Ok(true)
+    }
+
+    fn advance_to(&mut self, now: u64) {
+        self.now = now;
+        self.recorder.borrow_mut().at(Duration::from_nanos(now));
+        if let Some(application) = &self.application {
+            application.set_time(now);
+        }
+    }
+
+    pub(crate) fn poll_application(&mut self) -> Result<(), Failure> {
+        self.application.clone().map_or(Ok(()), |application| application.poll(self))
     }
 
     /// Lets everything happen that happens in this time.
@@ -516,8 +540,7 @@ impl World {
         while self.heap.peek().is_some_and(|Reverse(due)| due.at <= end) {
             self.step()?;
         }
-        self.now = end;
-        self.recorder.borrow_mut().at(Duration::from_nanos(self.now));
+        self.advance_to(end);
         match self.time_limit {
             Some(limit) if limit < self.now() => {
                 Err(self.failure(format!("not done after {} s", limit.as_secs())))
@@ -600,7 +623,7 @@ pub(crate) fn queue_bytes_max(config: &Config) -> u64 {
 }
 
 /// The membership that a cluster of so many is born with.
-pub(crate) fn genesis(nodes: u64) -> Membership {
+fn genesis(nodes: u64) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (NodeId(id), NodeId(id).to_string())))
 }
 

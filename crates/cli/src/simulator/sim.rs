@@ -14,6 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_sim::{
     fail_on_panic,
     scenario::Scenario,
+    server,
     swarm::{self, Kind, Options, Progress, Report},
 };
 
@@ -41,9 +42,13 @@ const LARGE_RUN: u64 = 10_000;
                   into a page beside it.\n\n\
                   Examples:\n  \
                   kontiki sim --minutes 10 --out failures\n  \
+                  kontiki sim --server --seeds 500\n  \
                   kontiki sim --replay failures/failure-7.scn --open"
 )]
 pub(crate) struct SimArgs {
+    /// Simulate the whole server, including authentication, leases, locks and watches
+    #[arg(long)]
+    server: bool,
     /// Worlds to run; by default 100, or as many as fit into --minutes
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
@@ -109,8 +114,8 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         jobs: args.jobs,
         kinds: args.with.clone(),
     };
-    let report = run_with_bar(&options);
-    write_report(&report, stdout)?;
+    let (report, rows) = run_with_bar(&options, args.server);
+    write_report(&report, &rows, stdout)?;
     // All of them before the first is made smaller, which takes long.
     for failed in &report.failures {
         fs::write(scenario_path(&args.out, failed.seed), failed.scenario.to_string())?;
@@ -123,7 +128,7 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         return Err(Failure::new(format!("{} worlds failed", report.failures.len())));
     }
     let missing: Vec<&str> =
-        report.seen.rows().into_iter().filter(|(_, count)| *count == 0).map(|(w, _)| w).collect();
+        rows.into_iter().filter(|(_, count)| *count == 0).map(|(w, _)| w).collect();
     if LARGE_RUN <= report.seen.worlds && !missing.is_empty() {
         return Err(Failure::new(format!("no world has seen any {}", missing.join(", "))));
     }
@@ -134,7 +139,8 @@ fn scenario_path(dir: &Path, seed: u64) -> PathBuf {
     dir.join(format!("failure-{seed}.scn"))
 }
 
-fn run_with_bar(options: &Options) -> Report {
+/// Returns the report, and the counts of the events that the runs are expected to reach.
+fn run_with_bar(options: &Options, is_server: bool) -> (Report, Vec<(&'static str, u64)>) {
     let bar = match (options.seeds, options.time) {
         (Some(seeds), _) => ProgressBar::new(seeds),
         (None, Some(time)) => ProgressBar::new(time.as_secs()),
@@ -145,7 +151,7 @@ fn run_with_bar(options: &Options) -> Report {
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     let is_shown = !bar.is_hidden();
     let lines = AtomicU64::new(1);
-    let report = swarm::run_many(options, &|progress: Progress| {
+    let show = |progress: Progress| {
         let message = format!("{} worlds, {} failed", progress.done, progress.failed);
         if is_shown {
             let by_time = options.seeds.is_none() && options.time.is_some();
@@ -159,12 +165,25 @@ fn run_with_bar(options: &Options) -> Report {
                 drop(writeln!(io::stderr(), "{seconds} s: {message}"));
             }
         }
-    });
+    };
+    let (rows, report) = if is_server {
+        let (report, coverage) = server::run_many(options, &show);
+        // Events of the built-in workload do not occur.
+        let faults = report.seen.rows().into_iter().filter(|(_, count)| 0 < *count);
+        (faults.chain(coverage.rows()).collect(), report)
+    } else {
+        let report = swarm::run_many(options, &show);
+        (report.seen.rows(), report)
+    };
     bar.finish_and_clear();
-    report
+    (report, rows)
 }
 
-fn write_report(report: &Report, stdout: &mut dyn io::Write) -> io::Result<()> {
+fn write_report(
+    report: &Report,
+    rows: &[(&str, u64)],
+    stdout: &mut dyn io::Write,
+) -> io::Result<()> {
     let hours = Duration::from_millis(report.seen.virtual_millis).as_secs_f64() / 3_600.0;
     let failed = report.failures.len();
     writeln!(
@@ -173,7 +192,7 @@ fn write_report(report: &Report, stdout: &mut dyn io::Write) -> io::Result<()> {
         report.seen.worlds,
         report.real_time.as_secs_f64()
     )?;
-    for (what, count) in report.seen.rows() {
+    for (what, count) in rows {
         writeln!(stdout, "{count:>14}  {what}")?;
     }
     Ok(())

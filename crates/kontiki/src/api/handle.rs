@@ -115,11 +115,9 @@ pub struct Status {
 }
 
 impl Status {
-    pub(crate) fn new(
-        identity: NodeIdentity,
-        now: Timestamp,
-        status: kontiki_raft::Status<'_>,
-    ) -> Self {
+    #[doc(hidden)] // public for the simulator
+    #[must_use]
+    pub fn new(identity: NodeIdentity, now: Timestamp, status: kontiki_raft::Status<'_>) -> Self {
         Self {
             identity,
             soft_state: status.soft_state,

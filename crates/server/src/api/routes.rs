@@ -182,6 +182,7 @@ fn requests<M: Message + Default>(
 ) -> Requests<M> {
     let requests = match call {
         Call::Http(call) => Requests::new(*call, bytes_max),
+        Call::Channel(channel) => Requests::from_channel(channel),
         Call::Messages(messages) => Requests::all(&messages),
     };
     requests.counted(method)
@@ -271,6 +272,7 @@ async fn receive<M: Message + Default + Guarded + 'static>(
         Call::Messages(mut messages) => {
             grpc::received(messages.pop().unwrap_or_default(), limits, share).await?
         }
+        Call::Channel(_) => unreachable!("only streaming RPCs use a channel"),
     };
     trace::received(received.message.subject(), received.bytes);
     access::admit_unary(service, caller, received).await

@@ -12,16 +12,16 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-pub(crate) use replication::{NodeInfo, Replication};
+pub use replication::{NodeInfo, Replication};
 pub(crate) use system::System;
 
 /// A boxed future that can move between threads.
-pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 pub(crate) type Env = Arc<dyn Environment>;
 
 /// Time, randomness and task execution for one member.
-pub(crate) trait Environment: fmt::Debug + Send + Sync {
+pub trait Environment: fmt::Debug + Send + Sync {
     /// Monotonic time since an arbitrary origin, including time spent suspended.
     fn now(&self) -> Duration;
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::BoxFuture;
 
 /// Read-only information about a Raft node.
-pub(crate) trait NodeInfo: Send + Sync {
+pub trait NodeInfo: Send + Sync {
     /// See [`Raft::status`].
     fn status(&self) -> BoxFuture<'_, Result<Status, ReadError>>;
 
@@ -23,7 +23,7 @@ pub(crate) trait NodeInfo: Send + Sync {
 }
 
 /// A Raft node whose state machine responds with `R`.
-pub(crate) trait Replication<R>: NodeInfo {
+pub trait Replication<R>: NodeInfo {
     /// See [`Raft::propose`].
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Applied<R>, ProposeError>>;
 

@@ -40,7 +40,9 @@ const HASH_KEYS: u32 = 1;
 const HASH_TABLES: u32 = 2;
 
 /// The result of a command, for its proposer.
-pub(crate) enum Reply {
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Reply {
     /// The store has applied the command.
     Store(Result<Outcome, StoreError>),
     /// The command does not involve the store.

@@ -115,6 +115,27 @@ impl Ledger {
         self.witnesses.push(Witness::new(id));
     }
 
+    /// Appends an entry that every node has committed and purged before its first start.
+    #[cfg(feature = "server")]
+    pub(crate) fn assume_purged(&mut self, entry: Entry) {
+        let (id, prev_term) = (entry.id, self.committed.last().copied().unwrap_or_default());
+        self.entries.push(vec![Known {
+            entry,
+            prev_term,
+            request: None,
+            commands: 0,
+            membership: 0,
+        }]);
+        self.committed.push(id.term);
+        self.committed_in.push(id.term);
+        for witness in &mut self.witnesses {
+            witness.view.reset(id);
+            witness.durable.reset(id);
+            witness.purged = id.index;
+            witness.hard_state = HardState { term: id.term, voted_for: None, commit: id.index };
+        }
+    }
+
     fn witness(&self, id: NodeId) -> &Witness {
         &self.witnesses[place(id)]
     }

@@ -262,6 +262,15 @@ pub(crate) enum Note {
     Fault(Fault),
     /// Whoever plays the run explains it.
     Remark(&'static str),
+    /// A client of the server has sent or received a message, or an RPC has ended.
+    #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the server has RPCs"))]
+    Rpc {
+        node: NodeId,
+        id: usize,
+        method: &'static str,
+        event: &'static str,
+        digest: u64,
+    },
 }
 
 /// Consecutive entries, named by the first and the last.
@@ -508,6 +517,9 @@ impl fmt::Display for Note {
                 write!(f, "{node} tells watcher {client} of revisions up to {upto}")
             }
             Self::Fault(fault) => write!(f, "{fault}"),
+            Self::Rpc { node, id, method, event, .. } => {
+                write!(f, "RPC {id}, {method} on {node}: {event}")
+            }
             Self::Remark(text) => write!(f, "# {text}"),
         }
     }

@@ -47,10 +47,13 @@ pub enum Trial {
     /// Operators take servers away that are needed, just after an election. Bounds the time without
     /// a commit.
     NeededServerRemoved,
+    /// The nodes run the server throughout, and each of its services is probed at the end.
+    /// Requires the `server` feature.
+    Server,
 }
 
 impl Trial {
-    /// All of them.
+    /// All trials except [`Server`](Self::Server).
     pub const ALL: [Self; 9] = [
         Self::None,
         Self::Calm,
@@ -78,7 +81,7 @@ impl Play {
         self.begin_anew(trial)?;
         self.seen.trials += 1;
         match trial {
-            Trial::None => Ok(()),
+            Trial::None | Trial::Server => Ok(()),
             Trial::Calm => self.try_calm(&mut draws),
             Trial::SlowLink => self.try_slow_link(&mut draws),
             Trial::LossyElections => self.try_lossy_elections(&mut draws),

@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// A scenario that is being played.
-pub(super) struct Play {
-    pub(super) world: World,
+pub(crate) struct Play {
+    pub(crate) world: World,
     pub(super) seen: Seen,
     pub(super) scenario: Scenario,
     clients: Vec<Client>,
@@ -34,11 +34,19 @@ pub(super) struct Play {
 
 impl Play {
     pub(super) fn new(scenario: &Scenario) -> Self {
-        let seed = scenario.setup.seed;
+        let clients = (1..=scenario.clients).map(|client| Client::new(scenario.setup.seed, client));
         Self {
-            world: World::new(scenario.setup.clone()),
+            clients: clients.collect(),
+            ..Self::with_world(scenario, World::new(scenario.setup.clone()))
+        }
+    }
+
+    /// Plays a scenario in a prepared world, without the built-in clients.
+    pub(crate) fn with_world(scenario: &Scenario, world: World) -> Self {
+        Self {
+            world,
             seen: Seen::default(),
-            clients: (1..=scenario.clients).map(|client| Client::new(seed, client)).collect(),
+            clients: Vec::new(),
             scenario: scenario.clone(),
             failing: Vec::new(),
             membership_at: NO_MEMBERSHIP,
@@ -49,18 +57,29 @@ impl Play {
 
     /// The whole run. What it has seen, and the digest of all that happened.
     pub(super) fn run(mut self) -> Result<(Seen, u64), Failure> {
+        let mut core = self.inject_faults()?;
+        self.check_liveness(&mut core)?;
+        self.check_bounds()?;
+        self.finish_upgrade()?;
+        self.world.check_linearizable().map_err(|error| self.world.failure(error.to_string()))?;
+        self.finish()
+    }
+
+    /// Plays all steps, and then ends the faults for a quorum. Returns its nodes.
+    pub(crate) fn inject_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
         self.world.start_all()?;
         for step in self.scenario.steps.clone() {
             self.run_until(step.at)?;
             self.bury_the_dead();
             self.take(step)?;
+            self.world.poll_application()?;
         }
         self.run_until(self.scenario.end)?;
-        let mut core = self.end_faults()?;
-        self.check_liveness(&mut core)?;
-        self.check_bounds()?;
-        self.finish_upgrade()?;
-        self.world.check_linearizable().map_err(|error| self.world.failure(error.to_string()))?;
+        self.end_faults()
+    }
+
+    /// Audits the disks. Returns the event counts and the digest of the run.
+    pub(crate) fn finish(mut self) -> Result<(Seen, u64), Failure> {
         self.world.audit_disks()?;
         self.world.digest_disks();
         self.count();
@@ -361,7 +380,7 @@ impl Play {
     }
 
     /// Clients that try again are served soon, and all that run catch up.
-    fn check_liveness(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
+    pub(crate) fn check_liveness(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         const WIDEN_INTERVAL: Duration = Duration::from_secs(3);
         let mut patience = Patience::new(&self.world);
         for is_read in [false, true] {
@@ -373,7 +392,8 @@ impl Play {
                     self.world.read(id, 0)?
                 } else {
                     let value = self.world.requests.next_number();
-                    self.world.write(id, Some(0), value, 0)?
+                    // An application owns the store, so the write must not touch a key.
+                    self.world.write(id, self.world.application.is_none().then_some(0), value, 0)?
                 };
                 let outcome = |world: &World| world.request(number)?.outcome.clone();
                 let has_outcome = |world: &World| outcome(world).is_some();

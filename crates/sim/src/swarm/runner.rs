@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    panic::RefUnwindSafe,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -9,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use super::{Kind, Scenario, Seen, draw_with, play::Play, shrink::fails_here};
-use crate::report::stopwatch::Stopwatch;
+use super::{Kind, Scenario, Seen, draw_with, play, shrink::fails_here};
+use crate::report::{stopwatch::Stopwatch, trace::Failure};
 
 /// What is to be run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,6 +77,17 @@ pub fn current() -> Option<Scenario> {
 /// Runs worlds until there have been enough. `progress` is called after each, from any thread.
 #[must_use]
 pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Report {
+    run_seeds(options, progress, draw_with, &play)
+}
+
+type Player<'a> = &'a (dyn Fn(&Scenario) -> Result<Seen, Failure> + Sync + RefUnwindSafe);
+
+pub(crate) fn run_seeds(
+    options: &Options,
+    progress: &(dyn Fn(Progress) + Sync),
+    draw: fn(u64, &[Kind]) -> Scenario,
+    play: Player<'_>,
+) -> Report {
     let first = options.seed.unwrap_or(1);
     let seeds = options.seeds.unwrap_or(if options.time.is_some() { u64::MAX } else { 100 });
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -97,7 +109,7 @@ pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Repo
                     if seeds <= number || is_late {
                         return;
                     }
-                    let result = run_one(draw_with(first.wrapping_add(number), &options.kinds));
+                    let result = run_one(draw(first.wrapping_add(number), &options.kinds), play);
                     let mut report = report.lock().unwrap_or_else(PoisonError::into_inner);
                     match result {
                         Ok(seen) => report.seen = report.seen.and(seen),
@@ -116,13 +128,13 @@ pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Repo
     report
 }
 
-fn run_one(scenario: Scenario) -> Result<Seen, Box<FailedWorld>> {
+fn run_one(scenario: Scenario, play: Player<'_>) -> Result<Seen, Box<FailedWorld>> {
     let seed = scenario.setup.seed;
     CURRENT.set(Some(scenario.clone()));
-    let played = std::panic::catch_unwind(|| Play::new(&scenario).run());
+    let played = std::panic::catch_unwind(|| play(&scenario));
     CURRENT.set(None);
     match played {
-        Ok(Ok((seen, _))) => Ok(seen),
+        Ok(Ok(seen)) => Ok(seen),
         Ok(Err(failure)) => {
             let (what, text) = (failure.what.clone(), failure.to_string());
             Err(Box::new(FailedWorld { seed, scenario, what, text }))

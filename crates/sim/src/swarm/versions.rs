@@ -13,13 +13,21 @@ const CHANGE_BYTES: usize = 1024;
 impl Play {
     /// What servers do beside their clients, where versions differ.
     pub(super) fn tend_versions(&mut self) -> Result<(), Failure> {
-        if self.scenario.setup.has_versions { self.world.tend_versions() } else { Ok(()) }
+        if self.scenario.setup.has_versions && self.world.application.is_none() {
+            self.world.tend_versions()
+        } else {
+            Ok(())
+        }
     }
 
     /// A node gets the other version; one that runs is started anew with it.
     pub(super) fn change_version(&mut self, id: NodeId, is_upgrade: bool) -> Result<(), Failure> {
         let was_up = self.world.is_up(id);
-        if self.world.install(id, is_upgrade) && was_up {
+        let is_changed = match &self.world.application {
+            Some(application) => is_upgrade && application.upgrade(id),
+            None => self.world.install(id, is_upgrade),
+        };
+        if is_changed && was_up {
             self.kill(id);
             self.world.start(id)?;
         }

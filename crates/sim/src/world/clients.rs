@@ -98,7 +98,7 @@ impl World {
         self.ask(id, Ask::Read { key }, Asked::Read(mode))
     }
 
-    pub(super) fn ask(&mut self, id: NodeId, ask: Ask, asked: Asked) -> Result<u64, Failure> {
+    pub(crate) fn ask(&mut self, id: NodeId, ask: Ask, asked: Asked) -> Result<u64, Failure> {
         let deadline = self.now() + self.setup.request_timeout;
         let is_read = matches!(ask, Ask::Read { .. });
         let number = self.requests.ask(id, self.now(), deadline, ask);

@@ -97,6 +97,9 @@ impl World {
     }
 
     fn end_process(&mut self, id: NodeId) {
+        if let Some(application) = &self.application {
+            application.on_stop(id);
+        }
         let now = self.now();
         let node = &mut self.nodes[place(id)];
         node.process = None;
@@ -269,6 +272,7 @@ impl World {
     fn note_damage(&mut self, id: NodeId, path: &Path) {
         if path.parent().is_some_and(|dir| dir.ends_with("store")) {
             self.nodes[place(id)].kv_is_rotten = true;
+            self.nodes[place(id)].store_rollbacks += 1;
         } else {
             self.ledger.on_damage(id);
         }

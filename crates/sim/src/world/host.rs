@@ -236,6 +236,9 @@ impl World {
             for entry in self.ledger.take_newly_committed() {
                 self.commit_times.push(self.now);
                 self.truth.commit(&entry)?;
+                if let Some(application) = &self.application {
+                    application.on_commit(&entry)?;
+                }
                 if let Some(command) = command_of(&entry) {
                     self.requests.on_committed(command.request, entry.id)?;
                     self.committed_commands.push(command.request);

@@ -26,7 +26,7 @@ use crate::{
 /// A store, and what is known of it from outside.
 #[derive(Debug)]
 pub(crate) struct Kv {
-    store: Store,
+    store: Arc<Store>,
     /// A write of its own waits for its time.
     pub(crate) is_scheduled: bool,
     /// It has failed for good; the process is about to exit.
@@ -67,7 +67,7 @@ impl Kv {
         dir: &Path,
         options: StoreOptions,
     ) -> Result<Self, OpenError> {
-        let store = Store::open_on(disk, dir, options)?;
+        let store = Arc::new(Store::open_on(disk, dir, options)?);
         Ok(Self {
             store,
             is_scheduled: false,
@@ -79,7 +79,7 @@ impl Kv {
     }
 
     /// The store itself, for those who watch it.
-    pub(crate) const fn store(&self) -> &Store {
+    pub(crate) const fn store(&self) -> &Arc<Store> {
         &self.store
     }
 

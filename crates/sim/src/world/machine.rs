@@ -17,7 +17,11 @@ use crate::{
         command::{Action, Command, Stamp, take_word},
         versions::Features,
     },
-    world::{kv::Kv, rng::splitmix},
+    world::{
+        application::{ApplicationMachine, ENVELOPE_WITHOUT_SPACE, open_envelope},
+        kv::Kv,
+        rng::splitmix,
+    },
 };
 use leases::Granted;
 
@@ -210,6 +214,8 @@ pub(crate) struct SimMachine {
     pub(crate) content: Machine,
     /// The store, if the state is kept in one.
     pub(crate) kv: Option<Kv>,
+    /// If present, only this writes to the store, and `content` stays empty.
+    pub(crate) application: Option<Box<dyn ApplicationMachine>>,
     /// Saved up to here, if it is saved.
     pub(crate) saved: Option<Index>,
     /// What it was given since the world last looked.
@@ -246,7 +252,7 @@ impl SimMachine {
         saved: Option<Index>,
         features: Features,
     ) -> Self {
-        Self { content, kv, saved, steps: Vec::new(), features, flip: Flip::No }
+        Self { content, kv, application: None, saved, steps: Vec::new(), features, flip: Flip::No }
     }
 
     /// Whether `content` is what the log makes. Beside a store it always is.
@@ -287,6 +293,7 @@ impl StateMachine for SimMachine {
         let command = Command::decode(command);
         command.is_some_and(|command| match command.action {
             Action::Delete { .. } | Action::Compact { .. } => true,
+            Action::Note { value, .. } => value == ENVELOPE_WITHOUT_SPACE,
             Action::Lease(command) => !matches!(command, LeaseCommand::Grant { .. }),
             _ => false,
         })
@@ -299,15 +306,22 @@ impl StateMachine for SimMachine {
             return Err(io::Error::other(format!("{upto} is applied after {applied}")));
         }
         let flipped = self.take_flip(commands);
-        let said = match &mut self.kv {
-            Some(kv) => {
+        let said = match (&mut self.application, &mut self.kv) {
+            (Some(application), _) => {
+                let opened = commands.iter().filter_map(|command| {
+                    open_envelope(command.data).map(|(request, data)| (command.id, request, data))
+                });
+                application.apply(&opened.collect::<Vec<_>>(), upto)?;
+                BTreeMap::new()
+            }
+            (None, Some(kv)) => {
                 let mut commands = commands.to_vec();
                 if let (Some(data), Some(first)) = (&flipped, commands.first_mut()) {
                     first.data = data;
                 }
                 kv.apply(&commands, upto).map_err(io::Error::other)?
             }
-            None => BTreeMap::new(),
+            (None, None) => BTreeMap::new(),
         };
         for command in commands {
             let (id, data) = (command.id, command.data);
@@ -338,11 +352,19 @@ impl StateMachine for SimMachine {
     }
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
-        self.features.membership_changed(at, membership);
+        match &mut self.application {
+            Some(application) => application.membership_changed(at, membership),
+            None => self.features.membership_changed(at, membership),
+        }
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
         self.features.restored();
+        if let Some(application) = &mut self.application {
+            application.restore(at, from)?;
+            self.content = Machine::at(at.index);
+            return Ok(());
+        }
         if let Some(kv) = &mut self.kv {
             kv.restore(at, from).map_err(restore_failed)?;
             self.content = kv.machine().map_err(io::Error::other)?;
@@ -357,6 +379,9 @@ impl StateMachine for SimMachine {
     }
 
     fn state_hash(&self) -> Option<StateHash> {
+        if let Some(application) = &self.application {
+            return application.state_hash();
+        }
         let Some(kv) = &self.kv else { return Some(StateHash::new(1, self.content.digest())) };
         let hash = kv.quick_hash();
         Some(StateHash::new(2, hash.state).with_changes(hash.changes))

@@ -174,6 +174,7 @@ impl World {
         let Some(copy) = node.backup.take().filter(|_| node.process.is_none()) else { return };
         let Backup { disk, saved, kv_durable, witness } = *copy;
         (node.disk, node.saved, node.kv_durable) = (Arc::new(disk), saved, kv_durable);
+        node.store_rollbacks += 1;
         self.ledger.set_back(id, witness);
         self.note(Note::Fault(Fault::SetBack(id)));
     }

@@ -41,6 +41,8 @@ pub(crate) struct Node {
     pub(crate) kv_is_rotten: bool,
     /// Its store was damaged, and no other server has given back what it held.
     pub(crate) kv_is_lost: bool,
+    /// Counts the faults that may have silently removed the tail of its store.
+    pub(crate) store_rollbacks: u64,
     /// It has found that its state is not that of the others.
     pub(crate) has_diverged: bool,
     /// An older copy of all that it has on its disk.
@@ -288,6 +290,10 @@ pub(crate) enum Asked {
 }
 
 impl Happening {
+    /// Addressed to no process, so it only causes the application to be polled.
+    #[cfg(feature = "server")]
+    pub(crate) const WAKEUP: Self = Self::Timer { life: 0 };
+
     /// The life that it is meant for; a message is for whoever lives.
     pub(crate) fn life(&self) -> Option<u64> {
         match self {

@@ -59,6 +59,8 @@ pub enum Stream {
     Lease,
     /// What a client does that takes locks.
     Lock,
+    /// Task scheduling and randomness in a simulated server.
+    Task,
 }
 
 /// A die for every decision of one world.

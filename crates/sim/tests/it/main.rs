@@ -10,4 +10,6 @@ mod log_disk;
 mod log_sim_disk;
 mod picture;
 mod reads;
+#[cfg(feature = "server")]
+mod server;
 mod swarm;

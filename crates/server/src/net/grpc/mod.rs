@@ -40,6 +40,8 @@ pub(crate) enum Call {
     Http(Box<Request>),
     /// Encoded messages: exactly one for a unary RPC.
     Messages(Vec<Bytes>),
+    /// The messages of a simulated stream.
+    Channel(tokio::sync::mpsc::UnboundedReceiver<Bytes>),
 }
 
 /// An outgoing HTTP response.

@@ -25,6 +25,8 @@ use crate::{status::Failure, telemetry::metrics::Method};
 pub(crate) struct Requests<M> {
     /// None if all of it is here.
     body: Option<hyper::body::Incoming>,
+    /// Replaces `body` under the simulator.
+    channel: Option<mpsc::UnboundedReceiver<Bytes>>,
     received: BytesMut,
     encoding: Option<HeaderValue>,
     bytes_max: usize,
@@ -37,7 +39,15 @@ impl<M: Message + Default> Requests<M> {
         let (head, body) = call.into_parts();
         let encoding = head.headers.get("grpc-encoding").cloned();
         let received = BytesMut::new();
-        Self { body: Some(body), received, encoding, bytes_max, method: None, of: PhantomData }
+        Self {
+            body: Some(body),
+            channel: None,
+            received,
+            encoding,
+            bytes_max,
+            method: None,
+            of: PhantomData,
+        }
     }
 
     /// A client that sends these messages, and no others.
@@ -49,7 +59,19 @@ impl<M: Message + Default> Requests<M> {
             received.put_slice(message);
         }
         let bytes_max = usize::MAX;
-        Self { body: None, received, encoding: None, bytes_max, method: None, of: PhantomData }
+        Self {
+            body: None,
+            channel: None,
+            received,
+            encoding: None,
+            bytes_max,
+            method: None,
+            of: PhantomData,
+        }
+    }
+
+    pub(crate) fn from_channel(channel: mpsc::UnboundedReceiver<Bytes>) -> Self {
+        Self { channel: Some(channel), ..Self::all(&[]) }
     }
 
     /// Each message counts for this method.
@@ -66,6 +88,12 @@ impl<M: Message + Default> Requests<M> {
         loop {
             if let Some(message) = self.split()? {
                 return Ok(Some(message));
+            }
+            if let Some(channel) = &mut self.channel
+                && let Some(message) = channel.recv().await
+            {
+                self.received = Self::all(&[message]).received;
+                continue;
             }
             let Some(body) = &mut self.body else { return Ok(None) };
             let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await;

@@ -198,7 +198,7 @@ const fn name(note: &Note) -> &'static str {
             Fault::Narrow { .. } => "narrow",
             Fault::Slow { .. } => "slow",
         },
-        Note::Remark(_) => "remark",
+        Note::Remark(_) | Note::Rpc { .. } => "remark",
     }
 }
 
@@ -268,6 +268,7 @@ fn describe<'a>(line: Line<'a>, event: &Event<'_>) -> Line<'a> {
             line.node("node", *node).field("client", *client).field("upto_revision", *upto)
         }
         Note::Fault(fault) => fault_fields(line, fault),
+        Note::Rpc { .. } => line.text("text", event.note),
         Note::Remark(text) => line.text("text", text),
     }
 }

@@ -117,6 +117,6 @@ const fn node_of(note: &Note) -> Option<NodeId> {
                 None
             }
         },
-        Note::Undelivered { .. } | Note::Remark(_) => None,
+        Note::Undelivered { .. } | Note::Remark(_) | Note::Rpc { .. } => None,
     }
 }

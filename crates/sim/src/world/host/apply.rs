@@ -18,7 +18,7 @@ use kontiki_store::Fatal;
 use crate::{
     report::trace::Note,
     world::{
-        Checked, World, genesis,
+        Checked, World,
         machine::{MachineKind, SimMachine, SimSnapshot, Step},
         network::nanos,
         node::{Happening, Saved},
@@ -320,9 +320,9 @@ impl World {
         meta: &SnapshotMeta,
         committed: Option<SnapshotMeta>,
     ) -> bool {
-        let first = genesis(self.setup.nodes);
+        let first = self.node(NodeId(1)).genesis.as_ref();
         self.setup.nodes < id.get()
-            && committed.is_some_and(|c| c.last == meta.last && *c.membership == first)
+            && committed.is_some_and(|c| c.last == meta.last && Some(&*c.membership) == first)
             && self.node(id).genesis.as_ref() == Some(&*meta.membership)
     }
 }

@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    fn open_kv_on(&self, id: NodeId, disk: Arc<SimDisk>) -> Result<Kv, OpenError> {
+    pub(crate) fn open_kv_on(&self, id: NodeId, disk: Arc<SimDisk>) -> Result<Kv, OpenError> {
         let secret = self.dice.roll(Stream::Process, id.get(), u64::MAX);
         let options = StoreOptions {
             secret,
@@ -88,6 +88,10 @@ impl World {
 
     /// Reads all of a store back and compares it with what is true.
     fn audit_kv(&mut self, id: NodeId, kv: &Kv) -> Checked {
+        if let Some(application) = &self.application {
+            self.store_audits += 1;
+            return application.audit(id, kv.store());
+        }
         let unreadable = |fatal: Fatal| format!("the store of {id} cannot be read: {fatal}");
         let applied = kv.applied();
         self.truth.assert_machine(id, &kv.machine().map_err(unreadable)?)?;

@@ -22,7 +22,7 @@ use crate::{
     report::trace::{Detail, Note},
     workload::versions::Features,
     world::{
-        Checked, Setup, World, data_dir,
+        CLUSTER_ID, Checked, Setup, World, data_dir,
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Clock, Process, Saved},
@@ -159,6 +159,9 @@ impl World {
             Found { life, clock, node, log, snapshots, shipping, log_start, store, membership };
         server.process = Some(found.process(machine, sessions, position));
         self.after_restart(id)?;
+        if let Some(application) = &self.application {
+            application.on_start(self, id);
+        }
         let delay = self.small_delay(id, Stream::Housekeeping);
         self.maybe_fill_spare(id, delay)?;
         self.finish(id)
@@ -204,12 +207,27 @@ impl World {
                 (SimMachine::new(content, None, Some(applied), features), Some(sessions))
             }
             MachineKind::Store => {
+                let damaged_before = self.damaged_stores;
                 let Some(kv) = self.open_kv(id)? else { return Ok(None) };
                 let (applied, durable) = (kv.applied(), self.node(id).kv_durable);
                 if applied.index < durable {
                     return Err(format!(
                         "the store of {id} was durable up to {durable}, and is {applied}"
                     ));
+                }
+                if let Some(application) = &self.application {
+                    let was_quarantined = damaged_before < self.damaged_stores;
+                    let application =
+                        match application.open(self, id, Arc::clone(kv.store()), was_quarantined) {
+                            Ok(machine) => Some(machine),
+                            Err(error) if is_full(&error) => return Ok(None),
+                            Err(error) => {
+                                return Err(format!("{id} cannot start its application: {error}"));
+                            }
+                        };
+                    let machine =
+                        SimMachine::new(Machine::at(applied.index), Some(kv), None, features);
+                    return Ok(Some((SimMachine { application, ..machine }, None)));
                 }
                 let content = kv
                     .machine()
@@ -261,13 +279,16 @@ impl World {
         disk: Arc<SimDisk>,
         count: u64,
     ) -> Result<(Log, Opened), LogError> {
-        let identity = IdentityRequest {
-            cluster: 0x6b6f_6e74_696b_6921,
+        Log::open(disk, &data_dir(id), &self.identity_request(id, count), self.setup.log.clone())
+    }
+
+    pub(crate) fn identity_request(&self, id: NodeId, count: u64) -> IdentityRequest {
+        IdentityRequest {
+            cluster: CLUSTER_ID,
             node: id,
             genesis: self.node(id).genesis.clone().unwrap_or_default(),
             new_store: StoreId(self.dice.roll(Stream::Process, id.get(), count)),
-        };
-        Log::open(disk, &data_dir(id), &identity, self.setup.log.clone())
+        }
     }
 
     /// Looks at what would be left if all lost their power now. Copies of the disks are crashed;

@@ -1,0 +1,206 @@
+//! Runs the request handlers, background tasks and state machine without sockets or threads.
+//!
+//! This is the interface to `kontiki-sim`. It is not part of the stable API.
+
+use std::{error::Error, fmt, io, path::PathBuf, sync::Arc};
+
+use bytes::Bytes;
+use kontiki::{Disk, Membership, NodeId, StateMachine};
+use kontiki_store::{Store, StoreOptions};
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+
+use crate::{
+    Restore, ServerConfig, ServerOptions,
+    api::{access::Caller, routes},
+    config::{features, settings::Settings},
+    net::grpc::{self, Body, Call, ResponseReceiver},
+    proto::StreamingRpc,
+    shutdown::Shutdown,
+    state::{
+        auth::Tokens, machine::KvMachine, members::MemberRegistry, readiness::Readiness,
+        service::Service,
+    },
+    status::Failure,
+    storage::{data_dir, reserve::Reserve},
+    tasks,
+};
+
+pub use crate::{
+    environment::{BoxFuture, Environment, NodeInfo, Replication},
+    state::machine::Reply,
+};
+pub use tonic::{Code, Status};
+
+/// The feature level from which writes are authorized when they are applied.
+pub const GUARDS_LEVEL: u64 = features::GUARDS;
+
+/// The data directory of a member.
+#[derive(Debug)]
+pub struct Storage {
+    pub node: NodeId,
+    /// The membership that the directory was created with.
+    pub genesis: Membership,
+    pub disk: Arc<dyn Disk>,
+    pub dir: PathBuf,
+    pub store: Arc<Store>,
+    /// The store is empty because its predecessor was corrupt.
+    pub was_quarantined: bool,
+}
+
+/// The state machine of a member.
+#[derive(Debug)]
+pub struct Machine {
+    inner: KvMachine,
+    env: Arc<dyn Environment>,
+    settings: Settings,
+}
+
+impl Machine {
+    pub fn open(
+        env: Arc<dyn Environment>,
+        config: &ServerConfig,
+        options: &ServerOptions,
+        storage: Storage,
+    ) -> io::Result<Self> {
+        let Storage { node, genesis, disk, dir, store, was_quarantined } = storage;
+        let registry = MemberRegistry::new(&[], &config.initial_cluster_token, &config.name, false);
+        registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
+        registry.recall(node, &genesis);
+        registry.set_client_urls(config.advertise_client_urls.clone());
+        let readiness = Readiness::open(disk, dir.clone(), &store)?;
+        if was_quarantined {
+            readiness.begin_repair();
+        }
+        let settings = Settings::new(config, options);
+        let tokens = Tokens::new(options).map_err(io::Error::other)?;
+        let reserve = Reserve::new(dir, None, None);
+        let inner = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
+        Ok(Self { inner, env, settings })
+    }
+
+    /// Returns another handle to the same state.
+    pub fn state_machine(&self) -> impl StateMachine<Response = Reply> + use<> {
+        self.inner.clone()
+    }
+
+    pub fn needs_no_space(command: &Bytes) -> bool {
+        KvMachine::needs_no_space(command)
+    }
+
+    pub fn has_level(&self, level: u64) -> bool {
+        self.inner.registry.has_level(level)
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.inner.registry.is_removed()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.inner.readiness.is_ready()
+    }
+
+    /// Starts the background tasks on a node that has just recovered.
+    pub fn serve(&self, raft: Arc<dyn Replication<Reply>>, status: &kontiki::Status) -> Handlers {
+        self.inner.on_node_started(status.identity.id, status.identity.cluster, status);
+        let (running, shutdown) = Shutdown::channel();
+        let (env, settings) = (Arc::clone(&self.env), self.settings.clone());
+        let service = Arc::new(Service::new(self.inner.clone(), raft, env, settings, shutdown));
+        tasks::essential(&service, None).into_iter().for_each(|task| self.env.spawn(task));
+        Handlers { service, _running: running }
+    }
+}
+
+/// The request handlers of a running member.
+#[derive(Debug)]
+pub struct Handlers {
+    service: Arc<Service>,
+    _running: watch::Sender<bool>,
+}
+
+impl Handlers {
+    /// Begins an RPC on a new connection. Returns the client's end and the task that serves it.
+    pub fn call(
+        &self,
+        path: &'static str,
+        token: Option<&str>,
+        common_name: Option<&str>,
+        request: Bytes,
+    ) -> (Rpc, BoxFuture<'static, ()>) {
+        let caller =
+            Caller { token: token.map(Into::into), common_name: common_name.map(Into::into) };
+        let service = Arc::clone(&self.service);
+        let share = Arc::new(service.budget.share());
+        let (requests, received) = mpsc::unbounded_channel();
+        let (sender, responses) = grpc::answers();
+        let rpc = Rpc { requests, responses, frames: Bytes::new() };
+        if let Some(method) = StreamingRpc::from_path(path) {
+            rpc.send(request);
+            let client = routes::Client { service, caller, share, needs_leader: false };
+            return (
+                rpc,
+                Box::pin(client.stream(method, path.to_owned(), Call::Channel(received), sender)),
+            );
+        }
+        let task = async move {
+            let handler =
+                routes::unary(&service, &caller, &share, path, Call::Messages(vec![request]));
+            let response = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                response = handler => response,
+            };
+            drop(sender.send(response.map_err(|Failure(status)| status).and_then(frame_of)).await);
+        };
+        (rpc, Box::pin(task))
+    }
+}
+
+fn frame_of(response: grpc::Response) -> Result<Bytes, Status> {
+    match response.into_parts() {
+        (_, Body::Message(frame)) => Ok(frame),
+        (head, _) => Err(Status::from_header_map(&head.headers)
+            .expect("a response without a message has a status")),
+    }
+}
+
+/// The client's end of an RPC. Dropping it cancels the RPC.
+pub struct Rpc {
+    requests: mpsc::UnboundedSender<Bytes>,
+    responses: ResponseReceiver,
+    frames: Bytes,
+}
+
+impl fmt::Debug for Rpc {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rpc").finish_non_exhaustive()
+    }
+}
+
+impl Rpc {
+    /// Sends an encoded message. If the RPC has ended, [`receive`](Self::receive) reports why.
+    pub fn send(&self, message: Bytes) {
+        drop(self.requests.send(message));
+    }
+
+    /// Returns the next response, or `None` if the RPC has ended without an error. Cancel safe.
+    pub async fn receive<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        loop {
+            if let Some(frame) = grpc::split_frame(&mut self.frames) {
+                let message = M::decode(&frame[grpc::HEADER_LEN..]);
+                return Ok(Some(message.expect("the server encodes valid messages")));
+            }
+            let Some(frames) = self.responses.recv().await else { return Ok(None) };
+            self.frames = frames?;
+        }
+    }
+}
+
+/// Restores a backup into a real directory. Returns the new cluster's membership and its store.
+pub fn restore(restore: &Restore) -> Result<(Membership, Store), Box<dyn Error>> {
+    restore.run()?;
+    let dir = &restore.config.data_dir;
+    let identity = data_dir::identity(dir)?.ok_or("the restored directory has no identity")?;
+    let options = StoreOptions { background: false, ..StoreOptions::default() };
+    Ok((identity.genesis, Store::open(&data_dir::store_dir(dir), options)?))
+}

@@ -1,0 +1,122 @@
+//! Simulates the shipped server: its request handlers, background tasks and state machine.
+//!
+//! They run on the nodes, disks and network of a [`World`], under the faults of a [`Scenario`].
+//! Simulated clients use etcd's API, and every response is checked against the committed log.
+//! `docs/simulation.md` in the repository lists the checks.
+//!
+//! Requires the `server` feature.
+
+mod check;
+mod client;
+mod cluster;
+mod coverage;
+mod draw;
+mod executor;
+mod founding;
+mod member;
+mod methods;
+mod replication;
+mod simulation;
+mod workload;
+
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use crate::{
+    Failure, Recorder, World,
+    scenario::Scenario,
+    swarm::{self, Options, Play, Progress, Report, Seen},
+};
+use cluster::Phase;
+use draw::Parameters;
+use founding::Backup;
+use simulation::Simulation;
+
+pub use coverage::Coverage;
+pub use draw::draw;
+
+/// How long a cluster serves clients before its backup is taken.
+const TIME_BEFORE_BACKUP: Duration = Duration::from_secs(3);
+
+/// A backstop for clients that hang. Each final check has its own, shorter deadline.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The result of a run that passed all checks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Faults and Raft events.
+    pub seen: Seen,
+    /// Server events.
+    pub coverage: Coverage,
+    /// A hash of all events, responses and final disk contents.
+    pub digest: u64,
+}
+
+/// Runs the scenario of one seed.
+///
+/// # Errors
+///
+/// If a check fails.
+pub fn run(seed: u64) -> Result<Summary, Failure> {
+    play(&draw(seed, &[]), Rc::default())
+}
+
+/// Like [`swarm::run_many`], for the server. Replay a failed scenario with [`swarm::play()`].
+#[must_use]
+pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> (Report, Coverage) {
+    let total = Mutex::new(Coverage::default());
+    let report = swarm::run_seeds(options, progress, draw, &|scenario| {
+        let summary = play(scenario, Rc::default())?;
+        total.lock().unwrap_or_else(PoisonError::into_inner).merge(&summary.coverage);
+        Ok(summary.seen)
+    });
+    (report, total.into_inner().unwrap_or_else(PoisonError::into_inner))
+}
+
+pub(crate) fn play(
+    scenario: &Scenario,
+    recorder: Rc<RefCell<Recorder>>,
+) -> Result<Summary, Failure> {
+    let parameters = Parameters::draw(scenario.setup.seed);
+    let backup = parameters.is_restored.then(|| take_backup(scenario, parameters)).transpose()?;
+    let (mut world, simulation) = founding::found(scenario.setup.clone(), parameters, backup)?;
+    world.set_recorder(recorder);
+    simulation.start_clients(scenario.clients);
+    let mut play = Play::with_world(scenario, world);
+    let mut connected = play.inject_faults()?;
+    simulation.cluster.phase.set(Phase::Recovering);
+    play.check_liveness(&mut connected)?;
+    simulation.start_final_checks(&play.world, &connected);
+    wait_for_clients(&mut play.world, &simulation)?;
+    let (seen, digest) = play.finish()?;
+    Ok(Summary { seen, coverage: simulation.cluster.coverage(), digest })
+}
+
+/// Runs the workload on a single fault-free member, and downloads a backup from it.
+fn take_backup(scenario: &Scenario, parameters: Parameters) -> Result<Backup, Failure> {
+    let setup = crate::Setup::new(!scenario.setup.seed, 1);
+    let (mut world, simulation) = founding::found(setup, parameters, None)?;
+    simulation.start_clients(1);
+    world.start_all()?;
+    world.run_for(TIME_BEFORE_BACKUP)?;
+    simulation.stop_clients();
+    let backup = Rc::new(RefCell::new(None));
+    let slot = Rc::clone(&backup);
+    simulation.spawn(async move |client| {
+        slot.replace(workload::back_up(&client).await);
+    });
+    wait_for_clients(&mut world, &simulation)?;
+    backup.take().ok_or_else(|| world.failure("a healthy member did not serve a backup"))
+}
+
+fn wait_for_clients(world: &mut World, simulation: &Simulation) -> Result<(), Failure> {
+    if world.run_until(FINISH_TIMEOUT, |_| !simulation.has_clients())? {
+        return Ok(());
+    }
+    Err(world.failure("the clients did not finish after the faults ended"))
+}

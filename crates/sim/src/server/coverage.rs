@@ -1,0 +1,53 @@
+//! Counts the situations that runs have reached, to detect checks that never trigger.
+
+macro_rules! events {
+    ($($name:ident $text:literal,)*) => {
+        #[derive(Clone, Copy, Debug)]
+        pub(super) enum Covered { $($name,)* }
+
+        const NAMES: &[&str] = &[$($text,)*];
+    };
+}
+
+events! {
+    Login "logins",
+    AuthChange "auth changes",
+    Denial "requests denied",
+    StaleCommand "commands rejected at apply",
+    Write "authorized writes",
+    LinearizableRead "linearizable reads",
+    SerializableRead "serializable reads",
+    UnreadyMember "requests to members that were not ready",
+    Cancellation "requests canceled",
+    Grant "locks and elections won",
+    GrantAfterRetry "locks and elections won after a retry",
+    Observation "leaders observed",
+    Renewal "leases renewed",
+    Expiry "leases expired",
+    WatchEvent "watch events",
+    WatchRevoked "watches revoked",
+    Backup "backups downloaded",
+    Restore "clusters restored",
+    Upgrade "members upgraded",
+    Probe "members probed after the faults",
+}
+
+/// How often each class of server event occurred.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage([u64; NAMES.len()]);
+
+impl Coverage {
+    /// Returns each class with its count.
+    #[must_use]
+    pub fn rows(&self) -> Vec<(&'static str, u64)> {
+        NAMES.iter().copied().zip(self.0).collect()
+    }
+
+    pub(super) fn count(&mut self, event: Covered) {
+        self.0[event as usize] += 1;
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(sum, count)| *sum += count);
+    }
+}

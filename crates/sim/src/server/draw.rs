@@ -1,0 +1,125 @@
+//! Derives a server scenario from a seed.
+
+use std::time::Duration;
+
+use crate::{
+    Dice, Draws, MachineKind, Setup, Stream,
+    scenario::{LEADER, Scenario, Step, What},
+    swarm::{self, Kind, Trial},
+};
+
+/// A key of the RNG that the Raft scenarios do not use.
+const RNG_KEY: u64 = 1_000;
+
+/// Settings that follow from the seed and are not listed in a scenario file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Parameters {
+    /// The cluster starts from a backup of another one.
+    pub(super) is_restored: bool,
+    /// The longest delay of blocking work, such as password hashing.
+    pub(super) blocking_micros_max: u64,
+    pub(super) token_ttl: Duration,
+    /// The longest pause between two changes to users and roles.
+    pub(super) auth_pause_millis: u64,
+}
+
+impl Parameters {
+    pub(super) fn draw(seed: u64) -> Self {
+        let mut rng = Draws::new(Dice::new(seed), Stream::Shape, RNG_KEY);
+        Self {
+            is_restored: rng.percent(15),
+            blocking_micros_max: rng.log_uniform(1_000..=400_000),
+            token_ttl: Duration::from_secs(rng.log_uniform(3..=300)),
+            auth_pause_millis: rng.log_uniform(300..=8_000),
+        }
+    }
+}
+
+/// Returns the server scenario of a seed, with the fault `kinds` enabled.
+#[must_use]
+pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
+    let mut scenario = swarm::draw_with(seed, kinds);
+    let mut rng = Draws::new(Dice::new(seed), Stream::Scenario, RNG_KEY);
+    adapt_setup(&mut scenario.setup, &mut rng);
+    scenario.trial = Trial::Server;
+    scenario.clients = rng.within(2..=3);
+    scenario.rest = rng.below(3);
+    // Most client operations take several round trips, so they need calmer runs than Raft does.
+    let (wanted, count) = (rng.log_uniform(2..=128), scenario.steps.len() as u64);
+    let is_supported = |what| !matches!(what, What::Demote | What::Downgrade);
+    scenario.steps.retain(|step| is_supported(step.what) && rng.below(count) < wanted);
+    scenario.end = scenario.end.max(Duration::from_secs(12));
+    let span = u64::try_from(scenario.end.as_millis()).unwrap_or(u64::MAX);
+    for _ in 0..rng.within(1..=4) {
+        add_episode(&mut scenario, rng.millis(0..=span), &mut rng);
+    }
+    if scenario.setup.has_versions {
+        for node in 1..=scenario.setup.nodes {
+            scenario.steps.push(Step {
+                at: rng.millis(0..=span),
+                what: What::Upgrade,
+                args: [node, 0],
+            });
+        }
+    }
+    let warm_up = Duration::from_secs(if rng.percent(80) { 5 } else { 0 });
+    scenario.steps.iter_mut().for_each(|step| step.at += warm_up);
+    scenario.end += warm_up;
+    if rng.percent(20) {
+        // A founder is late, or never starts.
+        let what = *rng.pick(&[What::Crash, What::Destroy]);
+        scenario.steps.push(Step { at: Duration::ZERO, what, args: [rng.within(1..=5), 0] });
+    }
+    scenario.steps.sort_by_key(|step| step.at);
+    scenario
+}
+
+fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {
+    setup.nodes = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5]);
+    setup.machine = MachineKind::Store;
+    (setup.watchers, setup.lease_holders, setup.lockers) = (0, 0, 0);
+    if rng.percent(75) {
+        // On a persistently bad network, clients rarely get as far as holding a lock.
+        setup.network.has_long_reordering = false;
+        setup.network.loss = setup.network.loss.min(5_000);
+        setup.network.stragglers = setup.network.stragglers.min(2_000);
+    }
+    // The server does not let operators lower these limits.
+    let defaults = Setup::new(0, 1).config;
+    setup.request_timeout = kontiki_server::ServerConfig::default().request_timeout();
+    setup.config.entry_bytes_max = defaults.entry_bytes_max;
+    setup.config.uncommitted_bytes_max = defaults.uncommitted_bytes_max;
+    setup.config.unapplied_bytes_max = defaults.unapplied_bytes_max;
+    setup.config.pending_reads_max = defaults.pending_reads_max;
+    if rng.percent(50) {
+        // Joining members then replay the whole log instead of installing a snapshot.
+        setup.config.log_keep_bytes = defaults.log_keep_bytes;
+        setup.config.log_bytes_max = defaults.log_bytes_max;
+    }
+}
+
+/// Adds a fault together with its end. It can outlast timeouts and lease TTLs.
+fn add_episode(scenario: &mut Scenario, at: Duration, rng: &mut Draws) {
+    let millis = rng.log_uniform(1_000..=20_000);
+    let bit = rng.bits();
+    let (fault, arg, repair) = *rng.pick(&[
+        (What::Isolate, 0, What::HealAll),
+        (What::Deafen, 0, What::HealAll),
+        (What::Pause, 0, What::StartAll),
+        (What::Crash, 0, What::StartAll),
+        (What::Stall, millis, What::StartAll),
+        (What::Rot, bit, What::StartAll),
+        (What::AddLearner, 0, What::StartAll),
+        (What::Replace, 0, What::StartAll),
+    ]);
+    let is_change = matches!(fault, What::AddLearner | What::Replace);
+    let victims = if !is_change && rng.percent(35) { scenario.setup.nodes.div_ceil(2) } else { 1 };
+    let first = rng.within(1..=scenario.setup.nodes);
+    for node in first..first + victims {
+        let node = if rng.percent(15) { LEADER } else { node };
+        scenario.steps.push(Step { at, what: fault, args: [node, arg] });
+    }
+    let end = at + Duration::from_millis(millis);
+    scenario.steps.push(Step { at: end, what: repair, args: [0; 2] });
+    scenario.end = scenario.end.max(end + Duration::from_secs(4));
+}

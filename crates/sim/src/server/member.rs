@@ -1,0 +1,195 @@
+//! One server process: runs its tasks, and passes their Raft requests to the simulated node.
+
+use std::{
+    any::Any,
+    cell::RefCell,
+    collections::BTreeMap,
+    mem,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use kontiki::{
+    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Status,
+};
+use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
+
+use super::{
+    check::Model,
+    executor::{Executor, RpcId, lock},
+    replication::{HostedMachine, NodeRequest, RaftHandle},
+};
+use crate::{
+    Action, Ask, Failure, Outcome, World,
+    workload::command::Command,
+    world::{
+        CLUSTER_ID,
+        application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
+        node::{Asked, Process},
+    },
+};
+
+pub(super) struct Member {
+    id: NodeId,
+    executor: Executor,
+    pub(super) raft: Arc<RaftHandle>,
+    /// Requests that the node has not answered, by request number.
+    pending: BTreeMap<u64, NodeRequest>,
+    /// The node's event counter at the last observation.
+    observed_events: u64,
+    pub(super) handlers: Handlers,
+    pub(super) hosted: HostedMachine,
+    pub(super) applied: Index,
+    /// Since when the member has been running, ready and able to propose without a read barrier.
+    pub(super) responsive_since: Option<Duration>,
+    /// When a background task last proposed a command.
+    pub(super) background_proposal_at: Duration,
+}
+
+fn process(world: &World, id: NodeId) -> &Process {
+    world.node(id).process.as_ref().expect("a member ends with its process")
+}
+
+fn status(world: &World, id: NodeId) -> Status {
+    let process = process(world, id);
+    let identity = NodeIdentity { id, cluster: CLUSTER_ID, store: process.store };
+    Status::new(identity, process.clock.at(world.now), process.node.status())
+}
+
+impl Member {
+    pub(super) fn start(world: &World, id: NodeId) -> Self {
+        let machine = process(world, id).applier.machine().application.as_deref();
+        let hosted =
+            machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<HostedMachine>());
+        let hosted = hosted.expect("the simulation has created the state machine").clone();
+        let status = status(world, id);
+        let raft = Arc::new(RaftHandle {
+            scheduler: hosted.scheduler.clone(),
+            soft_state: tokio::sync::watch::Sender::new(status.soft_state),
+            inbox: Mutex::default(),
+        });
+        Self {
+            id,
+            executor: Executor::new(hosted.scheduler.clone()),
+            handlers: hosted.machine.serve(raft.clone(), &status),
+            raft,
+            pending: BTreeMap::new(),
+            observed_events: 0,
+            hosted,
+            applied: status.applied_index,
+            responsive_since: None,
+            background_proposal_at: Duration::ZERO,
+        }
+    }
+
+    /// Publishes the state of the node to the server and the checkers. Returns false if a real
+    /// server would exit, because it has failed or was removed.
+    pub(super) fn observe(&mut self, world: &World) -> bool {
+        let events = world.node(self.id).other_count;
+        if mem::replace(&mut self.observed_events, events) == events {
+            return true;
+        }
+        let process = process(world, self.id);
+        self.applied = process.applied();
+        let current = process.node.status().soft_state;
+        self.raft.soft_state.send_if_modified(|state| mem::replace(state, current) != current);
+        let machine = &self.hosted.machine;
+        if self.responsive_since.is_none() && machine.is_ready() && machine.has_level(GUARDS_LEVEL)
+        {
+            self.responsive_since = Some(world.now());
+        }
+        !world.has_failed(self.id) && !machine.is_removed()
+    }
+
+    /// Delivers responses, runs the tasks and submits their requests. Returns whether a task ran.
+    pub(super) fn poll(
+        &mut self,
+        world: &mut World,
+        model: &RefCell<Model>,
+    ) -> Result<bool, Failure> {
+        if world.is_paused(self.id) {
+            self.responsive_since = None;
+            return Ok(false);
+        }
+        let outcome = |number: &u64| Some((*number, world.request(*number)?.outcome.clone()?.1));
+        while let Some((number, outcome)) = self.pending.keys().find_map(outcome) {
+            self.respond(world, number, outcome);
+        }
+        if !self.executor.run() {
+            return Ok(false);
+        }
+        let inbox = mem::take(&mut *lock(&self.raft.inbox));
+        for (rpc, request) in inbox {
+            let number = match request {
+                NodeRequest::Status(reply) => {
+                    drop(reply.send(status(world, self.id)));
+                    continue;
+                }
+                NodeRequest::Propose(ref command, _) => {
+                    model.borrow_mut().on_proposal(world.requests.next_number(), rpc, world.now());
+                    self.propose(world, rpc, command)?
+                }
+                NodeRequest::Read(mode, _) => world.read_with(self.id, 0, mode)?,
+                NodeRequest::Change(ref change, _) => {
+                    world.change_membership(self.id, change.clone())?
+                }
+            };
+            self.pending.insert(number, request);
+        }
+        Ok(true)
+    }
+
+    fn propose(
+        &mut self,
+        world: &mut World,
+        rpc: Option<RpcId>,
+        command: &Bytes,
+    ) -> Result<u64, Failure> {
+        if rpc.is_none() {
+            self.background_proposal_at = world.now();
+        }
+        let request = world.requests.next_number();
+        lock(&self.hosted.replies).insert(request, None);
+        let value =
+            if Machine::needs_no_space(command) { ENVELOPE_WITHOUT_SPACE } else { ENVELOPE };
+        let action = Action::Note { value, padding: 0 };
+        let header =
+            Command { request, stamp: None, is_guarded: false, action: action.clone() }.encode();
+        let command = [&header[..], command].concat().into();
+        world.ask(
+            self.id,
+            Ask::Write { action, stamp: None },
+            Asked::Propose { command, is_session: false },
+        )
+    }
+
+    fn respond(&mut self, world: &World, number: u64, outcome: Outcome) {
+        let response = lock(&self.hosted.replies).remove(&number).flatten();
+        let error = |outcome| match outcome {
+            Outcome::Rejected(why) => ProposeError::Rejected(why),
+            // The server does not use the position of a failed proposal.
+            Outcome::Superseded => ProposeError::Superseded { at: EntryId::ZERO },
+            _ => ProposeError::Unknown { at: None },
+        };
+        match (self.pending.remove(&number), outcome) {
+            (Some(NodeRequest::Propose(_, reply)), Outcome::Applied(at)) => {
+                let response = response.expect("an applied command has a reply");
+                drop(reply.send(Ok(Applied { at, response })));
+            }
+            (Some(NodeRequest::Propose(_, reply)), other) => drop(reply.send(Err(error(other)))),
+            (Some(NodeRequest::Change(_, reply)), Outcome::Changed(at)) => {
+                let committed =
+                    world.ledger.snapshot_meta(at.index).expect("the change is committed");
+                drop(reply.send(Ok(committed.membership)));
+            }
+            (Some(NodeRequest::Change(_, reply)), other) => drop(reply.send(Err(error(other)))),
+            (Some(NodeRequest::Read(_, reply)), Outcome::Read(_)) => {
+                drop(reply.send(Ok(self.applied)))
+            }
+            (Some(NodeRequest::Read(_, reply)), Outcome::Rejected(why)) => {
+                drop(reply.send(Err(ReadError::Rejected(why))))
+            }
+            (_, other) => unreachable!("request #{number} cannot end with {other:?}"),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Connects the members and the clients to the world's event loop.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use kontiki_raft::{Entry, Index, NodeId};
+use kontiki_server::simulation::{Environment as _, Machine, Storage};
+use kontiki_store::Store;
+use tempfile::TempDir;
+
+use super::{
+    check::Model,
+    client::Client,
+    cluster::{Cluster, Phase},
+    coverage::Covered,
+    draw::Parameters,
+    executor::{Executor, Scheduler},
+    founding,
+    member::Member,
+    replication::HostedMachine,
+    workload,
+};
+use crate::{
+    Dice, Draws, Failure, Stream, World,
+    scenario::What,
+    world::{
+        Checked,
+        application::{Application, ApplicationMachine},
+        data_dir,
+        node::Happening,
+    },
+};
+
+/// More rounds than this without time advancing are a busy loop.
+const ROUNDS_MAX: u32 = 10_000;
+
+pub(super) struct Simulation {
+    pub(super) cluster: Rc<Cluster>,
+    dice: Dice,
+    time: Arc<AtomicU64>,
+    clients: RefCell<Executor>,
+    client_count: Cell<u64>,
+    /// The times for which a wakeup is in the world's event queue.
+    wakeups: RefCell<BTreeSet<u64>>,
+    /// Members that still run with the previous feature level.
+    outdated: RefCell<BTreeSet<NodeId>>,
+    /// Each node's count of store rollbacks at its last start.
+    rollbacks: RefCell<BTreeMap<NodeId, u64>>,
+    /// Backups are real files.
+    scratch: TempDir,
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation").finish_non_exhaustive()
+    }
+}
+
+impl Simulation {
+    pub(super) fn new(
+        world: &World,
+        parameters: Parameters,
+        model: Model,
+        scratch: TempDir,
+    ) -> Self {
+        let time = Arc::default();
+        let scheduler =
+            Scheduler::new(Arc::clone(&time), Draws::new(world.dice, Stream::Task, 0), 0, 0);
+        Self {
+            clients: RefCell::new(Executor::new(scheduler.clone())),
+            cluster: Rc::new(Cluster::new(parameters, scheduler, model)),
+            dice: world.dice,
+            time,
+            client_count: Cell::new(0),
+            wakeups: RefCell::default(),
+            outdated: RefCell::new(world.node_ids().filter(|_| world.setup.has_versions).collect()),
+            rollbacks: RefCell::default(),
+            scratch,
+        }
+    }
+
+    pub(super) fn spawn(&self, task: impl AsyncFnOnce(Client) + 'static) {
+        let number = self.client_count.replace(self.client_count.get() + 1);
+        let client =
+            Client::new(Rc::clone(&self.cluster), Draws::new(self.dice, Stream::Client, number));
+        self.clients.borrow_mut().spawn(None, Box::pin(async move { task(client).await }));
+    }
+
+    /// Starts an administrator and `count` clients of each other kind.
+    pub(super) fn start_clients(&self, count: u64) {
+        self.spawn(workload::administer);
+        self.spawn(workload::detect_outages);
+        self.spawn(workload::observe);
+        for _ in 0..count {
+            self.spawn(workload::read_and_write);
+            self.spawn(workload::contend);
+            self.spawn(workload::hold_leases);
+            self.spawn(workload::watch);
+        }
+    }
+
+    pub(super) fn stop_clients(&self) {
+        self.clients.borrow_mut().clear();
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        !self.clients.borrow().is_empty()
+    }
+
+    pub(super) fn start_final_checks(&self, world: &World, connected: &[NodeId]) {
+        let (_, membership) = world.committed_membership();
+        let is_healthy =
+            |id: &NodeId| connected.contains(id) && world.is_up(*id) && !world.is_damaged(*id);
+        let healthy: Vec<NodeId> = membership.voters().filter(is_healthy).collect();
+        for &id in &healthy {
+            self.spawn(async move |client| workload::probe(client, id).await);
+        }
+        self.spawn(workload::await_expiry);
+        self.cluster.healthy.replace(healthy);
+        self.cluster.phase.set(Phase::Recovered);
+    }
+
+    fn update_floor(&self, world: &World, id: NodeId, store: &Store) {
+        let mut floors = self.cluster.floors.borrow_mut();
+        let floor = floors.entry(id).or_default();
+        let (applied, rollbacks) = (Index(store.applied().0), world.node(id).store_rollbacks);
+        let was_rolled_back = self.rollbacks.borrow_mut().insert(id, rollbacks) != Some(rollbacks);
+        if applied == Index::ZERO {
+            *floor = world.committed_index();
+        } else if was_rolled_back {
+            // A member cannot tell a store that has lost its tail from one that is merely stale.
+            *floor = applied.min(*floor);
+        }
+    }
+
+    /// Runs the clients and each member once. Returns whether any task ran.
+    fn run_round(&self, world: &mut World) -> Result<bool, Failure> {
+        let mut has_run = self.clients.borrow_mut().run();
+        self.cluster.notes.borrow_mut().drain(..).for_each(|note| world.note(note));
+        if let Some(violation) = self.cluster.violation.take() {
+            return Err(world.failure(violation));
+        }
+        for member in self.cluster.members.borrow_mut().values_mut() {
+            has_run |= member.poll(world, &self.cluster.model)?;
+        }
+        Ok(has_run)
+    }
+
+    fn schedule_wakeup(&self, world: &mut World) {
+        let members = self.cluster.members.borrow();
+        let running = members.iter().filter(|(id, _)| !world.is_paused(**id));
+        let schedulers =
+            running.map(|(_, member)| &member.hosted.scheduler).chain([&self.cluster.scheduler]);
+        let mut wakeups = self.wakeups.borrow_mut();
+        while wakeups.first().is_some_and(|at| *at <= world.now) {
+            wakeups.pop_first();
+        }
+        if let Some(at) = schedulers.filter_map(Scheduler::next_timer).min()
+            && wakeups.insert(at)
+        {
+            world.schedule(at, NodeId(1), Happening::WAKEUP);
+        }
+    }
+}
+
+impl Application for Simulation {
+    fn set_time(&self, now: u64) {
+        self.time.store(now, Ordering::Relaxed);
+    }
+
+    fn open(
+        &self,
+        world: &World,
+        id: NodeId,
+        store: Arc<Store>,
+        was_quarantined: bool,
+    ) -> io::Result<Box<dyn ApplicationMachine>> {
+        self.update_floor(world, id, &store);
+        let (node, parameters) = (world.node(id), self.cluster.parameters);
+        let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.lives);
+        let scheduler = Scheduler::new(
+            Arc::clone(&self.time),
+            rng,
+            world.setup.clock_drift,
+            parameters.blocking_micros_max,
+        );
+        let config = founding::config(&world.setup, id, self.scratch.path());
+        let options = founding::options(parameters, self.outdated.borrow().contains(&id));
+        let genesis = node.genesis.clone().unwrap_or_default();
+        let storage = Storage {
+            node: id,
+            genesis,
+            disk: node.disk.clone(),
+            dir: data_dir(id),
+            store,
+            was_quarantined,
+        };
+        let machine =
+            Arc::new(Machine::open(Arc::new(scheduler.clone()), &config, &options, storage)?);
+        Ok(Box::new(HostedMachine { machine, scheduler, replies: Arc::default() }))
+    }
+
+    fn on_start(&self, world: &World, id: NodeId) {
+        self.cluster.members.borrow_mut().insert(id, Member::start(world, id));
+    }
+
+    fn on_stop(&self, id: NodeId) {
+        self.cluster.members.borrow_mut().remove(&id);
+    }
+
+    fn on_commit(&self, entry: &Entry) -> Checked {
+        self.cluster.model.borrow_mut().commit(entry, self.cluster.scheduler.now())
+    }
+
+    fn audit(&self, id: NodeId, store: &Store) -> Checked {
+        self.cluster.model.borrow().check_store(id, store)
+    }
+
+    fn poll(&self, world: &mut World) -> Result<(), Failure> {
+        self.cluster.members.borrow_mut().retain(|_, member| member.observe(world));
+        for _ in 0..ROUNDS_MAX {
+            if !self.run_round(world)? {
+                self.schedule_wakeup(world);
+                return Ok(());
+            }
+        }
+        Err(world.failure("a task retries without ever waiting"))
+    }
+
+    fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64) {
+        self.spawn(async move |client| {
+            workload::change_members(client, via, what, member, arg).await
+        });
+    }
+
+    fn upgrade(&self, id: NodeId) -> bool {
+        let was_outdated = self.outdated.borrow_mut().remove(&id);
+        if was_outdated {
+            self.cluster.model.borrow_mut().coverage.count(Covered::Upgrade);
+        }
+        was_outdated
+    }
+}

@@ -1,0 +1,27 @@
+//! What the simulated clients do. Each kind of client is one async function.
+
+mod auth;
+mod kv;
+mod leases;
+mod locks;
+mod operator;
+mod probe;
+mod watch;
+
+use kontiki::Bytes;
+
+pub(super) use auth::administer;
+pub(super) use kv::read_and_write;
+pub(super) use leases::{await_expiry, detect_outages, hold_leases};
+pub(super) use locks::{contend, observe};
+pub(super) use operator::{back_up, change_members};
+pub(super) use probe::probe;
+pub(super) use watch::watch;
+
+/// The prefixes that permissions are granted on. The last one holds the lock and election queues.
+const PREFIXES: [&str; 3] = ["a/", "b/", "queue/"];
+
+/// The range end that selects every key below a prefix that ends with a slash.
+fn prefix_end(prefix: &str) -> Bytes {
+    format!("{}0", prefix.trim_end_matches('/')).into()
+}

@@ -1,0 +1,81 @@
+//! Hooks for running an application, such as the server, on the simulated nodes.
+//!
+//! An application's command travels as the padding of an [`Action::Note`]. The built-in checkers
+//! therefore track it like any other request, and the application's checkers can trace each
+//! committed entry back to its proposer.
+
+use std::{any::Any, fmt, io, sync::Arc};
+
+use kontiki::StateHash;
+use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId};
+use kontiki_store::Store;
+
+use super::{Checked, World};
+use crate::{
+    report::trace::Failure,
+    scenario::What,
+    workload::command::{Action, Command},
+};
+
+/// The value of a note that carries a command.
+pub(crate) const ENVELOPE: u64 = u64::MAX;
+
+/// The same for a command that is accepted on a full disk.
+pub(crate) const ENVELOPE_WITHOUT_SPACE: u64 = u64::MAX - 1;
+
+/// Returns the request number and the application's command, if `data` carries one.
+pub(crate) fn open_envelope(data: &Bytes) -> Option<(u64, Bytes)> {
+    let Command { request, action, .. } = Command::decode(data)?;
+    let Action::Note { value: ENVELOPE | ENVELOPE_WITHOUT_SPACE, padding } = action else {
+        return None;
+    };
+    Some((request, data.slice(data.len() - padding..)))
+}
+
+/// An application with its own clients and checkers. It keeps its state in each node's store.
+pub(crate) trait Application: fmt::Debug {
+    /// Called whenever virtual time advances, with the nanoseconds since the start.
+    fn set_time(&self, now: u64);
+
+    /// Creates the state machine of a process that is starting. The start may still fail.
+    fn open(
+        &self,
+        world: &World,
+        id: NodeId,
+        store: Arc<Store>,
+        was_quarantined: bool,
+    ) -> io::Result<Box<dyn ApplicationMachine>>;
+
+    /// Called after recovery, before the process applies any entry.
+    fn on_start(&self, world: &World, id: NodeId);
+
+    /// Called when a process ends. Must release its store.
+    fn on_stop(&self, id: NodeId);
+
+    /// Called once per committed entry, in log order, before any node applies it.
+    fn on_commit(&self, entry: &Entry) -> Checked;
+
+    /// Checks a store against the committed log.
+    fn audit(&self, id: NodeId, store: &Store) -> Checked;
+
+    /// Runs everything that is runnable. Called after every event.
+    fn poll(&self, world: &mut World) -> Result<(), Failure>;
+
+    /// Requests a membership change through the application's own API.
+    fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64);
+
+    /// Installs the current version for a node's next start. Returns false if it already has it.
+    fn upgrade(&self, id: NodeId) -> bool;
+}
+
+/// An object-safe subset of [`kontiki::StateMachine`]. It delivers its responses itself.
+pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
+    /// Applies commands, each given with its entry and request number.
+    fn apply(&mut self, commands: &[(EntryId, u64, Bytes)], upto: EntryId) -> io::Result<()>;
+
+    fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
+
+    fn membership_changed(&mut self, at: EntryId, membership: &Membership);
+
+    fn state_hash(&self) -> Option<StateHash>;
+}

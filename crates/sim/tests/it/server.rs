@@ -1,0 +1,40 @@
+//! The shipped server under random faults.
+
+use kontiki_sim::{
+    scenario::Scenario,
+    server,
+    swarm::{self, Options},
+};
+
+const SEEDS: u64 = 16;
+
+#[test]
+fn random_runs_pass_and_reach_every_check() {
+    let options = Options { seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
+    let (report, coverage) = server::run_many(&options, &|_| ());
+    if let Some(failed) = report.failures.first() {
+        panic!("{}\nto replay: kontiki sim --server --seeds 1 --seed {}", failed.text, failed.seed);
+    }
+    for (event, count) in coverage.rows() {
+        assert!(0 < count, "{SEEDS} seeds had no {event}");
+    }
+}
+
+#[test]
+fn a_seed_determines_the_run() {
+    // Continue up to a restored cluster, because a restore involves real files.
+    for seed in 1..=SEEDS {
+        let summary = server::run(seed).unwrap();
+        assert_eq!(server::run(seed).unwrap(), summary, "seed {seed}");
+        if summary.coverage.rows().contains(&("clusters restored", 1)) {
+            return;
+        }
+    }
+    panic!("no seed restored a cluster");
+}
+
+#[test]
+fn a_scenario_file_replays_the_server_run() {
+    let scenario: Scenario = server::draw(1, &[]).to_string().parse().unwrap();
+    assert_eq!(swarm::play(&scenario).unwrap(), server::run(1).unwrap().seen);
+}
