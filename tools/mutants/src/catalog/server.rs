@@ -2,8 +2,126 @@
 
 use super::Mutant;
 
-pub(super) const MUTANTS: &[Mutant] = &[Mutant {
-    name: "wait for all founders before enabling leases and logins (regression)",
-    krate: "server",
-    patches: &[("Inner::is_founding", "self.founding.is_observed", "false")],
-}];
+pub(super) const MUTANTS: &[Mutant] = &[
+    Mutant {
+        name: "authorize on a joining or repairing member before it has caught up (regression)",
+        krate: "server",
+        patches: &[(
+            "admit",
+            "let needs = message.needs(); let access = needs.access;",
+            "let mut needs = message.needs();
+             let access = needs.access;
+             if !service.readiness.has_state() && !service.auth.is_enabled() {
+                 needs.access = Access::Public;
+             }",
+        )],
+    },
+    Mutant {
+        name: "apply a write after its permission was revoked (regression)",
+        krate: "server",
+        patches: &[("guards_hold", "self.auth.allows(&self.machine.store, guard)", "true")],
+    },
+    Mutant {
+        name: "authorize a linearizable read before its barrier (regression)",
+        krate: "server",
+        patches: &[
+            ("admit", "if needs_barrier {", "if needs_barrier && access != Access::Linearizable {"),
+            (
+                "admit",
+                "Ok(permit)",
+                "if access == Access::Linearizable { service.read_barrier().await?; } Ok(permit)",
+            ),
+            ("check_response", "self.recheck(service)", "Ok(())"),
+        ],
+    },
+    Mutant {
+        name: "issue a token for a password that changed during the login (regression)",
+        krate: "server",
+        patches: &[("authenticate", "*hash == stored", "!stored.is_empty() || hash.is_empty()")],
+    },
+    Mutant {
+        name: "keep a watch whose recheck fails with another error than a denial (regression)",
+        krate: "server",
+        patches: &[(
+            "cancel_unauthorized",
+            "self.remove(watch_id);",
+            "if failure.0.code() != tonic::Code::PermissionDenied { continue; }
+             self.remove(watch_id);",
+        )],
+    },
+    Mutant {
+        name: "never recheck an observer (regression)",
+        krate: "server",
+        patches: &[
+            ("revoked", "return failure;", ""),
+            ("Observer::send", "self.permit.recheck(self.service)?;", ""),
+        ],
+    },
+    Mutant {
+        name: "cancel a watch with an expired token on any auth change (regression)",
+        krate: "server",
+        patches: &[(
+            "Permit::check",
+            "match self.identity.get()",
+            "match self.identity.get().filter(|_| self.needs.access != Access::Watch)",
+        )],
+    },
+    Mutant {
+        name: "serve serializable reads while joining or repairing (regression)",
+        krate: "server",
+        patches: &[(
+            "admit",
+            "access != Access::Diagnostic",
+            "access != Access::Diagnostic && access != Access::Local",
+        )],
+    },
+    Mutant {
+        name: "start a watch while joining or repairing (regression)",
+        krate: "server",
+        patches: &[(
+            "admit",
+            "access != Access::Diagnostic",
+            "access != Access::Diagnostic && access != Access::Watch",
+        )],
+    },
+    Mutant {
+        name: "keep a new cluster at feature level 1 until all founders report (regression)",
+        krate: "server",
+        patches: &[(
+            "founding_level",
+            "voters().count() < 2 * reported",
+            "voters().count() == reported",
+        )],
+    },
+    Mutant {
+        name: "let a waiter's cleanup delete the key unconditionally (regression)",
+        krate: "server",
+        patches: &[(
+            "Waiter::cleanup",
+            "let delete = delete_if_unchanged(&self.entry);",
+            "let delete = delete_if_unchanged(&self.entry);
+             return TxnRequest { compare: Vec::new(), ..delete };",
+        )],
+    },
+    Mutant {
+        name: "guard a waiter's cleanup by the create revision (regression)",
+        krate: "server",
+        patches: &[(
+            "Waiter::cleanup",
+            "let delete = delete_if_unchanged(&self.entry);",
+            "let delete = delete_if_unchanged(&self.entry);
+             let created = equals(&self.entry.key, CompareTarget::Create(create_revision));
+             return TxnRequest { compare: vec![created], ..delete };",
+        )],
+    },
+    Mutant {
+        name: "count outages against leases (regression)",
+        krate: "server",
+        patches: &[("LeaseClock::lock", "(state, now)", "(state, self.env.now())")],
+    },
+    Mutant {
+        name: "let a stalled renewal hold back later ones (regression)",
+        krate: "server",
+        patches: &[("renew", "BATCH_WAIT_MAX", "Duration::from_secs(3_600)")],
+    },
+];
