@@ -1,10 +1,9 @@
-//! The false world in which Kontiki is tested: network, disk, clock, faults; the checkers; the
-//! labs.
+//! Kontiki's deterministic simulator: network, disks, clocks, fault injection, checkers and labs.
 //!
-//! A [`World`] runs whole clusters of real [`Replica`](kontiki::Replica)s with real logs under
-//! one loop, from one seed, in virtual time: the same seed gives the same run, bit for bit.
-//! After every event the invariants of the protocol are checked, from the state of the nodes
-//! and from what their disks have acknowledged.
+//! A [`World`] runs a cluster of real [`Replica`](kontiki::Replica)s and logs on one thread, in
+//! virtual time. The same seed always produces the same run. After every event, the Raft invariants
+//! are checked against the nodes' state and what their disks have acknowledged. With the `server`
+//! feature, the nodes can also run the etcd-compatible server.
 
 mod check;
 pub mod labs;

@@ -27,7 +27,7 @@ pub use shrink::{Shrunk, fails_here, kind_of, shrink};
 use std::{cell::RefCell, rc::Rc};
 
 use crate::{
-    report::trace::{Failure, Listeners, Recorder, RunName, tell_run},
+    report::trace::{Failure, Listeners, Recorder, RunName, report_run},
     scenario::Scenario,
 };
 pub(crate) use play::Play;
@@ -89,5 +89,5 @@ pub fn play_told(
 ) -> Result<Seen, Failure> {
     let run = RunName { name, seed: scenario.setup.seed, nodes: scenario.setup.nodes, replay };
     let play = || play_recorded(scenario, Recorder::telling(listeners.clone()));
-    tell_run(listeners, &run, play, |played| Some(played.as_ref().err()?.what.clone()))
+    report_run(listeners, &run, play, |played| Some(played.as_ref().err()?.what.clone()))
 }

@@ -1,11 +1,11 @@
-//! The world: one heap of things that will happen, one seed, no clock, no thread.
+//! The simulation's event loop: one queue, one seed and virtual time.
 //!
-//! Every node runs the real [`Replica`](kontiki::Replica) with the real
-//! [`Log`](kontiki_log::Log) on a simulated disk, and messages go through the real codec. What is a thread in production (log writer, state machine, reader
-//! of old entries) is here an event that comes later; the seed decides how much later. So every
-//! interleaving that threads could have is an order of events, and can be had again.
+//! Every node runs the real [`Replica`](kontiki::Replica) and [`Log`](kontiki_log::Log) on a
+//! simulated disk, and messages go through the real codec. Work that a thread does in production
+//! (writing the log, applying entries, reading old entries) is an event with a seeded delay. Thread
+//! interleavings thus become reproducible event orders.
 //!
-//! After every event the [`Ledger`] checks the invariants. The first that breaks ends the run.
+//! The [`InvariantChecker`] runs after every event. The first violation ends the run.
 
 pub(crate) mod application;
 mod clients;
@@ -36,9 +36,9 @@ use kontiki_store::StoreOptions;
 
 use crate::{
     check::{
-        invariants::{Broken, Ledger},
+        invariants::{InvariantChecker, Violation},
         linear::{self, NotLinearizable},
-        model::Truth,
+        model::ReferenceModel,
         requests::{Request, Requests},
     },
     report::trace::{Failure, Note, Recorder},
@@ -48,54 +48,53 @@ use crate::{
         disk::{Habits, SimDisk},
         machine::MachineKind,
         network::{Network, NetworkSettings, nanos},
-        node::{Counts, Happening, Node, NodeStatus, Saved},
+        node::{Counts, Node, NodeEvent, NodeStatus, Saved},
         rng::{Dice, Stream},
     },
 };
 
-/// What a world is made of.
+/// The parameters of a simulation run.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Decides everything that is left to chance.
+    /// Determines every random decision.
     pub seed: u64,
     /// How many voters there are: 1 to 7.
     pub nodes: u64,
     /// How messages travel.
     pub network: NetworkSettings,
-    /// How long a write takes to be durable, from and to.
+    /// The minimum and maximum sync latency.
     pub sync: (Duration, Duration),
     /// How many writes in a million take up to a hundred times as long.
     pub stalls: u64,
-    /// What the disks do that others do not.
+    /// Optional file system behaviors.
     pub disk: Habits,
     /// How many reads of old entries in a million take seconds.
     pub slow_reads: u64,
-    /// How long the state machine takes for a batch, from and to.
+    /// The minimum and maximum time to apply a batch.
     pub apply: (Duration, Duration),
     /// Whether the state machine survives its process.
     pub machine: MachineKind,
-    /// How many clocks run too fast or too slow: at most so many in a million.
+    /// The maximum clock drift, in parts per million.
     pub clock_drift: u64,
-    /// Timers fire at most so late.
+    /// The maximum delay of a timer.
     pub timer_lateness: Duration,
     /// How long a request may take.
     pub request_timeout: Duration,
-    /// A node makes a snapshot when it has applied so many bytes since the last one. Zero: it
-    /// never does by itself.
+    /// The applied bytes between automatic snapshots. Zero disables them.
     pub snapshot_bytes: u64,
     /// As `snapshot_bytes`, counted in commands.
     pub snapshot_commands: u64,
-    /// How long a snapshot takes to be written, from and to.
+    /// The minimum and maximum time to write a snapshot.
     pub snapshot_time: (Duration, Duration),
-    /// Snapshots travel in pieces of so many bytes.
+    /// The size of a snapshot chunk.
     pub chunk_bytes: u64,
-    /// How many pieces of snapshots in a million are damaged on the way.
+    /// Snapshot chunks corrupted in transit, per million.
     pub chunk_damage: u64,
-    /// Of how many lost messages in a million the sender hears that they were not sent.
+    /// Lost messages that are reported to their sender, per million.
     pub given_back: u64,
-    /// Whether the nodes differ in how much they want to lead.
+    /// Whether the nodes have different election priorities.
     pub has_priorities: bool,
-    /// Whether transports tell of the data directories that they meet.
+    /// Whether transports report the store IDs of their peers.
     pub has_stores: bool,
     /// The settings of the nodes; identity and seed are filled in.
     pub config: Config,
@@ -103,7 +102,7 @@ pub struct Setup {
     pub log: LogOptions,
     /// The settings of their stores, where the state machine is one.
     pub store: StoreOptions,
-    /// How long what was applied waits to be written out by a store, from and to.
+    /// The minimum and maximum delay before a store flushes.
     pub store_flush: (Duration, Duration),
     /// The servers begin with an older version, and are upgraded one by one.
     pub has_versions: bool,
@@ -113,7 +112,7 @@ pub struct Setup {
     pub lease_holders: u64,
     /// How many clients take locks, where the state machine is a store.
     pub lockers: u64,
-    /// What a store keeps in memory for watchers that are slow, in bytes.
+    /// The size of a store's event buffer for slow watchers.
     pub watch_bytes_max: usize,
 }
 
@@ -164,6 +163,7 @@ const SEGMENT_BYTES: u64 = 64 * 1024;
 
 /// A cluster, its network and its disks.
 #[derive(Debug)]
+#[doc(alias = "Simulator")]
 pub struct World {
     /// Runs on the nodes instead of the built-in state machine.
     pub(crate) application: Option<Rc<dyn Application>>,
@@ -171,12 +171,12 @@ pub struct World {
     pub(crate) dice: Dice,
     /// Nanoseconds since the beginning.
     pub(crate) now: u64,
-    heap: BinaryHeap<Reverse<Due>>,
+    heap: BinaryHeap<Reverse<ScheduledEvent>>,
     next_due: u64,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
-    pub(crate) ledger: Ledger,
-    pub(crate) truth: Truth,
+    pub(crate) invariants: InvariantChecker,
+    pub(crate) model: ReferenceModel,
     pub(crate) requests: Requests,
     pub(crate) recorder: Rc<RefCell<Recorder>>,
     /// How many messages were sent: each has a number.
@@ -186,7 +186,7 @@ pub struct World {
     pub(crate) committed_commands: Vec<u64>,
     pub(crate) stored_reads: u64,
     pub(crate) slow_reads: u64,
-    /// Messages that found the queue of a slow link full.
+    /// Messages rejected because a link's queue was full.
     pub(crate) refused_messages: u64,
     pub(crate) purges: u64,
     pub(crate) refused: u64,
@@ -197,7 +197,7 @@ pub struct World {
     pub(crate) store_flushes: u64,
     pub(crate) store_audits: u64,
     pub(crate) damaged_stores: u64,
-    /// State machines that had to be given back by others.
+    /// State machines that had to be resynchronized from a peer.
     pub(crate) lost_states: u64,
     pub(crate) versions: Versions,
     pub(crate) watchers: Watchers,
@@ -208,7 +208,7 @@ pub struct World {
     pub(crate) expired_leases: u64,
 }
 
-/// What became of snapshots.
+/// Snapshot statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotCounts {
     pub(crate) made: u64,
@@ -220,40 +220,40 @@ pub(crate) struct SnapshotCounts {
     pub(crate) installed: u64,
 }
 
-/// Something that will happen. Ordered by time; at the same time, by chance.
+/// A scheduled event. Events are ordered by time, and ties are broken randomly.
 #[derive(Debug)]
-struct Due {
+struct ScheduledEvent {
     at: u64,
     tiebreak: u64,
     number: u64,
     to: NodeId,
-    what: Happening,
+    what: NodeEvent,
 }
 
-impl Due {
+impl ScheduledEvent {
     fn key(&self) -> (u64, u64, u64) {
         (self.at, self.tiebreak, self.number)
     }
 }
-impl PartialEq for Due {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
-impl Eq for Due {}
-impl PartialOrd for Due {
+impl Eq for ScheduledEvent {}
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Due {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.key().cmp(&other.key())
     }
 }
 
 impl World {
-    /// Makes the world. No process runs yet.
+    /// Creates the world. No process runs yet.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let genesis = genesis(setup.nodes);
@@ -270,8 +270,8 @@ impl World {
             next_due: 0,
             network: Network::new(setup.network.clone(), dice, queue_bytes_max(&setup.config)),
             nodes: Vec::new(),
-            ledger: Ledger::new(Arc::new(genesis.clone())),
-            truth: Truth::default(),
+            invariants: InvariantChecker::new(Arc::new(genesis.clone())),
+            model: ReferenceModel::default(),
             requests: Requests::default(),
             recorder: Rc::default(),
             messages: 0,
@@ -299,7 +299,7 @@ impl World {
             setup,
         };
         if world.setup.machine == MachineKind::Store {
-            world.truth.keep_history();
+            world.model.keep_history();
         }
         for _ in 0..world.setup.nodes {
             let id = world.add_node();
@@ -318,7 +318,7 @@ impl World {
             disk: Arc::new(disk),
             saved: Saved::default(),
             kv_durable: Index::ZERO,
-            kv_is_rotten: false,
+            kv_is_corrupt: false,
             kv_is_lost: false,
             store_rollbacks: 0,
             has_diverged: false,
@@ -328,7 +328,7 @@ impl World {
             has_had_peers: false,
             stalled_until: 0,
             is_dead: false,
-            lives: 0,
+            incarnations: 0,
             held: None,
             suspended_at: None,
             resumed: Duration::ZERO,
@@ -337,7 +337,7 @@ impl World {
             apply_count: 0,
             other_count: 0,
         });
-        self.ledger.add(id);
+        self.invariants.add(id);
         self.network.add(id);
         id
     }
@@ -363,7 +363,7 @@ impl World {
         Duration::from_nanos(self.now)
     }
 
-    /// What happened so far, as one number.
+    /// A hash of all events so far.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.recorder.borrow().digest()
@@ -375,13 +375,13 @@ impl World {
         self.recorder.borrow().count()
     }
 
-    /// What a node has put on the network since the beginning.
+    /// The traffic that a node has sent.
     #[must_use]
     pub fn counts(&self, id: NodeId) -> Counts {
         self.nodes[place(id)].counts
     }
 
-    /// What all nodes have put on the network since the beginning.
+    /// The traffic that all nodes have sent.
     #[must_use]
     pub fn total_counts(&self) -> Counts {
         self.nodes.iter().fold(Counts::default(), |sum, node| Counts {
@@ -393,39 +393,38 @@ impl World {
     /// How often a leader was elected.
     #[must_use]
     pub fn leader_changes(&self) -> u64 {
-        self.ledger.leader_changes
+        self.invariants.leader_changes
     }
 
-    /// How often entries of a log were replaced by others.
+    /// The number of log truncations.
     #[must_use]
     pub fn truncations(&self) -> u64 {
-        self.ledger.truncations
+        self.invariants.truncations
     }
 
-    /// How often a restart found that a record on its way to the disk was gone.
+    /// How many in-flight log records were lost in crashes.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
-        self.ledger.torn_records
+        self.invariants.torn_records
     }
 
     /// The last committed index.
     #[must_use]
     pub fn committed_index(&self) -> Index {
-        self.ledger.committed_index()
+        self.invariants.committed_index()
     }
 
-    /// The request whose command is the committed one of this number, counted from 1 and
-    /// without blank entries.
+    /// The request behind the nth committed command, counting from 1 and skipping no-op entries.
     #[must_use]
     pub fn committed_command(&self, number: u64) -> Option<u64> {
         let at = usize::try_from(number.checked_sub(1)?).ok()?;
         self.committed_commands.get(at).copied()
     }
 
-    /// What the disk of this node has acknowledged.
+    /// The last entry that this node's disk has acknowledged.
     #[must_use]
     pub fn durable_last(&self, id: NodeId) -> kontiki_raft::EntryId {
-        self.ledger.durable_last(id)
+        self.invariants.durable_last(id)
     }
 
     /// A request by its number.
@@ -434,13 +433,13 @@ impl World {
         self.requests.get(number)
     }
 
-    /// Whether what clients were told of the registers is linearizable.
+    /// Checks that the clients' history of the registers is linearizable.
     ///
     /// # Errors
     ///
-    /// The first register of which it is not.
+    /// Returns the first register whose history is not.
     pub fn check_linearizable(&self) -> Result<(), Box<NotLinearizable<u64, Bytes>>> {
-        // What is appended to is no register: `model.rs` judges it, as it does these once more.
+        // Keys with appends are not registers. The reference model checks them.
         let appended: BTreeSet<u64> =
             self.requests.all().iter().filter_map(Request::appends_to).collect();
         let operations = self.requests.all().iter().filter_map(Request::operation);
@@ -454,7 +453,7 @@ impl World {
         self.requests.all()
     }
 
-    /// What a node would say of itself, if it runs.
+    /// A node's status, if it is running.
     #[must_use]
     pub fn status(&self, id: NodeId) -> Option<NodeStatus> {
         let process = self.nodes[place(id)].process.as_ref()?;
@@ -465,7 +464,7 @@ impl World {
             leader: status.soft_state.leader,
             commit: status.commit_index,
             applied: process.applied(),
-            commands: self.ledger.commands_at(process.applied()),
+            commands: self.invariants.commands_at(process.applied()),
             last: status.last,
         })
     }
@@ -482,15 +481,14 @@ impl World {
         self.nodes[place(id)].held.is_some()
     }
 
-    /// What a node keeps of its log, in bytes of entries: those that it has not been told to
-    /// purge.
+    /// The size of the log entries that a node has not been asked to purge.
     #[must_use]
     pub fn state_bytes(&self, id: NodeId) -> usize {
         let asked = self.nodes[place(id)].process.as_ref().map_or(Index::ZERO, |p| p.purge_asked);
-        self.ledger.bytes_after(id, asked)
+        self.invariants.bytes_after(id, asked)
     }
 
-    /// What the newest snapshot of a node takes, in bytes.
+    /// The size of a node's newest snapshot, in bytes.
     #[must_use]
     pub fn snapshot_bytes(&self, id: NodeId) -> u64 {
         let process = self.nodes[place(id)].process.as_ref();
@@ -505,7 +503,7 @@ impl World {
 
     // ------------------------------------------------------------------------- running
 
-    /// Lets the next thing happen. False if nothing ever will.
+    /// Processes the next event. Returns false if there is none.
     ///
     /// # Errors
     ///
@@ -513,7 +511,7 @@ impl World {
     pub fn step(&mut self) -> Result<bool, Failure> {
         let Some(Reverse(due)) = self.heap.pop() else { return Ok(false) };
         self.advance_to(self.now.max(due.at));
-        self.happen(due.to, due.what).map_err(|broken| self.failure(broken))?;
+        self.dispatch(due.to, due.what).map_err(|broken| self.failure(broken))?;
         self.poll_application()?;
         Ok(true)
     }
@@ -530,7 +528,7 @@ impl World {
         self.application.clone().map_or(Ok(()), |application| application.poll(self))
     }
 
-    /// Lets everything happen that happens in this time.
+    /// Processes all events within this time.
     ///
     /// # Errors
     ///
@@ -549,8 +547,8 @@ impl World {
         }
     }
 
-    /// Runs until the condition holds, looking after every event, at most for this time. True
-    /// if it holds.
+    /// Runs until the condition holds or `time` has passed, checking after every event. Returns
+    /// whether it holds.
     ///
     /// # Errors
     ///
@@ -574,18 +572,18 @@ impl World {
         }
     }
 
-    /// A failure with this reason, here and now.
+    /// Creates a failure at the current time, with the most recent events.
     #[must_use]
     pub fn failure(&self, what: impl Into<String>) -> Failure {
         let events = self.recorder.borrow().lines();
         Failure { what: what.into(), at: self.now(), events }
     }
 
-    pub(crate) fn schedule(&mut self, at: u64, to: NodeId, what: Happening) {
+    pub(crate) fn schedule(&mut self, at: u64, to: NodeId, what: NodeEvent) {
         self.next_due += 1;
         let number = self.next_due;
         let tiebreak = self.dice.roll(Stream::Tiebreak, 0, number);
-        self.heap.push(Reverse(Due { at, tiebreak, number, to, what }));
+        self.heap.push(Reverse(ScheduledEvent { at, tiebreak, number, to, what }));
     }
 
     pub(crate) fn note(&self, note: Note) {
@@ -594,8 +592,8 @@ impl World {
 
     // ----------------------------------------------------------------------------- disks
 
-    /// Looks at what would be left if all nodes lost their power now: copies of their disks are
-    /// crashed and opened, and must hold what was acknowledged and what is committed.
+    /// Simulates a power loss on copies of all disks. They must retain all acknowledged and
+    /// committed entries.
     ///
     /// # Errors
     ///
@@ -616,13 +614,13 @@ impl World {
     }
 }
 
-/// What waits in one lane of the real transport: two windows of the protocol, and a few messages.
+/// The queue size of one transport lane: two flow control windows and a few messages.
 pub(crate) fn queue_bytes_max(config: &Config) -> u64 {
     const QUEUE_BYTES_MIN: u64 = 16 * 1024;
     2 * u64::try_from(config.inflight_bytes_max).unwrap_or(u64::MAX / 2).max(QUEUE_BYTES_MIN)
 }
 
-/// The membership that a cluster of so many is born with.
+/// The initial membership of a cluster of this size.
 fn genesis(nodes: u64) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (NodeId(id), NodeId(id).to_string())))
 }
@@ -637,7 +635,7 @@ pub(crate) fn place(id: NodeId) -> usize {
 }
 
 /// Turns a broken invariant into a result.
-pub(crate) type Checked<T = ()> = Result<T, Broken>;
+pub(crate) type Checked<T = ()> = Result<T, Violation>;
 
 pub(crate) fn encode(message: &kontiki_raft::Message) -> Bytes {
     let mut bytes = Vec::with_capacity(128);

@@ -1,29 +1,27 @@
 //! The invariants (Figure 3 and more), checked after every event.
 //!
-//! The ledger stands outside of all nodes. It hears of every write that a node hands out, of
-//! every completed `fdatasync`, of every message that leaves, and looks at the status of a
-//! node after everything that happens to it. It trusts no bookkeeping of the nodes: whether
-//! something is committed is counted on what the *disks* have acknowledged, disks of crashed
-//! nodes included, and after each restart what a disk really held is compared with what it had
-//! acknowledged.
+//! The checker observes every submitted write, completed `fdatasync` and sent message, and each
+//! node's status after every event. It does not trust the nodes' bookkeeping. Commitment is derived
+//! from what the *disks* have acknowledged, including those of crashed nodes. After each restart, a
+//! disk's contents are compared with its acknowledgments.
 //!
 //! All checks are incremental: an event costs as much as it changed.
 //!
 //! | invariant | where |
 //! | --- | --- |
-//! | at most one leader in a term (§5.2) | [`Ledger::observe`] |
-//! | one durable vote a term over all lives (§5.2) | [`Ledger::on_durable`] |
-//! | a leader has a quorum of durable votes (§5.2) | [`Ledger::observe`] |
-//! | same index and term, same entry and same prefix (§5.3) | [`Ledger::on_write`] |
-//! | a leader does not truncate its log (§5.3) | [`Ledger::on_write`] |
-//! | an elected leader holds all that is committed (§5.4) | [`Ledger::observe`] |
-//! | committed on a quorum of disks, in the leader's term (§5.4.2) | [`Ledger::observe`] |
-//! | committed entries never change; indexes never fall | [`Ledger::observe`] |
-//! | applied is committed and durable here, in order (§5.4.3) | [`Ledger::on_apply`] |
-//! | nothing is claimed that is not durable (thesis §3.8) | [`Ledger::on_send`] |
-//! | a disk keeps what it has acknowledged, unless it was damaged on purpose | [`Ledger::on_restart`] |
-//! | memberships follow each other by the rules, one at a time (§6) | [`Ledger::observe`] |
-//! | a log is dropped only for a snapshot that it does not hold (§7) | [`Ledger::on_write`] |
+//! | at most one leader in a term (§5.2) | [`InvariantChecker::observe`] |
+//! | one durable vote a term over all lives (§5.2) | [`InvariantChecker::on_durable`] |
+//! | a leader has a quorum of durable votes (§5.2) | [`InvariantChecker::observe`] |
+//! | same index and term, same entry and same prefix (§5.3) | [`InvariantChecker::on_write`] |
+//! | a leader does not truncate its log (§5.3) | [`InvariantChecker::on_write`] |
+//! | an elected leader holds all that is committed (§5.4) | [`InvariantChecker::observe`] |
+//! | committed on a quorum of disks, in the leader's term (§5.4.2) | [`InvariantChecker::observe`] |
+//! | committed entries never change; indexes never fall | [`InvariantChecker::observe`] |
+//! | applied is committed and durable here, in order (§5.4.3) | [`InvariantChecker::on_apply`] |
+//! | nothing is claimed that is not durable (thesis §3.8) | [`InvariantChecker::on_send`] |
+//! | a disk keeps what it has acknowledged, unless it was damaged on purpose | [`InvariantChecker::on_restart`] |
+//! | memberships follow each other by the rules, one at a time (§6) | [`InvariantChecker::observe`] |
+//! | a log is dropped only for a snapshot that it does not hold (§7) | [`InvariantChecker::on_write`] |
 
 mod rules;
 
@@ -37,29 +35,29 @@ use kontiki_raft::{
 use crate::check::{
     log_view::Delta,
     model::command_of,
-    node_history::{Life, Pending, Witness},
+    node_history::{Incarnation, NodeHistory, Pending},
 };
 
-/// A sentence that says which rule was broken, and how.
-pub(crate) type Broken = String;
+/// Describes a violated invariant.
+pub(crate) type Violation = String;
 
-/// What all nodes of a cluster have done, as seen from outside.
+/// The externally observed history of all nodes.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct InvariantChecker {
     /// By index, from 1: every entry that was ever written there, one for each term.
     entries: Vec<Vec<Known>>,
     /// By index, from 1: the terms of the committed entries. Only grows.
     committed: Vec<Term>,
-    /// Beside each the term of the leader that has committed it, which may be a later one.
+    /// For each committed entry, the term of the leader that committed it.
     committed_in: Vec<Term>,
     /// Who was elected.
     leaders: BTreeMap<Term, NodeId>,
-    witnesses: Vec<Witness>,
-    /// Every membership that stands in some log, and where. The first is the one of birth.
+    histories: Vec<NodeHistory>,
+    /// Every membership in any log, with its entry. The first is the initial one.
     memberships: Vec<(EntryId, Arc<Membership>)>,
-    /// Memberships that were written and not judged yet: by whom, and their place above.
+    /// Unchecked membership changes: the leader and the position in `memberships`.
     changes: Vec<(NodeId, usize)>,
-    /// Committed since the last look.
+    /// Entries committed since the last call of `take_newly_committed`.
     newly_committed: Vec<Entry>,
     pub(crate) leader_changes: u64,
     pub(crate) truncations: u64,
@@ -68,9 +66,9 @@ pub(crate) struct Ledger {
     pub(crate) joint_changes: u64,
     /// Restarts with a log that had lost acknowledged entries.
     pub(crate) damaged_restarts: u64,
-    /// Logs that are whole again.
+    /// Completed log repairs.
     pub(crate) repairs: u64,
-    /// Logs that were set back, and heard of it.
+    /// Log rollbacks that were detected.
     pub(crate) told_lost: u64,
 }
 
@@ -82,13 +80,13 @@ struct Known {
     prev_term: Term,
     /// The request whose command this is.
     request: Option<u64>,
-    /// How many commands there are up to here: the lab scenarios count without blank entries.
+    /// The number of commands up to here. The labs do not count no-op entries.
     commands: u64,
     /// The membership in force from here on.
     membership: usize,
 }
 
-impl Ledger {
+impl InvariantChecker {
     pub(crate) fn new(genesis: Arc<Membership>) -> Self {
         Self {
             memberships: vec![(EntryId::ZERO, genesis)],
@@ -102,7 +100,7 @@ impl Ledger {
             committed: Vec::new(),
             committed_in: Vec::new(),
             leaders: BTreeMap::new(),
-            witnesses: Vec::new(),
+            histories: Vec::new(),
             newly_committed: Vec::new(),
             leader_changes: 0,
             truncations: 0,
@@ -112,7 +110,7 @@ impl Ledger {
 
     /// A node that has never run.
     pub(crate) fn add(&mut self, id: NodeId) {
-        self.witnesses.push(Witness::new(id));
+        self.histories.push(NodeHistory::new(id));
     }
 
     /// Appends an entry that every node has committed and purged before its first start.
@@ -128,20 +126,20 @@ impl Ledger {
         }]);
         self.committed.push(id.term);
         self.committed_in.push(id.term);
-        for witness in &mut self.witnesses {
-            witness.view.reset(id);
-            witness.durable.reset(id);
-            witness.purged = id.index;
-            witness.hard_state = HardState { term: id.term, voted_for: None, commit: id.index };
+        for history in &mut self.histories {
+            history.view.reset(id);
+            history.durable.reset(id);
+            history.purged = id.index;
+            history.hard_state = HardState { term: id.term, voted_for: None, commit: id.index };
         }
     }
 
-    fn witness(&self, id: NodeId) -> &Witness {
-        &self.witnesses[place(id)]
+    fn history(&self, id: NodeId) -> &NodeHistory {
+        &self.histories[place(id)]
     }
 
-    fn witness_mut(&mut self, id: NodeId) -> &mut Witness {
-        &mut self.witnesses[place(id)]
+    fn history_mut(&mut self, id: NodeId) -> &mut NodeHistory {
+        &mut self.histories[place(id)]
     }
 
     /// The last committed index.
@@ -181,16 +179,15 @@ impl Ledger {
         &self.memberships[self.membership_at(last.unwrap_or(EntryId::ZERO))]
     }
 
-    /// A node takes this for the membership in force: it must stand in its log, unless it is the
-    /// one that it was born with.
+    /// Checks that a node's effective membership is the initial one or comes from a log.
     pub(crate) fn assert_membership(
         &self,
         id: NodeId,
         at: EntryId,
         membership: &Membership,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let is_known = self.memberships.iter().any(|(known, m)| *known == at && **m == *membership);
-        // What came with a snapshot counts from the last entry of that.
+        // A snapshot's membership takes effect at its last entry.
         let is_of_snapshot = || {
             self.snapshot_meta(at.index)
                 .is_some_and(|m| m.last == at && *m.membership == *membership)
@@ -201,13 +198,13 @@ impl Ledger {
         Err(format!("{id} goes by a membership of {at} that nobody has written: {membership:?}"))
     }
 
-    /// A client is told that this membership is committed.
+    /// Checks a membership that was reported to a client as committed.
     pub(crate) fn assert_committed_membership(
         &self,
         id: NodeId,
         at: EntryId,
         membership: &Membership,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         self.assert_membership(id, at, membership)?;
         let committed = position(at.index).and_then(|at| self.committed.get(at));
         if membership.is_joint() || committed != Some(&at.term) {
@@ -221,7 +218,7 @@ impl Ledger {
         self.known(id).map_or(0, |known| known.membership)
     }
 
-    /// What a snapshot up to this committed entry stands for.
+    /// The metadata of a snapshot at this committed index.
     pub(crate) fn snapshot_meta(&self, index: Index) -> Option<SnapshotMeta> {
         let term = *self.committed.get(position(index)?)?;
         let last = EntryId { index, term };
@@ -229,16 +226,16 @@ impl Ledger {
         Some(SnapshotMeta { last, membership: Arc::clone(membership) })
     }
 
-    /// Every membership that a quorum may have to be found for: the committed one, and those that
-    /// stand behind it in the logs of these nodes.
+    /// Every membership that may need a quorum: the committed one, and later ones in these nodes'
+    /// logs.
     pub(crate) fn memberships_of(
         &self,
         nodes: impl Iterator<Item = NodeId>,
     ) -> Vec<Arc<Membership>> {
         let mut found = vec![Arc::clone(&self.committed_membership().1)];
         for id in nodes {
-            let witness = self.witness(id);
-            for last in [witness.view.last(), witness.durable.last()] {
+            let history = self.history(id);
+            for last in [history.view.last(), history.durable.last()] {
                 let (_, membership) = &self.memberships[self.membership_at(last)];
                 if !found.contains(membership) {
                     found.push(Arc::clone(membership));
@@ -250,7 +247,7 @@ impl Ledger {
 
     /// The bytes of the entries of a node's log after this index.
     pub(crate) fn bytes_after(&self, id: NodeId, index: Index) -> usize {
-        let view = &self.witness(id).view;
+        let view = &self.history(id).view;
         let from = index.max(view.start().index).get() + 1;
         (from..=view.last().index.get())
             .filter_map(|index| {
@@ -261,28 +258,27 @@ impl Ledger {
             .sum()
     }
 
-    /// The last entry that this node has handed out to be written.
+    /// The last entry that this node has submitted to its log.
     pub(crate) fn last(&self, id: NodeId) -> EntryId {
-        self.witness(id).view.last()
+        self.history(id).view.last()
     }
 
     /// What this node's disk has acknowledged.
     pub(crate) fn durable_last(&self, id: NodeId) -> EntryId {
-        self.witness(id).durable.last()
+        self.history(id).durable.last()
     }
 
     fn known(&self, id: EntryId) -> Option<&Known> {
         self.entries.get(position(id.index)?)?.iter().find(|known| known.entry.id.term == id.term)
     }
 
-    /// A node hands out a write. `leads` is the term that it leads, after the poll that made
-    /// the write.
+    /// Records a submitted write. `leads` is the node's term if it was the leader after that poll.
     pub(crate) fn on_write(
         &mut self,
         id: NodeId,
         batch: &WriteBatch,
         leads: Option<Term>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         if let Some(meta) = &batch.reset_to {
             self.on_reset(id, meta)?;
         }
@@ -291,54 +287,53 @@ impl Ledger {
             // The next entry is learned on top of this one.
             let terms = vec![entry.id.term];
             let delta = Delta { reset_to: None, first: entry.id.index, terms };
-            let witness = self.witness_mut(id);
-            if entry.id.index <= witness.view.last().index {
-                let cut = witness.view.last();
-                if leads.is_some() && leads == witness.life.leads {
+            let history = self.history_mut(id);
+            if entry.id.index <= history.view.last().index {
+                let cut = history.view.last();
+                if leads.is_some() && leads == history.incarnation.leads {
                     return Err(format!("{id} leads and cuts its log from {} on", entry.id));
                 }
-                if !witness.view.holds(entry.id) || cut.index != entry.id.index {
+                if !history.view.holds(entry.id) || cut.index != entry.id.index {
                     self.truncations += 1;
                 }
             }
-            self.witness_mut(id).view.write(&delta)?;
+            self.history_mut(id).view.write(&delta)?;
         }
-        let witness = self.witness_mut(id);
+        let history = self.history_mut(id);
         if let Some(state) = batch.hard_state {
-            witness.assert_hard_state(witness.newest, state)?;
-            witness.newest = state;
+            history.assert_hard_state(history.newest, state)?;
+            history.newest = state;
         }
         let first = batch.entries.first().map_or(Index::ZERO, |entry| entry.id.index);
         let terms = batch.entries.iter().map(|entry| entry.id.term).collect();
         let reset_to = batch.reset_to.as_ref().map(|meta| meta.last);
         let delta = Delta { reset_to, first, terms };
         let hard_state = batch.hard_state;
-        witness.waiting.push_back(Pending { delta, hard_state, is_repaired: batch.is_repaired });
+        history.waiting.push_back(Pending { delta, hard_state, is_repaired: batch.is_repaired });
         Ok(())
     }
 
-    /// A log is dropped for a snapshot (§7): of what is committed, and what it does not hold. If
-    /// it held the last entry of the snapshot, it would hold others after it, acknowledged ones.
-    fn on_reset(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Broken> {
+    /// Checks a log reset (§7). The snapshot must be committed, and the log must not contain its
+    /// last entry: otherwise the reset could discard later, acknowledged entries.
+    fn on_reset(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Violation> {
         if self.snapshot_meta(meta.last.index).as_ref() != Some(meta) {
             return Err(format!("{id} takes over {meta:?}, which nothing committed stands for"));
         }
-        let witness = self.witness_mut(id);
-        if witness.view.covers(meta.last) {
+        let history = self.history_mut(id);
+        if history.view.covers(meta.last) {
             return Err(format!("{id} drops its log for {}, which it holds", meta.last));
         }
-        witness.view.reset(meta.last);
-        witness.purged = witness.purged.max(meta.last.index);
-        witness.life.installs = Some(meta.last);
+        history.view.reset(meta.last);
+        history.purged = history.purged.max(meta.last.index);
+        history.incarnation.installs = Some(meta.last);
         Ok(())
     }
 
-    /// Log Matching: whoever writes an entry of this id writes this very entry after the same
-    /// entry as everyone else.
-    fn learn(&mut self, id: NodeId, entry: &Entry, leads: Option<Term>) -> Result<(), Broken> {
+    /// Log Matching: entries with the same ID have the same content and the same predecessor.
+    fn learn(&mut self, id: NodeId, entry: &Entry, leads: Option<Term>) -> Result<(), Violation> {
         let prev_index = entry.id.index.prev();
         let prev_term = self
-            .witness(id)
+            .history(id)
             .view
             .term_at(prev_index)
             .ok_or_else(|| format!("{id} writes {} after a hole", entry.id))?;
@@ -375,130 +370,134 @@ impl Ledger {
         Ok(())
     }
 
-    /// The first `count` of the writes that wait go to the disk as one record.
+    /// The first `count` queued writes go to the disk as one record.
     pub(crate) fn on_record(&mut self, id: NodeId, count: usize) {
-        let witness = self.witness_mut(id);
-        let count = count.min(witness.waiting.len());
-        let waiting = witness.waiting.drain(..count);
-        witness.record.extend(waiting);
+        let history = self.history_mut(id);
+        let count = count.min(history.waiting.len());
+        let waiting = history.waiting.drain(..count);
+        history.record.extend(waiting);
     }
 
-    /// The disk has no room for the first `count` of the writes that wait. Their terms and votes are
-    /// durable alone, and `newest` is the last of them.
+    /// The first `count` queued writes did not fit on the disk. Only their terms and votes are
+    /// durable, and `newest` is the last of them.
     pub(crate) fn on_hard_state(
         &mut self,
         id: NodeId,
         count: usize,
         newest: HardState,
-    ) -> Result<(), Broken> {
-        let witness = self.witness_mut(id);
-        let alone = witness.hard_states_of(count);
-        for write in witness.waiting.iter_mut().take(count) {
+    ) -> Result<(), Violation> {
+        let history = self.history_mut(id);
+        let alone = history.hard_states_of(count);
+        for write in history.waiting.iter_mut().take(count) {
             write.hard_state = Some(newest); // they are written once more, as one record
         }
-        witness.tried.clear();
-        alone.iter().try_for_each(|pending| witness.acknowledge(pending))
+        history.tried.clear();
+        alone.iter().try_for_each(|pending| history.acknowledge(pending))
     }
 
-    /// The same, but there was no room for them, either: they may be on the disk all the same.
+    /// Writing the terms and votes failed too. They may still have reached the disk.
     pub(crate) fn on_hard_state_tried(&mut self, id: NodeId, count: usize) {
-        let witness = self.witness_mut(id);
-        witness.tried = witness.hard_states_of(count);
+        let history = self.history_mut(id);
+        history.tried = history.hard_states_of(count);
     }
 
     /// The record is durable.
-    pub(crate) fn on_durable(&mut self, id: NodeId) -> Result<EntryId, Broken> {
-        let witness = self.witness_mut(id);
-        witness.tried.clear();
+    pub(crate) fn on_durable(&mut self, id: NodeId) -> Result<EntryId, Violation> {
+        let history = self.history_mut(id);
+        history.tried.clear();
         let mut repairs = 0;
-        for pending in std::mem::take(&mut witness.record) {
+        for pending in std::mem::take(&mut history.record) {
             repairs += u64::from(pending.is_repaired);
-            witness.acknowledge(&pending)?;
+            history.acknowledge(&pending)?;
         }
-        let last = witness.durable.last();
+        let last = history.durable.last();
         self.repairs += repairs;
         Ok(last)
     }
 
     /// The log is about to be purged. If that fails half way, it may start anywhere before.
-    pub(crate) fn on_purge(&mut self, id: NodeId, upto: EntryId) -> Result<(), Broken> {
+    pub(crate) fn on_purge(&mut self, id: NodeId, upto: EntryId) -> Result<(), Violation> {
         if self.committed.get(position(upto.index).unwrap_or(usize::MAX)) != Some(&upto.term) {
             return Err(format!("{id} purges up to {upto}, which is not committed"));
         }
-        let witness = self.witness_mut(id);
-        witness.purged = witness.purged.max(upto.index);
+        let history = self.history_mut(id);
+        history.purged = history.purged.max(upto.index);
         Ok(())
     }
 
     /// The log was purged. True if it starts later than before.
-    pub(crate) fn on_purged(&mut self, id: NodeId, upto: EntryId) -> Result<bool, Broken> {
-        let witness = self.witness_mut(id);
-        if witness.purged < upto.index {
-            return Err(format!("{id} was to purge up to {}, and purged {upto}", witness.purged));
+    pub(crate) fn on_purged(&mut self, id: NodeId, upto: EntryId) -> Result<bool, Violation> {
+        let history = self.history_mut(id);
+        if history.purged < upto.index {
+            return Err(format!("{id} was to purge up to {}, and purged {upto}", history.purged));
         }
-        let is_later = witness.durable.start().index < upto.index;
-        witness.view.purge(upto);
-        witness.durable.purge(upto);
+        let is_later = history.durable.start().index < upto.index;
+        history.view.purge(upto);
+        history.durable.purge(upto);
         Ok(is_later)
     }
 
-    /// The process is gone, and with it all that was not written.
+    /// The process has ended, and its queued writes are lost.
     pub(crate) fn on_down(&mut self, id: NodeId) {
-        let witness = self.witness_mut(id);
-        witness.waiting.clear();
-        witness.life = Life::default();
+        let history = self.history_mut(id);
+        history.waiting.clear();
+        history.incarnation = Incarnation::default();
     }
 
-    /// The disk of this node is damaged on purpose: it may lose what it has acknowledged.
+    /// Corruption was injected, so the disk may lose acknowledged writes.
     pub(crate) fn on_damage(&mut self, id: NodeId) {
-        self.witness_mut(id).may_be_damaged = true;
+        self.history_mut(id).may_be_damaged = true;
     }
 
-    /// What the disk of this node holds, to be put back later.
-    pub(crate) fn back_up(&self, id: NodeId) -> Witness {
-        self.witness(id).back_up()
+    /// Saves this node's history for a later rollback.
+    pub(crate) fn back_up(&self, id: NodeId) -> NodeHistory {
+        self.history(id).back_up()
     }
 
-    /// Whether that would lose something, and do no harm. `others` are those that may elect and
-    /// decide with this node.
-    pub(crate) fn can_set_back(&self, id: NodeId, copy: &Witness, others: &[NodeId]) -> bool {
-        // By the members of then it might win, with those that are none any more or all alone.
+    /// Whether a rollback would lose entries without violating safety. `others` are the peers that
+    /// may form a quorum with this node.
+    pub(crate) fn can_roll_back(&self, id: NodeId, copy: &NodeHistory, others: &[NodeId]) -> bool {
+        // With the old membership it could win an election alone or with removed members.
         let (goes_by, _) = &self.memberships[self.membership_at(copy.durable.last())];
-        let others = others.iter().map(|&other| self.witness(other));
-        *goes_by == self.committed_membership().0 && self.witness(id).can_be_set_back(copy, others)
+        let others = others.iter().map(|&other| self.history(other));
+        *goes_by == self.committed_membership().0 && self.history(id).can_roll_back(copy, others)
     }
 
     /// Puts it back.
-    pub(crate) fn set_back(&mut self, id: NodeId, copy: Witness) {
-        self.witness_mut(id).set_back(copy);
+    pub(crate) fn set_back(&mut self, id: NodeId, copy: NodeHistory) {
+        self.history_mut(id).set_back(copy);
     }
 
-    /// A leader has shown a node that it has lost what it had acknowledged, and that is durable.
-    pub(crate) fn on_lost(&mut self, id: NodeId) -> Result<(), Broken> {
-        let witness = self.witness_mut(id);
-        if !std::mem::take(&mut witness.was_set_back) {
+    /// A node has durably recorded that it lost acknowledged entries.
+    pub(crate) fn on_lost(&mut self, id: NodeId) -> Result<(), Violation> {
+        let history = self.history_mut(id);
+        if !std::mem::take(&mut history.was_rolled_back) {
             return Err(format!(
                 "{id} takes its log for an older copy, and nobody has set it back"
             ));
         }
-        witness.is_damaged = true;
+        history.is_damaged = true;
         self.told_lost += 1;
         Ok(())
     }
 
     /// Whether the node has lost acknowledged entries and not got them back.
     pub(crate) fn is_damaged(&self, id: NodeId) -> bool {
-        self.witness(id).is_damaged || self.witness(id).may_be_damaged
+        self.history(id).is_damaged || self.history(id).may_be_damaged
     }
 
-    /// Whether an older copy of its disk was put back, and it has not caught up with what it had.
+    /// Whether the node's disk was rolled back and has not caught up since.
     pub(crate) fn lacks_entries(&self, id: NodeId) -> bool {
-        self.witness(id).lacks_entries()
+        self.history(id).lacks_entries()
     }
 
     /// A new process has opened the log.
-    pub(crate) fn on_restart(&mut self, id: NodeId, recovered: &Recovered) -> Result<(), Broken> {
-        let is_torn = self.witness_mut(id).restart(recovered)?;
+    pub(crate) fn on_restart(
+        &mut self,
+        id: NodeId,
+        recovered: &Recovered,
+    ) -> Result<(), Violation> {
+        let is_torn = self.history_mut(id).restart(recovered)?;
         self.torn_records += u64::from(is_torn);
         self.damaged_restarts += u64::from(recovered.damaged.is_some());
         Ok(())

@@ -1,5 +1,5 @@
-//! Whether a history of what clients saw is linearizable: whether there is one order of all
-//! operations that keeps to real time and makes every answer right. The servers are not asked.
+//! Checks client histories for linearizability: some total order must respect real time and explain
+//! every response. Server state is not consulted.
 //!
 //! - [`check`]: reads and writes of registers, each register alone.
 //! - [`store`]: a store with etcd's revisions, where transactions and ranges couple keys. The
@@ -20,8 +20,8 @@ use std::{
 
 pub use search::{Call, Model, Stuck, Verdict, search};
 
-/// How many operations are tried before a search is given up. Honest histories need about one
-/// try for each operation; a thousand clients that hang for ever need more than there is time.
+/// The search budget. A typical history needs about one step per operation, but many operations
+/// with unknown outcomes make the search intractable.
 const STEPS_MAX: u64 = 50_000_000;
 
 /// How many operations before the one that cannot follow are shown.
@@ -34,9 +34,9 @@ pub struct Operation<K, V> {
     pub key: K,
     /// What was done.
     pub action: Action<V>,
-    /// When it was asked for, on any one clock.
+    /// The invocation time. All operations must use the same clock.
     pub start: u64,
-    /// When its answer was there. `None` if its outcome is unknown.
+    /// The response time, or `None` if the outcome is unknown.
     pub end: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ pub enum Action<V> {
     Read(Option<V>),
 }
 
-/// There is no such order.
+/// Evidence that no valid order was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotLinearizable<K, V> {
@@ -62,9 +62,9 @@ pub struct NotLinearizable<K, V> {
     pub before: Vec<Operation<K, V>>,
     /// What the search is stuck at: the operation that has to come next and cannot.
     pub stuck: Operation<K, V>,
-    /// What could come before it and does not help.
+    /// Concurrent operations that do not help when ordered first.
     pub around: Vec<Operation<K, V>>,
-    /// False if there were too many orders to try them all. Never to be taken for a yes.
+    /// False if the search budget ran out. That is not a pass.
     pub is_decided: bool,
 }
 
@@ -95,7 +95,7 @@ impl<K: fmt::Debug, V: fmt::Debug> std::error::Error for NotLinearizable<K, V> {
 ///
 /// # Errors
 ///
-/// The first register whose history is not linearizable, or of which it cannot be said.
+/// Returns the first register whose history is not linearizable or is undecided.
 pub fn check<K, V>(history: &[Operation<K, V>]) -> Result<(), Box<NotLinearizable<K, V>>>
 where
     K: Clone + Ord,
@@ -115,7 +115,7 @@ where
     K: Clone + Ord,
     V: Clone + Ord,
 {
-    // A write that may never have happened, and that nobody has seen, has not happened.
+    // Drop writes that have an unknown outcome and were never observed.
     let seen: BTreeSet<Option<V>> = operations
         .iter()
         .filter_map(|operation| match &operation.action {

@@ -1,8 +1,7 @@
-//! What one log holds: the term of every entry, nothing else.
+//! A log reduced to the term of each entry.
 //!
-//! The checker keeps two of these for each node: what the node has handed out to be written,
-//! and what its disk has acknowledged. By Log Matching (§5.3), which is checked apart, index
-//! and term of one entry stand for the whole log up to it.
+//! The checker keeps two views per node: the submitted log and the durable one. By Log Matching
+//! (§5.3), which is checked separately, an index and term identify the entire prefix.
 
 use kontiki_raft::{EntryId, Index, Recovered, Term};
 
@@ -17,7 +16,7 @@ pub(crate) struct LogView {
 /// Entries that a write puts into a log, replacing what was there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Delta {
-    /// First of all the log is dropped, and starts again after this.
+    /// If set, the log is first reset to start after this entry.
     pub(crate) reset_to: Option<EntryId>,
     pub(crate) first: Index,
     pub(crate) terms: Vec<Term>,
@@ -65,7 +64,7 @@ impl LogView {
         self.term_at(id.index) == Some(id.term)
     }
 
-    /// Writes entries; whatever stood at their place and after it is gone.
+    /// Writes entries, truncating the log at the first of them.
     ///
     /// # Errors
     ///
@@ -98,7 +97,7 @@ impl LogView {
         id.index < self.start.index || self.holds(id)
     }
 
-    /// Forgets everything up to `upto`.
+    /// Purges all entries up to `upto`.
     pub(crate) fn purge(&mut self, upto: EntryId) {
         if let Some(at) = self.position(upto.index)
             && at < self.terms.len()

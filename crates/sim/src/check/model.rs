@@ -1,9 +1,8 @@
-//! What is true: the state that follows from the committed entries, in their order.
+//! The reference model: the state that follows from the committed log.
 //!
-//! The world sees every commit before any state machine applies it, so it knows what every
-//! machine must hold after each entry, what every read must have found, and where each operation
-//! took effect. That makes the check of histories complete and linear in time: nothing is
-//! searched. The rules for each answer are in `requests.rs`; here is what they compare with.
+//! The simulator sees every commit before any node applies it. It therefore knows the expected
+//! state after each entry, the result of every read, and where each operation took effect. Checking
+//! is complete and takes linear time. The rules for responses are in `requests.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +16,7 @@ use kontiki_raft::{Bytes, Entry, Index, NodeId, Payload};
 use kontiki_store::{KeyValue, LeaseCommand, WatchEvent};
 
 use crate::{
-    check::invariants::Broken,
+    check::invariants::Violation,
     workload::{
         command::{Action, Command, Stamp},
         watchers::WatchedKeys,
@@ -28,20 +27,20 @@ use crate::{
     },
 };
 
-/// The one true state, and all states before it.
+/// The expected state at every committed index.
 #[derive(Debug)]
-pub(crate) struct Truth {
+pub(crate) struct ReferenceModel {
     machine: Machine,
     /// The sessions of the clients, as the state machines have them.
     sessions: SessionTable,
     /// By index, from 1: the digests of the machine and of the sessions after that entry.
     digests: Vec<(u64, u64)>,
-    /// Every value that a key has had, or that it had none, and from which index on.
+    /// The values of each key, with the index at which each was set.
     versions: BTreeMap<u64, Vec<(Index, Option<u64>)>>,
     /// Where each operation of a session took effect.
     effects: BTreeMap<Stamp, Index>,
     repeats: u64,
-    /// Commands that were refused, for a lease that did or did not exist.
+    /// Commands rejected because a lease did or did not exist.
     refused: BTreeSet<Index>,
     revoked_leases: u64,
     locks: u64,
@@ -58,25 +57,25 @@ struct History {
     revisions: Vec<(i64, i64)>,
     /// In the order of revisions.
     events: Vec<KvEvent>,
-    /// Beside each event, what it is in the life of its key.
-    lives: Vec<KeyLife>,
+    /// The version information of each event.
+    lives: Vec<KeyVersion>,
     /// The last event of each key.
     newest: BTreeMap<Bytes, usize>,
 }
 
-/// What an event is in the life of its key. Zero in a deletion, as in etcd.
+/// An event's create revision and version. Both are zero for a deletion, as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct KeyLife {
+struct KeyVersion {
     create_revision: i64,
     version: i64,
-    /// The event that the key was as before, if it was there.
+    /// The key's previous event, if the key existed.
     before: Option<usize>,
 }
 
 /// The revisions of an empty store, as in etcd.
 const EMPTY: (i64, i64) = (1, -1);
 
-impl Default for Truth {
+impl Default for ReferenceModel {
     fn default() -> Self {
         Self {
             machine: Machine::default(),
@@ -93,34 +92,33 @@ impl Default for Truth {
     }
 }
 
-impl Truth {
+impl ReferenceModel {
     /// Keeps the history that a store would have.
     pub(crate) fn keep_history(&mut self) {
         self.history.is_kept = true;
     }
 
-    /// A store that has applied the log up to `applied` is at these revisions, and this is what
-    /// it knows from its compact revision on.
+    /// Checks a store's revisions and its uncompacted history at index `applied`.
     pub(crate) fn assert_history(
         &self,
         id: NodeId,
         applied: Index,
         (compact, revision): (i64, i64),
         events: &[KvEvent],
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let at = usize::try_from(applied.get()).unwrap_or(usize::MAX);
-        let truth = at.checked_sub(1).map_or(Some(&EMPTY), |at| self.history.revisions.get(at));
-        if truth != Some(&(revision, compact)) {
+        let expected = at.checked_sub(1).map_or(Some(&EMPTY), |at| self.history.revisions.get(at));
+        if expected != Some(&(revision, compact)) {
             return Err(format!(
                 "the store of {id} at {applied} is at revision {revision}, compacted to \
-                 {compact}: {truth:?} is true"
+                 {compact}: {expected:?} is true"
             ));
         }
         let kept = self.history.between(compact, revision);
         if kept == events {
             return Ok(());
         }
-        let differs = kept.iter().zip(events).find(|(truth, found)| truth != found);
+        let differs = kept.iter().zip(events).find(|(expected, found)| expected != found);
         Err(format!(
             "the store of {id} at {applied} has {} events from {compact} on, and should have {}; \
              the first that differ: {differs:?}",
@@ -129,59 +127,59 @@ impl Truth {
         ))
     }
 
-    /// A store had these keys at a revision.
+    /// Checks a store's keys at a revision.
     pub(crate) fn assert_all_at(
         &self,
         id: NodeId,
         revision: i64,
         found: &[KvEvent],
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let before = self.history.between(i64::MIN, revision);
-        let mut truth: BTreeMap<_, _> = before.iter().map(|event| (&event.key, event)).collect();
-        truth.retain(|_, event| !event.is_deletion());
-        if truth.values().copied().eq(found) {
+        let mut expected: BTreeMap<_, _> = before.iter().map(|event| (&event.key, event)).collect();
+        expected.retain(|_, event| !event.is_deletion());
+        if expected.values().copied().eq(found) {
             return Ok(());
         }
-        Err(format!("the store of {id} at revision {revision} is read as {found:?}: {truth:?}"))
+        Err(format!("the store of {id} at revision {revision} is read as {found:?}: {expected:?}"))
     }
 
-    /// A watcher that had all before the revision `next` is told of these events by a store that is
-    /// compacted to `compact`. Returns the revision up to which it has all now.
-    pub(crate) fn assert_told(
+    /// Checks events delivered from revision `next` by a store that is compacted to `compact`.
+    /// Returns the last delivered revision.
+    pub(crate) fn assert_delivered(
         &self,
         keys: &WatchedKeys,
         (next, compact): (i64, i64),
         events: &[Arc<WatchEvent>],
-    ) -> Result<i64, Broken> {
+    ) -> Result<i64, Violation> {
         let last = events.last().map_or(next - 1, |event| event.kv.mod_revision);
-        let truth: Vec<usize> = self.history.watched(keys, next, last).collect();
+        let expected: Vec<usize> = self.history.watched(keys, next, last).collect();
         let is_right = |(event, &at): (&Arc<WatchEvent>, &usize)| {
             let before = self.history.lives.get(at).and_then(|life| life.before);
             let is_prev_right = match (before, &event.prev_kv) {
                 _ if !keys.wants_prev => true,
                 (Some(before), Some(prev)) => self.history.is(before, prev),
-                // What was before is compacted.
+                // The previous value is compacted.
                 (Some(_), None) => event.kv.mod_revision <= compact,
                 (None, prev) => prev.is_none(),
             };
             self.history.is(at, &event.kv) && is_prev_right
         };
-        if truth.len() == events.len() && events.iter().zip(&truth).all(is_right) {
+        if expected.len() == events.len() && events.iter().zip(&expected).all(is_right) {
             return Ok(last);
         }
-        let truth: Vec<_> = truth.iter().map(|&at| self.history.events.get(at)).collect();
+        let expected: Vec<_> = expected.iter().map(|&at| self.history.events.get(at)).collect();
         Err(format!(
             "a watcher of {keys:?} that has all before revision {next} is told of {events:?}: \
-             {truth:?} is true"
+             {expected:?} is true"
         ))
     }
 
-    /// A watcher that had all before the revision `next` has heard that this is all up to `upto`.
+    /// Checks that a watcher missed no event in the revisions from `next` to `upto`.
     pub(crate) fn assert_nothing_between(
         &self,
         keys: &WatchedKeys,
         (next, upto): (i64, i64),
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let missed = self.history.watched(keys, next, upto).next();
         match missed.and_then(|at| self.history.events.get(at)) {
             None => Ok(()),
@@ -190,7 +188,7 @@ impl Truth {
     }
 
     /// The next entry is committed.
-    pub(crate) fn commit(&mut self, entry: &Entry) -> Result<(), Broken> {
+    pub(crate) fn commit(&mut self, entry: &Entry) -> Result<(), Violation> {
         let index = entry.id.index;
         let effect = match &entry.payload {
             Payload::Command(data) => self.machine.apply(index, data),
@@ -234,8 +232,8 @@ impl Truth {
         Ok(())
     }
 
-    /// What the state machines do with a command of a session. Whether it is right to do so is
-    /// judged by [`on_stamped`](Self::on_stamped), which knows nothing of sessions.
+    /// Applies a session command. [`on_stamped`](Self::on_stamped) checks the result independently
+    /// of the session table.
     fn commit_session(&mut self, at: Index, content: &Bytes) -> Option<Effect> {
         match self.sessions.step(at, content) {
             SessionStep::Fresh { session, sequence, command } => {
@@ -251,8 +249,8 @@ impl Truth {
         }
     }
 
-    /// Exactly once: whatever its tries, an operation has one effect.
-    fn on_stamped(&mut self, stamp: Stamp, effect: Effect, at: Index) -> Result<(), Broken> {
+    /// Checks that an operation takes effect exactly once despite retries.
+    fn on_stamped(&mut self, stamp: Stamp, effect: Effect, at: Index) -> Result<(), Violation> {
         match (effect, self.effects.get(&stamp)) {
             (Effect::Done, None) => {
                 self.effects.insert(stamp, at);
@@ -272,15 +270,20 @@ impl Truth {
         }
     }
 
-    /// A machine has applied the log up to here, or was restored there.
-    pub(crate) fn assert_machine(&self, id: NodeId, machine: &Machine) -> Result<(), Broken> {
+    /// Checks a state machine at its applied index.
+    pub(crate) fn assert_machine(&self, id: NodeId, machine: &Machine) -> Result<(), Violation> {
         self.assert_digest(id, machine.applied, machine.digest())
     }
 
-    /// A machine that has applied the entry `at` has this digest.
-    pub(crate) fn assert_digest(&self, id: NodeId, at: Index, digest: u64) -> Result<(), Broken> {
+    /// Checks the digest of a state machine at index `at`.
+    pub(crate) fn assert_digest(
+        &self,
+        id: NodeId,
+        at: Index,
+        digest: u64,
+    ) -> Result<(), Violation> {
         match self.digests_at(at) {
-            Some((truth, _)) if truth != digest => {
+            Some((expected, _)) if expected != digest => {
                 Err(format!("the state of {id} at {at} is not that of the log"))
             }
             None if at != Index::ZERO => Err(format!("{id} has applied {at}, which nobody has")),
@@ -294,9 +297,9 @@ impl Truth {
         id: NodeId,
         at: Index,
         sessions: &SessionTable,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let digest = sessions_digest(sessions);
-        if self.digests_at(at).is_some_and(|(_, truth)| truth != digest) {
+        if self.digests_at(at).is_some_and(|(_, expected)| expected != digest) {
             return Err(format!("the client sessions of {id} at {at} are not those of the log"));
         }
         Ok(())
@@ -306,17 +309,18 @@ impl Truth {
         self.digests.get(usize::try_from(at.get().checked_sub(1)?).ok()?).copied()
     }
 
-    /// A read was answered with this value by a machine that had applied the log up to `at`.
+    /// Checks a value that was read at index `at`.
     pub(crate) fn assert_read(
         &self,
         at: Index,
         key: u64,
         value: Option<&[u8]>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let versions = self.versions.get(&key).map_or(&[][..], Vec::as_slice);
         let count = versions.partition_point(|(from, _)| *from <= at);
-        let truth = count.checked_sub(1).and_then(|last| versions.get(last)).and_then(|(_, v)| *v);
-        if truth != value.map(bytes_digest) {
+        let expected =
+            count.checked_sub(1).and_then(|last| versions.get(last)).and_then(|(_, v)| *v);
+        if expected != value.map(bytes_digest) {
             return Err(format!("key {key} was read as {value:?} at {at}, which it was not"));
         }
         Ok(())
@@ -341,7 +345,7 @@ impl Truth {
         self.revoked_leases
     }
 
-    /// How many tries of operations came after their effect.
+    /// How many retries arrived after their operation had taken effect.
     pub(crate) fn repeats(&self) -> u64 {
         self.repeats
     }
@@ -398,7 +402,7 @@ impl History {
             Some(_) => (old.create_revision, old.version + 1),
             None => (event.revision, 1),
         };
-        self.lives.push(KeyLife { create_revision, version, before });
+        self.lives.push(KeyVersion { create_revision, version, before });
         self.newest.insert(event.key.clone(), self.events.len());
         self.events.push(event);
     }
@@ -409,7 +413,7 @@ impl History {
         newest.filter(|&at| self.events.get(at).is_some_and(|event| !event.is_deletion()))
     }
 
-    /// The events of these revisions that somebody watches.
+    /// The watched events within these revisions.
     fn watched(&self, keys: &WatchedKeys, first: i64, last: i64) -> impl Iterator<Item = usize> {
         let from = self.events.partition_point(|event| event.revision < first);
         let events = self.events.iter().enumerate().skip(from);
@@ -417,7 +421,7 @@ impl History {
         events.filter(|(_, event)| keys.contain(&event.key)).map(|(at, _)| at)
     }
 
-    /// Whether a key was told as the event of this number has left it.
+    /// Whether `kv` matches the event at this position.
     fn is(&self, at: usize, kv: &KeyValue) -> bool {
         let (Some(event), Some(life)) = (self.events.get(at), self.lives.get(at)) else {
             return false;

@@ -1,4 +1,4 @@
-//! What the checker knows of one node, over all its lives.
+//! The checker's record of one node across restarts.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,44 +8,44 @@ use std::{
 use kontiki_raft::{EntryId, HardState, Index, NodeId, Recovered, Term};
 
 use crate::check::{
-    invariants::Broken,
+    invariants::Violation,
     log_view::{Delta, LogView},
 };
 
-/// What the checker knows of one node, over all its lives.
+/// The writes, votes and injected corruption of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct Witness {
+pub(crate) struct NodeHistory {
     pub(crate) id: NodeId,
-    /// Handed out to be written.
+    /// Submitted to the log.
     pub(crate) view: LogView,
     /// Acknowledged by the disk.
     pub(crate) durable: LogView,
     /// Acknowledged by the disk.
     pub(crate) hard_state: HardState,
-    /// Handed out to be written.
+    /// Submitted to the log.
     pub(crate) newest: HardState,
-    /// Handed out, not yet with the disk.
+    /// Submitted, but not written yet.
     pub(crate) waiting: VecDeque<Pending>,
-    /// With the disk as one record, not yet acknowledged.
+    /// Written as one record, but not synced yet.
     pub(crate) record: Vec<Pending>,
     /// Terms and votes whose write has failed for want of space. They may be on the disk.
     pub(crate) tried: Vec<Pending>,
     pub(crate) votes: BTreeMap<Term, NodeId>,
     /// Entries up to here may be gone.
     pub(crate) purged: Index,
-    /// What it had acknowledged each time before it was damaged, be it while it was refilled from
-    /// the time before: whoever was told so counts it still, and may, for a quorum without it
-    /// decides before it takes part again.
+    /// The acknowledged log before each corruption, including one during a repair. A leader may
+    /// still count these acknowledgments, because a quorum without this node decides before it
+    /// participates again.
     lost: Vec<LogView>,
-    /// Its disk was damaged on purpose since it was last opened.
+    /// Corruption was injected since the log was last opened.
     pub(crate) may_be_damaged: bool,
-    /// An older copy of its disk was put in its place: a leader may show that it has lost entries.
-    pub(crate) was_set_back: bool,
-    /// What its log ended with before. All others had that, too, so it will get it back.
-    set_back_from: EntryId,
-    /// It has lost acknowledged entries, and has not said that it has got them back.
+    /// The disk was rolled back, so a leader may report lost entries.
+    pub(crate) was_rolled_back: bool,
+    /// The last entry before the rollback. All peers had it, so it will be restored.
+    rolled_back_from: EntryId,
+    /// It has lost acknowledged entries and has not reported a repair.
     pub(crate) is_damaged: bool,
-    pub(crate) life: Life,
+    pub(crate) incarnation: Incarnation,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,9 +55,9 @@ pub(crate) struct Pending {
     pub(crate) is_repaired: bool,
 }
 
-/// What is forgotten in a crash.
+/// The state of one process, which a crash discards.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Life {
+pub(crate) struct Incarnation {
     pub(crate) term: Term,
     pub(crate) leads: Option<Term>,
     pub(crate) commit: Index,
@@ -67,12 +67,11 @@ pub(crate) struct Life {
     /// The snapshot that its log was dropped for, until it is applied.
     pub(crate) installs: Option<EntryId>,
     pub(crate) is_stopped: bool,
-    /// Its log begins after what its state machine holds: it applies nothing before it has
-    /// taken over a snapshot.
-    pub(crate) is_bereft: bool,
+    /// Its log starts after its applied index, so it must install a snapshot first.
+    pub(crate) needs_snapshot: bool,
 }
 
-impl Witness {
+impl NodeHistory {
     pub(crate) fn new(id: NodeId) -> Self {
         Self {
             id,
@@ -87,15 +86,15 @@ impl Witness {
             purged: Index::ZERO,
             lost: Vec::new(),
             may_be_damaged: false,
-            was_set_back: false,
-            set_back_from: EntryId::ZERO,
+            was_rolled_back: false,
+            rolled_back_from: EntryId::ZERO,
             is_damaged: false,
-            life: Life::default(),
+            incarnation: Incarnation::default(),
         }
     }
 
-    /// Takes a write for durable, and looks at the vote that comes with it.
-    pub(crate) fn acknowledge(&mut self, pending: &Pending) -> Result<(), Broken> {
+    /// Marks a write as durable and checks its vote.
+    pub(crate) fn acknowledge(&mut self, pending: &Pending) -> Result<(), Violation> {
         self.durable.write(&pending.delta)?;
         let Some(state) = pending.hard_state else {
             self.is_damaged &= !pending.is_repaired;
@@ -106,8 +105,7 @@ impl Witness {
         self.hard_state = state;
         if let Some(vote) = state.voted_for {
             let earlier = self.votes.insert(state.term, vote);
-            // Whoever is let in again after damage votes for whom it follows, in a term in which it
-            // cannot have voted before.
+            // A repaired node votes for its leader, in a term in which it cannot have voted before.
             if earlier.is_some_and(|earlier| earlier != vote) {
                 return Err(format!(
                     "{} votes for {vote} in term {}, after it has voted for {earlier:?}",
@@ -128,19 +126,19 @@ impl Witness {
         self.waiting.iter().take(count).map(alone).collect()
     }
 
-    /// A log was opened: it must hold exactly what the disk had acknowledged, or that and the
-    /// one whole record that was on its way. True if that record was there and is gone.
+    /// Checks a recovered log. It must contain exactly the acknowledged writes, optionally followed
+    /// by the complete in-flight record. Returns whether that record was lost.
     ///
-    /// A log that was damaged on purpose may end earlier, if it says so.
-    pub(crate) fn restart(&mut self, recovered: &Recovered) -> Result<bool, Broken> {
+    /// A corrupted log may end earlier if it reports the loss.
+    pub(crate) fn restart(&mut self, recovered: &Recovered) -> Result<bool, Violation> {
         let (found, state) = (LogView::of(recovered), recovered.hard_state);
         if let Some(damaged) = &recovered.damaged {
             self.restart_damaged(&found, damaged)?;
-            self.begin_life(found, recovered);
+            self.begin_incarnation(found, recovered);
             return Ok(false);
         }
         if self.is_damaged {
-            // The record that was on its way may have said that it is whole again. Then it is there.
+            // The in-flight record may have completed the repair.
             let mut repaired = self.clone();
             for pending in std::mem::take(&mut repaired.record) {
                 repaired.acknowledge(&pending)?;
@@ -182,18 +180,18 @@ impl Witness {
                 ));
             }
         }
-        self.begin_life(found, recovered);
+        self.begin_incarnation(found, recovered);
         Ok(is_torn)
     }
 
-    /// What is left of this when the power fails, as a copy of the disk has it.
+    /// The history that corresponds to a copy of the disk after a power loss.
     pub(crate) fn back_up(&self) -> Self {
-        Self { waiting: VecDeque::new(), life: Life::default(), ..self.clone() }
+        Self { waiting: VecDeque::new(), incarnation: Incarnation::default(), ..self.clone() }
     }
 
-    /// Whether entries are lost with this copy, and nobody counts on them: the vote is the same, and
-    /// `others` hold the log. What no leader notices must do no harm.
-    pub(crate) fn can_be_set_back<'a>(
+    /// Whether a rollback loses entries without violating safety, even if no leader notices. The
+    /// vote must be unchanged, and `others` must have the log.
+    pub(crate) fn can_roll_back<'a>(
         &self,
         copy: &Self,
         mut others: impl Iterator<Item = &'a Self>,
@@ -207,19 +205,19 @@ impl Witness {
             && others.all(|other| other.durable.covers(last))
     }
 
-    /// The copy is put in the place of what the disk holds.
+    /// Rolls back to the copy.
     pub(crate) fn set_back(&mut self, copy: Self) {
         let (purged, lost) = (self.purged.max(copy.purged), vec![self.durable.clone()]);
-        let (votes, set_back_from) = (std::mem::take(&mut self.votes), self.durable.last());
-        *self = Self { votes, purged, lost, was_set_back: true, set_back_from, ..copy };
+        let (votes, rolled_back_from) = (std::mem::take(&mut self.votes), self.durable.last());
+        *self = Self { votes, purged, lost, was_rolled_back: true, rolled_back_from, ..copy };
     }
 
-    /// Whether it has not caught up with what it held before the copy. No leader may have noticed.
+    /// Whether entries lost in a rollback are still missing, detected or not.
     pub(crate) fn lacks_entries(&self) -> bool {
-        !self.durable.covers(self.set_back_from)
+        !self.durable.covers(self.rolled_back_from)
     }
 
-    fn begin_life(&mut self, found: LogView, recovered: &Recovered) {
+    fn begin_incarnation(&mut self, found: LogView, recovered: &Recovered) {
         let state = recovered.hard_state;
         self.record.clear();
         self.tried.clear();
@@ -228,26 +226,26 @@ impl Witness {
         self.view = found;
         self.hard_state = state;
         self.newest = state;
-        self.life = Life {
+        self.incarnation = Incarnation {
             term: state.term,
             applied: recovered.applied,
             handed: recovered.applied,
-            is_bereft: recovered.applied < recovered.log_start.index,
-            ..Life::default()
+            needs_snapshot: recovered.applied < recovered.log_start.index,
+            ..Incarnation::default()
         };
     }
 
-    /// Of what the disk had acknowledged there is a front, and the log says what is missing.
+    /// Checks that a corrupted log is a prefix of the acknowledged one and reports what is missing.
     fn restart_damaged(
         &mut self,
         found: &LogView,
         damaged: &RangeInclusive<Index>,
-    ) -> Result<(), Broken> {
-        if !self.may_be_damaged && !self.is_damaged && !self.was_set_back {
+    ) -> Result<(), Violation> {
+        if !self.may_be_damaged && !self.is_damaged && !self.was_rolled_back {
             return Err(format!("the log of {} is damaged, and nobody has done it", self.id));
         }
         let (last, lost) = (found.last().index, *damaged.start());
-        // The record that was on its way may be there.
+        // The in-flight record may have survived.
         let mut with_record = self.durable.clone();
         for pending in &self.record {
             with_record.write(&pending.delta)?;
@@ -256,8 +254,8 @@ impl Witness {
             let start = held.start().index.max(found.start().index);
             let agrees = (start.get()..=last.get().min(held.last().index.get()))
                 .all(|index| found.term_at(Index(index)) == held.term_at(Index(index)));
-            // What was damaged before may be refilled in part, and so it may seem if the note of its
-            // repair is damaged now. A leader may have cut what is before it.
+            // An earlier repair may be incomplete, or its completion record may be corrupt. A
+            // leader may also have truncated the log.
             let may_be_known = self.is_damaged || self.may_be_damaged;
             let is_known = may_be_known && lost <= last.next();
             agrees && (is_known || (self.is_damaged && found.last() == held.last()))
@@ -269,8 +267,7 @@ impl Witness {
                 self.durable.last()
             ));
         }
-        // Where nothing at all is kept the log begins anew; the state covers what is before, or
-        // the server would not start.
+        // A completely lost log restarts at the applied index. The node would not start otherwise.
         self.purged = self.purged.max(found.start().index);
         if !self.is_damaged {
             self.lost.clear();
@@ -298,7 +295,7 @@ impl Witness {
         self.durable.holds(id) || lost()
     }
 
-    pub(crate) fn assert_voted(&self, term: Term, candidate: NodeId) -> Result<(), Broken> {
+    pub(crate) fn assert_voted(&self, term: Term, candidate: NodeId) -> Result<(), Violation> {
         if self.votes.get(&term) == Some(&candidate) {
             return Ok(());
         }
@@ -308,13 +305,13 @@ impl Witness {
         ))
     }
 
-    /// Term, vote in a term, and commit index only grow. Who has lost entries does not know how
-    /// much of them was committed.
+    /// Checks that term, vote and commit index are monotonic. The commit index may fall after
+    /// corruption.
     pub(crate) fn assert_hard_state(
         &self,
         before: HardState,
         after: HardState,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let keeps_vote = before.term < after.term
             || before.voted_for.is_none()
             || before.voted_for == after.voted_for;

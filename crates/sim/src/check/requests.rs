@@ -1,4 +1,4 @@
-//! What clients asked and what they were told: exactly one outcome for each request, and no lie.
+//! Checks that every request gets exactly one outcome, and that the outcome is correct.
 //!
 //! - A command that was rejected or superseded is never committed; one that is answered is
 //!   applied once. A proposal may not be committed twice.
@@ -21,7 +21,7 @@ use kontiki_raft::{
 
 use crate::{
     check::{
-        invariants::Broken,
+        invariants::Violation,
         linear::{Action, Operation},
     },
     report::trace::How,
@@ -31,17 +31,17 @@ use crate::{
 /// A request of a client.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The node that was asked.
+    /// The node that received it.
     pub node: NodeId,
     /// When, in virtual time.
     pub asked: Duration,
     /// What for.
     pub ask: Ask,
-    /// What came of it, and when. `None` while it is open.
+    /// The time and outcome of its completion. `None` while it is in flight.
     pub outcome: Option<(Duration, Outcome)>,
     /// Where its command was committed.
     pub committed: Option<EntryId>,
-    /// What was answered before it was asked.
+    /// The highest index acknowledged before it was sent.
     floor: Index,
     deadline: Duration,
 }
@@ -54,7 +54,7 @@ pub enum Ask {
     Write {
         /// What it does.
         action: Change,
-        /// Which operation this is a try of, if the client has a session.
+        /// The operation that this is an attempt of, if the client has a session.
         stamp: Option<Stamp>,
     },
     /// The value of a key.
@@ -69,12 +69,12 @@ pub enum Ask {
     },
     /// Another membership.
     Change {
-        /// The answer comes when the server that is added there votes.
+        /// If set, the request completes when the member added at this address is a voter.
         awaited: Option<Arc<str>>,
     },
 }
 
-/// What a client was told.
+/// The outcome reported to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a checker that overlooks an outcome must not compile")]
 pub enum Outcome {
@@ -94,7 +94,7 @@ pub enum Outcome {
     Superseded,
     /// Nobody knows.
     Unknown,
-    /// The process died before it answered. Nobody knows.
+    /// The process ended before it responded. The outcome is unknown.
     Gone,
 }
 
@@ -107,8 +107,8 @@ impl Request {
         }
     }
 
-    /// What the history checker is to know of it. `None` if it had no effect and told nothing, or
-    /// is no matter of registers.
+    /// The operation for the linearizability checker. `None` if it had no effect and no result, or
+    /// does not concern a register.
     pub(crate) fn operation(&self) -> Option<Operation<u64, Bytes>> {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let start = nanos(self.asked);
@@ -139,11 +139,11 @@ impl Request {
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     all: Vec<Request>,
-    /// Not answered: deadline and number.
+    /// The deadline and number of each request in flight.
     open: BTreeSet<(Duration, u64)>,
-    /// Whatever was answered is covered by this index.
+    /// The highest index that any response has reflected.
     floor: Index,
-    /// What was answered before the first try of each operation.
+    /// The floor at the first attempt of each operation.
     operations: BTreeMap<Stamp, Index>,
     /// The session of each client that has one.
     sessions: BTreeMap<u64, SessionId>,
@@ -184,22 +184,21 @@ impl Requests {
         self.all.get(usize::try_from(number).ok()?)
     }
 
-    fn get_mut(&mut self, number: u64) -> Result<&mut Request, Broken> {
+    fn get_mut(&mut self, number: u64) -> Result<&mut Request, Violation> {
         usize::try_from(number)
             .ok()
             .and_then(|at| self.all.get_mut(at))
             .ok_or_else(|| format!("request #{number} was never asked"))
     }
 
-    /// The state machine has answered a command, which took effect at `effect`: there, or
-    /// where an earlier try of the same operation stands.
+    /// Checks the response to a command. It took effect at `effect`, which is earlier for a retry.
     pub(crate) fn on_applied(
         &mut self,
         node: NodeId,
         now: Duration,
         number: u64,
         (at, effect): (EntryId, Index),
-    ) -> Result<How, Broken> {
+    ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         if request.committed != Some(at) {
             return Err(format!("{node} answers #{number} with {at}: {request:?}"));
@@ -222,7 +221,7 @@ impl Requests {
         Ok(How::Applied(at))
     }
 
-    /// The state machine has opened a session, and its client hears of it.
+    /// Records a new session.
     pub(crate) fn on_opened(
         &mut self,
         node: NodeId,
@@ -230,13 +229,13 @@ impl Requests {
         number: u64,
         session: SessionId,
         at: EntryId,
-    ) -> Result<How, Broken> {
+    ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         let Ask::Open { client } = request.ask else {
             return Err(format!("#{number} is answered with {session}: {request:?}"));
         };
         self.close(node, now, number, Outcome::Opened(session))?;
-        // Of several tries the first that was heard of counts.
+        // The first acknowledged attempt wins.
         self.sessions.entry(client).or_insert(session);
         Ok(How::Applied(at))
     }
@@ -254,7 +253,7 @@ impl Requests {
         number: u64,
         why: SessionRefusal,
         at: EntryId,
-    ) -> Result<How, Broken> {
+    ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         if why != SessionRefusal::Answered {
             return Err(format!("#{number} is refused, for {why}: {request:?}"));
@@ -271,7 +270,7 @@ impl Requests {
         number: u64,
         (index, applied): (Index, Index),
         value: Option<Bytes>,
-    ) -> Result<How, Broken> {
+    ) -> Result<How, Violation> {
         if applied < index {
             return Err(format!("{node} serves #{number} at {index}, and has applied {applied}"));
         }
@@ -288,14 +287,14 @@ impl Requests {
         Ok(How::ReadReady(index))
     }
 
-    /// A change of the membership is through: `membership`, of `at`, is committed.
+    /// Checks a completed change: `membership` was committed at `at`.
     pub(crate) fn on_changed(
         &mut self,
         node: NodeId,
         now: Duration,
         number: u64,
         (at, membership): (EntryId, &Membership),
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let Ask::Change { awaited } = &self.get_mut(number)?.ask else {
             return Err(format!("{node} answers #{number} with a membership"));
         };
@@ -311,14 +310,14 @@ impl Requests {
         self.close(node, now, number, Outcome::Changed(at))
     }
 
-    /// The node has answered.
+    /// Records a request's outcome.
     pub(crate) fn close(
         &mut self,
         node: NodeId,
         now: Duration,
         number: u64,
         outcome: Outcome,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let request = self.get_mut(number)?;
         if request.node != node || request.outcome.is_some() {
             return Err(format!("{node} answers #{number} once more, {outcome:?}: {request:?}"));
@@ -333,7 +332,7 @@ impl Requests {
         Ok(())
     }
 
-    /// The process died: whatever it had not answered it never will.
+    /// Ends the in-flight requests of a process that has stopped.
     pub(crate) fn on_down(&mut self, node: NodeId, now: Duration) {
         for (number, request) in (0_u64..).zip(&mut self.all) {
             if request.node == node && request.outcome.is_none() {
@@ -344,7 +343,7 @@ impl Requests {
     }
 
     /// A command was committed somewhere.
-    pub(crate) fn on_committed(&mut self, number: u64, at: EntryId) -> Result<(), Broken> {
+    pub(crate) fn on_committed(&mut self, number: u64, at: EntryId) -> Result<(), Violation> {
         let request = self.get_mut(number)?;
         if let Some(earlier) = request.committed.replace(at) {
             return Err(format!("#{number} is committed as {at}, and was as {earlier}"));
@@ -357,13 +356,12 @@ impl Requests {
         }
     }
 
-    /// The first request that should have been answered long ago. `is_excused` says of which
-    /// nodes nothing can be expected.
+    /// Fails on the first overdue request. `is_excused` selects nodes that cannot respond.
     pub(crate) fn overdue(
         &self,
         now: Duration,
         mut is_excused: impl FnMut(NodeId) -> bool,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         for &(deadline, number) in &self.open {
             if now < deadline + GRACE {
                 return Ok(());

@@ -1,4 +1,4 @@
-//! A log that tells the ledger what is done to it.
+//! A log wrapper that records operations for the invariant checker.
 
 use std::{mem, ops::RangeInclusive};
 
@@ -6,29 +6,29 @@ use kontiki::{LogFailure, LogWriter};
 use kontiki_log::{Log, LogError};
 use kontiki_raft::{EntryId, HardState, Index, WriteBatch};
 
-/// A log, and what was done to it since the ledger last looked.
+/// A log and its unchecked operations.
 #[derive(Debug)]
 pub(crate) struct WatchedLog {
     log: Log,
     done: Vec<Done>,
-    /// So many writes were handed over and are not with the disk.
+    /// The number of submitted writes that are not written yet.
     waiting: usize,
 }
 
-/// What was done to a log.
+/// An operation on the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Done {
-    /// So many writes are with the disk, as one record.
+    /// This many writes were written as one record.
     Record(usize),
-    /// Of so many writes this term and vote are durable alone.
+    /// Of this many writes, only the term and vote are durable.
     HardState(usize, HardState),
-    /// There was no room for them, either.
+    /// The term and vote did not fit either.
     HardStateTried(usize),
-    /// All that was with the disk is durable.
+    /// All written records are durable.
     Synced,
-    /// It has noted that it has lost entries.
+    /// The log has recorded a loss of entries.
     Lost,
-    /// A purge up to the first one was tried, and the log begins after the second one.
+    /// The requested purge position, and the resulting start of the log.
     Purged(EntryId, Option<EntryId>),
 }
 
@@ -37,7 +37,7 @@ impl WatchedLog {
         Self { log, done: Vec::new(), waiting: 0 }
     }
 
-    /// It will be asked for one more write.
+    /// Counts a submitted write.
     pub(crate) fn expect_write(&mut self) {
         self.waiting += 1;
     }

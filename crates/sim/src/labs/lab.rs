@@ -322,12 +322,12 @@ impl Lab {
     ) -> Done<Option<Place>> {
         let Some(term) = self.leads(id) else { return Ok(None) };
         let request = self.world.write(id, None, value, padding)?;
-        let last = self.world.ledger.last(id);
-        let ledger = &self.world.ledger;
-        if ledger.request_at(last) != Some(request) || last.term != term {
+        let last = self.world.invariants.last(id);
+        let invariants = &self.world.invariants;
+        if invariants.request_at(last) != Some(request) || last.term != term {
             return Ok(None);
         }
-        let number = ledger.commands_upto(last).unwrap_or_default();
+        let number = invariants.commands_upto(last).unwrap_or_default();
         Ok(Some(Place { number, term, value }))
     }
 

@@ -17,7 +17,7 @@ use super::{Lab, Report, SCENARIOS, Scenario};
 use crate::{
     report::{
         stopwatch::Stopwatch,
-        trace::{Failure, Listeners, Recorder, RunName, tell_run},
+        trace::{Failure, Listeners, Recorder, RunName, report_run},
     },
     world::node::Counts,
 };
@@ -203,7 +203,7 @@ pub fn run_told(options: &Options, listeners: &Listeners) -> Result<Report, Unkn
             replay: replay_command(scenario.name, seed),
         };
         let play = || run_recorded(scenario, seed, Recorder::telling(listeners.clone()));
-        tell_run(listeners, &name, play, |run| {
+        report_run(listeners, &name, play, |run| {
             run.result.as_ref().err().map(|failure| failure.what.clone())
         })
     });

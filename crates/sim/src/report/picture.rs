@@ -1,14 +1,13 @@
-//! A run as one page that needs nothing else: the trace of it (`docs/trace-format.md`), behind the
-//! program that draws it.
+//! Renders a run as a self-contained HTML page: the viewer, followed by the trace
+//! (`docs/trace-format.md`).
 //!
-//! The lines are written when things happen, and the program stands before them. So the picture of
-//! a run that has ended its process is whole, too: a page may end anywhere.
+//! Events are appended as they occur, so the page is usable even if the process aborts.
 
 use std::{io, time::Duration};
 
 use crate::report::trace::{Event, JsonLines, Listener, RunName};
 
-/// What is drawn with, in the order in which one uses the other.
+/// The viewer's modules, in dependency order.
 const MODULES: [(&str, &str); 6] = [
     ("words.js", include_str!("picture/words.js")),
     ("model.js", include_str!("picture/model.js")),
@@ -30,18 +29,18 @@ pub struct Picture<W> {
 }
 
 impl<W: io::Write> Picture<W> {
-    /// Writes the page to `out`, a little at a time.
+    /// Streams the page to `out`.
     pub fn new(out: W) -> Self {
         let mut picture = Self { out, lines: JsonLines::default(), result: Ok(()) };
         picture.write(&program());
         picture
     }
 
-    /// Whether all was written.
+    /// Flushes the output.
     ///
     /// # Errors
     ///
-    /// The first error there was.
+    /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
         std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
     }
@@ -76,7 +75,7 @@ impl<W: io::Write> Listener for Picture<W> {
         self.lines.end(at, failure);
         self.write_lines();
         self.write("</script>\n");
-        // Nothing may come after this: a panic ends the process.
+        // Flush now, because a panic may abort the process.
         if self.result.is_ok() {
             self.result = self.out.flush();
         }
@@ -89,7 +88,7 @@ fn program() -> String {
     PAGE.replace("/* STYLE */", STYLE).replace("/* PROGRAM */", &modules)
 }
 
-/// A module as a part of one: they see each other's names without imports.
+/// Prepares a module for concatenation, which makes imports unnecessary.
 fn joined(source: &str) -> String {
     let mut is_import = false;
     let mut text = String::with_capacity(source.len());
@@ -120,7 +119,7 @@ mod tests {
         assert!(!all.contains("/* STYLE */") && !all.contains("/* PROGRAM */"));
     }
 
-    /// They are one module in the page, so no two may have a name of their own alike.
+    /// The modules are concatenated, so their top-level names must be unique.
     #[test]
     fn names_of_modules_differ() {
         let mut names = std::collections::BTreeSet::new();

@@ -1,8 +1,8 @@
-//! Real time: what people are told of a run. No world ever sees it.
+//! Wall-clock time for reports. Simulations never read it.
 
 use std::time::Duration;
 
-/// How long something takes here.
+/// Measures elapsed wall-clock time.
 pub(crate) struct Stopwatch(std::time::Instant);
 
 impl Stopwatch {

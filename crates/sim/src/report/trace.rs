@@ -1,9 +1,8 @@
-//! What happened: the digest of all of it, and the last of it as lines for a person.
+//! Records a run: a digest of all events, and the most recent events for failure reports.
 //!
-//! Every event and every action of a world becomes a [`Note`]. The digest over all notes and
-//! their times is what "same seed, same trace, bit for bit" means. Of the notes themselves only
-//! the last few are kept, as plain values; they are put into words when something went wrong.
-//! A [`Listener`] is told of each at once: all traces and pictures of a run are made so.
+//! Every event and action becomes a [`Note`]. Two runs are identical if the digests of their notes
+//! and times are equal. Only the last few notes are kept, and they are formatted on failure. A
+//! [`Listener`] receives each note immediately, which is how traces and diagrams are produced.
 
 mod json;
 mod listener;
@@ -26,7 +25,7 @@ pub use listener::{Event, Listener, Listeners, RunName, TextTrace, fail_on_panic
 pub use shiviz::{SHIVIZ_EXPRESSION, ShivizLog};
 
 pub(crate) use json::JsonLines;
-pub(crate) use listener::{Detail, tell_run};
+pub(crate) use listener::{Detail, report_run};
 
 use crate::world::rng::splitmix;
 
@@ -51,8 +50,7 @@ impl fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Tells the listeners each event when it happens, too: even a run that ends its process has
-    /// been told of to the end.
+    /// Also reports each event to the listeners immediately, so that traces survive an abort.
     #[must_use]
     pub fn telling(listeners: Listeners) -> Self {
         Self { listener: Some(listeners), ..Self::default() }
@@ -66,7 +64,7 @@ impl Recorder {
         self.note_with(note, Detail::None);
     }
 
-    /// Notes what has more to it than the few words of a line. Only a listener sees that.
+    /// Records a note with details that only listeners receive.
     pub(crate) fn note_with(&mut self, note: Note, detail: Detail<'_>) {
         self.digest.word(u64::try_from(self.now.as_nanos()).unwrap_or(u64::MAX));
         note.hash(&mut self.digest);
@@ -85,7 +83,7 @@ impl Recorder {
         self.digest.write(bytes);
     }
 
-    /// One number for all that has happened so far.
+    /// A hash of all events so far.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.digest.0
@@ -160,7 +158,7 @@ impl Hasher for Digest {
     }
 }
 
-/// One thing that happened.
+/// One event of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Note {
     Sent {
@@ -260,7 +258,7 @@ pub(crate) enum Note {
         upto: i64,
     },
     Fault(Fault),
-    /// Whoever plays the run explains it.
+    /// An annotation from a script.
     Remark(&'static str),
     /// A client of the server has sent or received a message, or an RPC has ended.
     #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the server has RPCs"))]
@@ -288,7 +286,7 @@ pub(crate) enum Fate {
     Twice,
 }
 
-/// Why a message that was on its way is not heard.
+/// Why a message in flight was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Undelivered {
     /// No process listens there.
@@ -299,7 +297,7 @@ pub(crate) enum Undelivered {
     Stranger,
 }
 
-/// How a request was answered.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum How {
     Applied(EntryId),
@@ -309,7 +307,7 @@ pub(crate) enum How {
     Unknown,
 }
 
-/// What was done to the world on purpose.
+/// An injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Fault {
     Crash(NodeId),
@@ -328,7 +326,7 @@ pub(crate) enum Fault {
 /// A message without its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Summary {
-    /// No two messages of a world share one: what arrives twice is the same message.
+    /// Unique within a run. Duplicates share their number.
     number: u64,
     from: NodeId,
     to: NodeId,
@@ -579,7 +577,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Something that must not happen has happened.
+/// A failed check.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// What, in a sentence.

@@ -136,9 +136,9 @@ fn install(world: &mut World, restored: &Store, reference: &Store) -> Fallible<(
     // For the Raft checkers, the restored state stands for a purged prefix of no-op entries.
     for index in 1..=index {
         let entry = Entry::new(EntryId::new(index, term), Payload::Blank);
-        world.truth.commit(&entry)?;
+        world.model.commit(&entry)?;
         world.commit_times.push(0);
-        world.ledger.assume_purged(entry);
+        world.invariants.assume_purged(entry);
     }
     Ok(())
 }

@@ -179,7 +179,7 @@ impl Member {
             (Some(NodeRequest::Propose(_, reply)), other) => drop(reply.send(Err(error(other)))),
             (Some(NodeRequest::Change(_, reply)), Outcome::Changed(at)) => {
                 let committed =
-                    world.ledger.snapshot_meta(at.index).expect("the change is committed");
+                    world.invariants.snapshot_meta(at.index).expect("the change is committed");
                 drop(reply.send(Ok(committed.membership)));
             }
             (Some(NodeRequest::Change(_, reply)), other) => drop(reply.send(Err(error(other)))),

@@ -35,7 +35,7 @@ use crate::{
         Checked,
         application::{Application, ApplicationMachine},
         data_dir,
-        node::Happening,
+        node::NodeEvent,
     },
 };
 
@@ -166,7 +166,7 @@ impl Simulation {
         if let Some(at) = schedulers.filter_map(Scheduler::next_timer).min()
             && wakeups.insert(at)
         {
-            world.schedule(at, NodeId(1), Happening::WAKEUP);
+            world.schedule(at, NodeId(1), NodeEvent::WAKEUP);
         }
     }
 }
@@ -185,7 +185,7 @@ impl Application for Simulation {
     ) -> io::Result<Box<dyn ApplicationMachine>> {
         self.update_floor(world, id, &store);
         let (node, parameters) = (world.node(id), self.cluster.parameters);
-        let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.lives);
+        let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.incarnations);
         let scheduler = Scheduler::new(
             Arc::clone(&self.time),
             rng,

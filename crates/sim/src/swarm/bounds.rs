@@ -99,7 +99,7 @@ impl Play {
         let is_there = |id| self.world.is_up(id) && !self.world.is_damaged(id);
         2 < membership.voters().count()
             && !membership.is_joint()
-            && self.world.are_all_whole()
+            && self.world.are_all_intact()
             && membership.replicas().into_iter().all(is_there)
     }
 
@@ -245,7 +245,7 @@ impl Play {
         while !has_all(&self.world) && self.world.now() < end {
             self.write_for(every, every, 1_000)?;
         }
-        let needed = self.world.ledger.bytes_after(self.leader()?, committed);
+        let needed = self.world.invariants.bytes_after(self.leader()?, committed);
         let needed = u64::try_from(needed).unwrap_or(u64::MAX / 4);
         let sent = self.world.network.bytes_to(follower) - before;
         if !has_all(&self.world) {
@@ -394,7 +394,7 @@ impl Play {
                 "{wrong} has another state than the others, and does not find it in {BOUND:?}"
             )));
         }
-        self.world.set_state_aside(wrong)?;
+        self.world.discard_state(wrong)?;
         self.seen.diverged += 1;
         self.start_all_again()
     }

@@ -42,7 +42,7 @@ impl Play {
         // Whoever does not look relies on the leader, who has to refuse.
         let takes_away = !self.scenario.is_careless
             && matches!(what, What::Remove | What::Demote | What::Replace);
-        if !self.world.are_all_whole()
+        if !self.world.are_all_intact()
             && (self.is_changing() || (takes_away && !self.world.can_remove(member)))
         {
             return Ok(()); // the operator has looked first

@@ -92,10 +92,10 @@ impl Play {
             for client in &mut self.clients {
                 client.act(&mut self.world)?;
             }
-            self.tend_versions()?;
-            self.world.tend_watchers()?;
-            self.world.tend_leases()?;
-            self.world.tend_locks()?;
+            self.poll_versions()?;
+            self.world.poll_watchers()?;
+            self.world.poll_lease_clients()?;
+            self.world.poll_lock_clients()?;
             let step = Duration::from_millis(5).min(end - self.world.now());
             self.world.run_for(step)?;
         }
@@ -300,7 +300,7 @@ impl Play {
                 self.seen.damaged += u64::from(self.world.rot_at_end(id, luck));
             }
             What::BackUp => self.world.back_up(id),
-            What::SetBack if self.world.can_set_back(id) => {
+            What::SetBack if self.world.can_roll_back(id) => {
                 self.seen.set_back += 1;
                 self.crash(id);
                 self.world.set_back(id);
@@ -462,12 +462,12 @@ impl Play {
         seen.purges += world.purges;
         seen.full_disks += world.full_disks;
         seen.leases += world.leases;
-        seen.repeats += world.truth.repeats();
-        seen.damaged_restarts += world.ledger.damaged_restarts;
-        seen.repairs += world.ledger.repairs;
-        seen.told_lost += world.ledger.told_lost;
-        seen.membership_changes += world.ledger.membership_changes;
-        seen.joint_changes += world.ledger.joint_changes;
+        seen.repeats += world.model.repeats();
+        seen.damaged_restarts += world.invariants.damaged_restarts;
+        seen.repairs += world.invariants.repairs;
+        seen.told_lost += world.invariants.told_lost;
+        seen.membership_changes += world.invariants.membership_changes;
+        seen.joint_changes += world.invariants.joint_changes;
         seen.snapshots_made += world.snapshots.made;
         seen.snapshots_sent += world.snapshots.sent;
         seen.snapshots_broken += world.snapshots.broken;
@@ -484,8 +484,8 @@ impl Play {
         seen.watchers_moved += world.watchers.counts.moved;
         seen.watchers_refused += world.watchers.counts.refused;
         seen.expired_leases += world.expired_leases;
-        seen.revoked_leases += world.truth.revoked_leases();
-        seen.locks += world.truth.locks();
+        seen.revoked_leases += world.model.revoked_leases();
+        seen.locks += world.model.locks();
         seen.upgrades += world.versions.upgrades;
         seen.downgrades += world.versions.downgrades;
         seen.newer_commands += world.versions.newer_commands;

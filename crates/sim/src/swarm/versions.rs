@@ -12,9 +12,9 @@ const CHANGE_BYTES: usize = 1024;
 
 impl Play {
     /// What servers do beside their clients, where versions differ.
-    pub(super) fn tend_versions(&mut self) -> Result<(), Failure> {
+    pub(super) fn poll_versions(&mut self) -> Result<(), Failure> {
         if self.scenario.setup.has_versions && self.world.application.is_none() {
-            self.world.tend_versions()
+            self.world.poll_versions()
         } else {
             Ok(())
         }
@@ -46,10 +46,10 @@ impl Play {
         self.set_up()?;
         let serves = |id| self.world.is_set_up(id) && self.world.is_up(id);
         let (_, membership) = self.world.committed_membership();
-        let is_whole =
+        let is_intact =
             membership.members.iter().all(|m| serves(m.id) && !self.world.is_damaged(m.id));
         // Nor can a node be asked to change them all at once where it may hold next to nothing.
-        if !is_whole || room < CHANGE_BYTES * membership.members.len() {
+        if !is_intact || room < CHANGE_BYTES * membership.members.len() {
             return Ok(());
         }
         for id in self.world.node_ids() {
@@ -63,7 +63,7 @@ impl Play {
                 return Err(self.world.failure(what));
             }
             self.set_up()?;
-            self.world.tend_versions()?;
+            self.world.poll_versions()?;
             self.world.run_for(Duration::from_millis(5))?;
         }
         self.world.run_for(Duration::from_secs(9)) // whatever is still open is answered

@@ -1,4 +1,4 @@
-//! Clients that ask for one thing after the other.
+//! A client that sends one request at a time.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     world::{World, rng::Draws},
 };
 
-/// Asks a server of its choice, waits for what becomes of it, and gives up after a while.
+/// Sends a request to a random server and waits for it, with a timeout.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) draws: Draws,
@@ -21,9 +21,9 @@ pub(crate) struct Caller {
     wake: Duration,
 }
 
-/// What has become of a request.
+/// The result of a request.
 #[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct Completion {
     /// What was asked for.
     pub(crate) action: Option<Action>,
     /// Where it was applied, if that is known.
@@ -41,8 +41,8 @@ impl Caller {
         self.asked_at
     }
 
-    /// What has become of its request, once that is known or not waited for any longer.
-    pub(crate) fn hear(&mut self, world: &World) -> Option<Heard> {
+    /// Returns the result once the request has completed or timed out.
+    pub(crate) fn hear(&mut self, world: &World) -> Option<Completion> {
         let request = world.request(self.waits_for?);
         let outcome = request.and_then(|request| request.outcome.as_ref());
         if outcome.is_none() && world.now() < self.patience {
@@ -57,15 +57,15 @@ impl Caller {
             Ask::Write { action, .. } => Some(action.clone()),
             _ => None,
         });
-        Some(Heard { action, applied })
+        Some(Completion { action, applied })
     }
 
-    /// Asks for nothing for a while, at most so long.
+    /// Idles for a random time up to the given limit.
     pub(crate) fn rest(&mut self, now: Duration, micros_max: u64) {
         self.wake = now + Duration::from_micros(self.draws.log_uniform(1_000..=micros_max));
     }
 
-    /// The server to be asked, if it is time to ask one.
+    /// Picks a server if the next request is due.
     pub(crate) fn choose(&mut self, world: &World) -> Option<NodeId> {
         let now = world.now();
         if self.waits_for.is_some() || now < self.wake {

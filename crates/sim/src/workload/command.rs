@@ -3,21 +3,20 @@
 use kontiki_raft::Bytes;
 use kontiki_store::{LeaseCommand, StoreCommand};
 
-/// What a simulated client wants done.
+/// A simulated client's command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
     /// The request that it belongs to. No two commands share one.
     pub(crate) request: u64,
-    /// The operation that the request is a try of, if the client tries again.
+    /// The operation that this is an attempt of, if the client retries.
     pub(crate) stamp: Option<Stamp>,
-    /// The state machine itself has to see to it that the operation is done once: a store has no
-    /// client sessions, so its clients say it in a transaction.
+    /// A transaction makes the operation idempotent, because a store has no client sessions.
     pub(crate) is_guarded: bool,
     /// What it does.
     pub(crate) action: Action,
 }
 
-/// Names an operation of a client over all of its tries (thesis §6.3).
+/// Identifies a client's operation across retries (thesis §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
     /// Which session.
@@ -30,7 +29,7 @@ pub struct Stamp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a machine that overlooks an action must not compile")]
 pub enum Action {
-    /// Nothing: a value for the log, with bytes to make it larger.
+    /// A no-op with a value and padding.
     Note {
         /// The value.
         value: u64,
@@ -56,12 +55,12 @@ pub enum Action {
         /// The key.
         key: u64,
     },
-    /// Forgets history, where the state machine has one.
+    /// Compacts the history, if the state machine has one.
     Compact {
-        /// So many of the newest revisions are kept.
+        /// The number of recent revisions to keep.
         keep: u64,
     },
-    /// Gives a key a value for as long as a lease lives, in a store.
+    /// Puts a key with a lease. Requires a store.
     PutWithLease {
         /// The key.
         key: u64,
@@ -70,9 +69,9 @@ pub enum Action {
         /// The lease. Nothing changes if it does not exist; 0 is none.
         lease: i64,
     },
-    /// Does something to leases, in a store.
+    /// A lease command. Requires a store.
     Lease(LeaseCommand),
-    /// Gives a key a value for as long as a lease lives, if it has none, in a store.
+    /// Puts a key with a lease unless the key exists. Requires a store.
     Lock {
         /// The key.
         key: u64,
@@ -166,7 +165,7 @@ impl Command {
     }
 }
 
-/// The bytes of a value that is a number.
+/// Encodes a number as a value.
 #[must_use]
 pub fn number(value: u64) -> Bytes {
     Bytes::copy_from_slice(&value.to_le_bytes())

@@ -1,8 +1,8 @@
-//! Clients with leases: they have them granted, put keys with them, renew and revoke them, or go away.
+//! A workload for the store's lease table: clients grant, renew, revoke and abandon leases.
 //!
-//! Each server ends leases as the real one does, with [`LeaseExpiry`](kontiki_store::LeaseExpiry). By
-//! its own clock the whole time of a lease must have passed since its last renewal was committed, and
-//! leases that nobody renews must be gone soon after all faults have ended.
+//! Each node drives the store's [`LeaseExpiry`](kontiki_store::LeaseExpiry) directly. A lease must
+//! last its TTL after its last committed renewal, and abandoned leases must expire once the faults
+//! end. The server's lease service is covered by the server simulation instead.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::{
     check::requests::Ask,
     report::trace::{Failure, Note},
     workload::{
-        caller::{Caller, Heard},
+        caller::{Caller, Completion},
         command::{Action, Command, number},
     },
     world::{
         Checked, World,
         network::nanos,
-        node::{Asked, Happening},
+        node::{Asked, NodeEvent},
         place,
         rng::{Dice, Draws, Stream},
     },
@@ -35,7 +35,7 @@ pub(crate) const LEASED_KEYS: u64 = 12;
 #[derive(Debug)]
 pub(crate) struct Holder {
     caller: Caller,
-    /// The lease that it has, or asks for.
+    /// The lease that it holds or requests.
     id: i64,
     ttl: i64,
     has_lease: bool,
@@ -53,8 +53,8 @@ impl Holder {
 
     fn act(&mut self, world: &mut World) -> Result<(), Failure> {
         if let Some(heard) = self.caller.hear(world) {
-            if let Heard { action: Some(Action::Lease(command)), applied: Some(at) } = heard {
-                self.hear(&command, world.truth.is_refused(at));
+            if let Completion { action: Some(Action::Lease(command)), applied: Some(at) } = heard {
+                self.hear(&command, world.model.is_refused(at));
             }
             self.caller.rest(world.now(), u64::try_from(self.ttl).unwrap_or(1) * 500_000);
         }
@@ -63,10 +63,10 @@ impl Holder {
         self.caller.ask(world, id, action)
     }
 
-    /// What came of a request that was applied.
+    /// Handles the result of an applied request.
     fn hear(&mut self, command: &LeaseCommand, is_refused: bool) {
         match command {
-            // One that is there was granted by an earlier try.
+            // If the lease exists, an earlier attempt granted it.
             LeaseCommand::Grant { .. } => self.has_lease = true,
             LeaseCommand::Renew { .. } => self.has_lease = !is_refused,
             _ => self.has_lease = false,
@@ -85,14 +85,14 @@ impl Holder {
         let key = LEASED + self.caller.draws.below(LEASED_KEYS);
         match luck {
             0..40 => {
-                // Renewals that wait go into one command.
+                // One command can renew several leases.
                 let other = (self.caller.draws.within(1..=3) << 32) + self.caller.draws.below(4);
                 let ids = [Some(id), i64::try_from(other).ok().filter(|_| luck < 10)];
                 Action::Lease(LeaseCommand::Renew { ids: ids.into_iter().flatten().collect() })
             }
             40..45 => Action::Lease(LeaseCommand::Revoke { id }),
             45..50 => {
-                // It is forgotten, and nobody renews it any more.
+                // Abandon the lease.
                 (self.id, self.has_lease) = (id + 1, false);
                 Action::Lease(LeaseCommand::Grant { id: id + 1, ttl: self.ttl })
             }
@@ -107,26 +107,26 @@ impl Holder {
 }
 
 impl World {
-    /// Lets the clients do something that have leases.
-    pub(crate) fn tend_leases(&mut self) -> Result<(), Failure> {
+    /// Runs the lease clients.
+    pub(crate) fn poll_lease_clients(&mut self) -> Result<(), Failure> {
         let mut holders = std::mem::take(&mut self.holders);
         let acted = holders.iter_mut().try_for_each(|holder| holder.act(self));
         self.holders = holders;
         acted
     }
 
-    /// All faults have ended, and nobody renews a lease.
+    /// Stops all renewals and checks that the leases expire.
     pub(crate) fn finish_leases(&mut self) -> Result<(), Failure> {
         const LIMIT: Duration = Duration::from_secs(20);
         self.holders.clear();
         self.lockers.clear();
-        if self.run_until(LIMIT, |world| !world.truth.has_leases())? {
+        if self.run_until(LIMIT, |world| !world.model.has_leases())? {
             return Ok(());
         }
         Err(self.failure(format!("there are leases that nobody has renewed for {LIMIT:?}")))
     }
 
-    /// The server hears of the leases that have changed.
+    /// Updates the deadlines of changed leases.
     pub(crate) fn follow_leases(&mut self, id: NodeId) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
@@ -137,19 +137,19 @@ impl World {
         Ok(())
     }
 
-    /// The server looks for leases that have ended, from now on again and again.
-    pub(crate) fn schedule_lease_look(&mut self, id: NodeId) -> Checked {
+    /// Schedules the next check for expired leases.
+    pub(crate) fn schedule_expiry_check(&mut self, id: NodeId) -> Checked {
         if self.setup.lease_holders != 0 {
-            let life = self.process(id)?.life;
+            let incarnation = self.process(id)?.incarnation;
             let at = self.now + nanos(LeaseExpiry::INTERVAL);
-            self.schedule(at, id, Happening::LeaseLook { life });
+            self.schedule(at, id, NodeEvent::ExpiryCheck { incarnation });
         }
         Ok(())
     }
 
-    /// Ends leases as the server does: the next command waits for the one before.
-    pub(crate) fn on_lease_look(&mut self, id: NodeId) -> Checked {
-        self.schedule_lease_look(id)?;
+    /// Proposes expirations, one command at a time.
+    pub(crate) fn on_expiry_check(&mut self, id: NodeId) -> Checked {
+        self.schedule_expiry_check(id)?;
         let (now, election_timeout) = (self.now, self.setup.config.election_timeout);
         let requests = &self.requests;
         let is_open = |number| requests.get(number).is_some_and(|it| it.outcome.is_none());
@@ -174,7 +174,7 @@ impl World {
             let ttl = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or_default());
             let since = self.commit_times.get(index_place(lease.renewed_at)).copied();
             let passed = clock.time(now).saturating_sub(clock.time(since.unwrap_or(now)));
-            // A renewal that came a moment later needed no command of its own.
+            // A renewal also covers those within the slack after it.
             if passed + Duration::from_nanos(clock.jumped) < ttl + RENEWAL_SLACK {
                 return Err(format!(
                     "{id} ends {lease:?} {passed:?} after its last renewal was committed"

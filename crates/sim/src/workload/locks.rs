@@ -1,8 +1,7 @@
-//! Clients that take locks: a key is the lock, and who has put it with a lease holds it.
+//! A workload for conditional puts with leases, used as locks on the store.
 //!
-//! A client may take itself for the holder until its lease could have ended: a time to live after it
-//! asked for the last renewal that was done. By then nobody else may have the lock, whatever became of
-//! leaders, clocks and disks in between.
+//! A client may rely on a lock for one TTL after it sent its last successful renewal. No other
+//! client may hold the lock in that time, under any fault.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use kontiki_store::LeaseCommand;
 use crate::{
     report::trace::Failure,
     workload::{
-        caller::{Caller, Heard},
+        caller::{Caller, Completion},
         command::{Action, number},
         leases::index_place,
     },
@@ -66,10 +65,10 @@ impl Locker {
     }
 
     fn act(&mut self, world: &mut World) -> Result<(), Failure> {
-        if let Some(Heard { action, applied }) = self.caller.hear(world) {
+        if let Some(Completion { action, applied }) = self.caller.hear(world) {
             let now = world.now();
             let taken_at = applied.and_then(|at| world.commit_times.get(index_place(at.get())));
-            let is_done = applied.is_some_and(|at| !world.truth.is_refused(at));
+            let is_done = applied.is_some_and(|at| !world.model.is_refused(at));
             let taken_at = taken_at.copied().map_or(now, Duration::from_nanos);
             if let Some(action) = action {
                 self.hear(&action, is_done.then_some(taken_at), world.setup.clock_drift);
@@ -81,12 +80,12 @@ impl Locker {
         self.caller.ask(world, id, action)
     }
 
-    /// What came of the last request. `done_at`: when it was committed, if it did something.
+    /// Handles the last request. `done_at` is its commit time, if it had an effect.
     fn hear(&mut self, action: &Action, done_at: Option<Duration>, clock_drift: u64) {
         match (action, done_at) {
             (Action::Lease(LeaseCommand::Grant { .. } | LeaseCommand::Renew { .. }), Some(_)) => {
                 self.has_lease = true;
-                // The clock that ends the lease may be as much too fast.
+                // The leader's clock may run fast by this much.
                 let micros = u64::try_from(self.ttl).unwrap_or(1) * 1_000_000;
                 let micros = micros * 1_000_000 / (1_000_000 + clock_drift);
                 self.alive_until = self.caller.asked_at() + Duration::from_micros(micros);
@@ -103,7 +102,7 @@ impl Locker {
         }
     }
 
-    /// It relies on nothing that it has from now on, and begins anew.
+    /// Gives up the lock and the lease.
     fn let_go(&mut self, now: Duration) {
         if let Some(held) = self.held.as_mut().filter(|_| self.is_holding) {
             held.until = held.until.min(now);
@@ -137,8 +136,8 @@ impl Locker {
 }
 
 impl World {
-    /// Lets the clients do something that take locks, and looks who has one.
-    pub(crate) fn tend_locks(&mut self) -> Result<(), Failure> {
+    /// Runs the lock clients and checks mutual exclusion.
+    pub(crate) fn poll_lock_clients(&mut self) -> Result<(), Failure> {
         let mut lockers = std::mem::take(&mut self.lockers);
         let acted = lockers.iter_mut().try_for_each(|locker| locker.act(self));
         self.lockers = lockers;

@@ -1,10 +1,9 @@
-//! Servers of two versions in one cluster, upgraded and put back while clients write.
+//! Mixed-version clusters, with upgrades and downgrades under load.
 //!
-//! The older version is one from before there were feature levels: it says nothing of them, and
-//! a newer command would stop it. The newer one does what the server does with
-//! [`FeatureLevels`]: it asks and answers, keeps the level with each member, and uses a newer
-//! command when it may. An operator goes back at any time until all members have run the newer
-//! version at one moment; whatever happens, no server ever applies what it does not know.
+//! The older version predates feature levels, and stops at a newer command. The newer version uses
+//! [`FeatureLevels`]: it announces its level, stores the cluster's level with each member, and
+//! proposes newer commands once allowed. Downgrades occur until all members have run the newer
+//! version simultaneously. No node may ever apply a command that it does not support.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,27 +22,27 @@ use crate::{
     world::{World, place},
 };
 
-/// What the versions know.
+/// The feature levels of the two versions.
 const OLD: u64 = 1;
 const NEW: u64 = 2;
 
-/// The program of each node, and what its process does beside clients.
+/// The installed version and announcement state of each node.
 #[derive(Debug, Default)]
 pub(crate) struct Versions {
     /// Those that have the newer version, at their next start at the latest.
     upgraded: BTreeSet<NodeId>,
-    speakers: BTreeMap<NodeId, Speaker>,
-    /// All members have run the newer version at one moment: from then on nobody goes back.
+    announcers: BTreeMap<NodeId, Announcer>,
+    /// All members have run the newer version simultaneously, so downgrades have ended.
     is_past: bool,
     pub(crate) upgrades: u64,
     pub(crate) downgrades: u64,
     pub(crate) newer_commands: u64,
 }
 
-/// What a process has said of itself.
+/// The announcement state of a process.
 #[derive(Clone, Copy, Debug, Default)]
-struct Speaker {
-    life: u64,
+struct Announcer {
+    incarnation: u64,
     restored: u64,
     has_asked: bool,
     waits_for: Option<u64>,
@@ -51,10 +50,10 @@ struct Speaker {
     newer_at: Duration,
 }
 
-/// So often a server uses a newer command.
+/// The interval between newer commands.
 const NEWER_PAUSE: Duration = Duration::from_millis(200);
 
-/// What a note says if it is no value of a client.
+/// A version-related command, encoded as a note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Notice {
     Statement(NodeId, LevelStatement),
@@ -100,9 +99,9 @@ impl Notice {
 pub(crate) struct Features {
     levels: FeatureLevels,
     me: NodeId,
-    /// What the others use from then on does not concern it any more.
+    /// A removed node ignores later level changes.
     is_removed: bool,
-    /// Snapshots that were restored: what was said before them was missed.
+    /// The number of installed snapshots, each of which may skip announcements.
     restored: u64,
 }
 
@@ -144,27 +143,27 @@ impl Features {
     }
 }
 
-/// The level that is kept with the members: the highest of them.
+/// The highest level in the members' contexts.
 fn level_of(membership: &Membership) -> u64 {
     let levels = membership.members.iter().filter_map(|member| member.context.first());
     levels.copied().max().unwrap_or_default().into()
 }
 
-/// What is kept with each member of a cluster at this level.
+/// The member context that records this level.
 fn context(level: u64) -> Bytes {
     let level = u8::try_from(level).ok().filter(|&level| 0 < level);
     level.map_or_else(Bytes::new, |level| Bytes::copy_from_slice(&[level]))
 }
 
 impl World {
-    /// What the program knows that a node starts with.
+    /// The feature level of a node's installed version.
     pub(crate) fn known_by(&self, id: NodeId) -> u64 {
         let is_new = self.versions.is_past || self.versions.upgraded.contains(&id);
         if is_new { NEW } else { OLD }
     }
 
-    /// Puts another version on a node, for its next start. False if it has that one, or if it is
-    /// too late to go back.
+    /// Installs a version for a node's next start. Returns false if it is installed already, or if
+    /// it is too late to downgrade.
     pub(crate) fn install(&mut self, id: NodeId, is_upgrade: bool) -> bool {
         self.note_versions();
         let versions = &mut self.versions;
@@ -178,7 +177,7 @@ impl World {
         has_gone_back
     }
 
-    /// What is kept with a member that is added or changed.
+    /// The context for an added or updated member.
     pub(crate) fn member_context(&self) -> Bytes {
         context(level_of(self.committed_membership().1))
     }
@@ -197,7 +196,7 @@ impl World {
 
     /// Whether every member runs the newer version at this moment.
     pub(crate) fn note_versions(&mut self) {
-        let (_, membership) = self.ledger.committed_membership();
+        let (_, membership) = self.invariants.committed_membership();
         let runs_new = |id: NodeId| {
             let process = self.nodes.get(place(id)).and_then(|node| node.process.as_ref());
             process.is_some_and(|p| p.applier.machine().features.levels.known() == NEW)
@@ -205,49 +204,50 @@ impl World {
         self.versions.is_past |= membership.members.iter().all(|member| runs_new(member.id));
     }
 
-    /// The tasks that each server has beside its clients.
-    pub(crate) fn tend_versions(&mut self) -> Result<(), Failure> {
+    /// Runs each node's background tasks.
+    pub(crate) fn poll_versions(&mut self) -> Result<(), Failure> {
         self.note_versions();
         for id in self.node_ids() {
             if self.is_up(id) && !self.is_paused(id) {
-                self.speak(id)?;
+                self.announce(id)?;
                 self.raise_level(id)?;
             }
         }
         Ok(())
     }
 
-    /// A server says what it knows: when it starts, after a snapshot, and when it is asked.
-    fn speak(&mut self, id: NodeId) -> Result<(), Failure> {
+    /// Announces a node's level at startup, after a snapshot and on request.
+    fn announce(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
         let features = &process.applier.machine().features;
-        let mut speaker = self.versions.speakers.get(&id).copied().unwrap_or_default();
-        if (speaker.life, speaker.restored) != (process.life, features.restored) {
-            let (life, restored) = (process.life, features.restored);
-            speaker = Speaker { life, restored, ..Speaker::default() };
+        let mut announcer = self.versions.announcers.get(&id).copied().unwrap_or_default();
+        if (announcer.incarnation, announcer.restored) != (process.incarnation, features.restored) {
+            let (incarnation, restored) = (process.incarnation, features.restored);
+            announcer = Announcer { incarnation, restored, ..Announcer::default() };
         }
-        if let Some(request) = speaker.waits_for.and_then(|number| self.request(number)) {
+        if let Some(request) = announcer.waits_for.and_then(|number| self.request(number)) {
             match &request.outcome {
                 None => return Ok(()),
-                Some((_, Outcome::Applied(_))) => speaker.has_asked = true,
+                Some((_, Outcome::Applied(_))) => announcer.has_asked = true,
                 Some(_) => {}
             }
-            speaker.waits_for = None;
+            announcer.waits_for = None;
         }
-        let is_question = !speaker.has_asked;
+        let is_question = !announcer.has_asked;
         if is_question || features.levels.owes_answer(id) {
             let said = features.levels.statement(is_question);
             let is_old = said.level == OLD;
             let said = if is_old { LevelStatement::new(0, Index(0), is_question) } else { said };
-            speaker.waits_for = Some(self.call(id, Notice::Statement(id, said).encode(), None)?);
+            announcer.waits_for =
+                Some(self.call(id, Notice::Statement(id, said).encode(), None)?);
         } else if features.levels.require(NEW).is_ok()
-            && speaker.newer_at + NEWER_PAUSE <= self.now()
+            && announcer.newer_at + NEWER_PAUSE <= self.now()
         {
-            speaker.newer_at = self.now();
+            announcer.newer_at = self.now();
             self.versions.newer_commands += 1;
             self.call(id, Notice::Newer(NEW).encode(), None)?;
         }
-        self.versions.speakers.insert(id, speaker);
+        self.versions.announcers.insert(id, announcer);
         Ok(())
     }
 

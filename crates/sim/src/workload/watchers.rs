@@ -1,9 +1,8 @@
-//! Clients that watch keys, now at this server and now at that: each write is told once, in order.
+//! Clients that watch the store and move between nodes. Each write must arrive once, in order.
 //!
-//! A client looks at random times, so a slow one finds its place in memory gone and reads on from the
-//! disk. When its server dies, stands still or installs a snapshot it goes on at another one, from the
-//! revision after the last that it has seen. What it is told is compared with the true history, and
-//! when all faults have ended it must have all of it.
+//! Clients poll at random times, so slow ones fall out of the event buffer and read from disk. When
+//! a node crashes, pauses or installs a snapshot, its clients resume on another one. Events are
+//! compared with the reference model, and must be complete after the faults end.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -46,7 +45,7 @@ pub(crate) struct Counts {
     pub(crate) refused: u64,
 }
 
-/// What a watcher wants to be told of.
+/// A watcher's key range and options.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchedKeys {
     first: Bytes,
@@ -81,7 +80,7 @@ impl WatchedKeys {
 #[derive(Debug)]
 struct Watcher {
     keys: WatchedKeys,
-    /// It has seen all before this revision. Zero: it has not begun.
+    /// The next expected revision, or zero before the start.
     next: i64,
 }
 
@@ -89,7 +88,7 @@ struct Watcher {
 struct Client {
     number: u64,
     draws: Draws,
-    /// At most so many microseconds pass between two looks.
+    /// The maximum time between polls, in microseconds.
     pause: u64,
     wake: Duration,
     watchers: Vec<Watcher>,
@@ -100,17 +99,17 @@ struct Client {
 #[derive(Debug)]
 struct Session {
     node: NodeId,
-    life: u64,
-    /// How many snapshots the server had installed when that was looked at last.
+    incarnation: u64,
+    /// The node's count of installed snapshots at the last poll.
     restores: u64,
     stream: WatchStream,
     woken: Arc<AtomicBool>,
-    /// There was nothing more: the server says when there is.
+    /// The client has caught up and waits for a notification.
     is_idle: bool,
     ids: BTreeMap<WatcherId, usize>,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
-    /// What was read, and not told yet.
+    /// Events that were read but not delivered yet.
     missed: Option<(WatcherId, MissedEvents)>,
 }
 
@@ -122,12 +121,12 @@ impl Watchers {
 }
 
 impl World {
-    /// Lets the clients look that have not for long enough.
-    pub(crate) fn tend_watchers(&mut self) -> Result<(), Failure> {
+    /// Polls the clients that are due.
+    pub(crate) fn poll_watchers(&mut self) -> Result<(), Failure> {
         self.with_watchers(|client, world| client.act(world))
     }
 
-    /// All faults have ended: whoever watches has all of the history, and goes.
+    /// Checks that every watcher has received the complete history.
     pub(crate) fn finish_watchers(&mut self) -> Result<(), Failure> {
         self.with_watchers(|client, world| client.finish(world))?;
         self.watchers.clients.clear();
@@ -144,12 +143,12 @@ impl World {
         acted.map_err(|broken| self.failure(broken))
     }
 
-    /// The store of a server that answers at this moment, and the life of its process.
+    /// The store and incarnation of a responsive node.
     fn serving(&self, id: NodeId) -> Option<(&Kv, u64)> {
         let node = self.nodes.get(place(id)).filter(|node| node.held.is_none())?;
         let process = node.process.as_ref()?;
         let kv = process.applier.machine().kv.as_ref().filter(|kv| !kv.has_failed)?;
-        Some((kv, process.life))
+        Some((kv, process.incarnation))
     }
 }
 
@@ -182,11 +181,11 @@ impl Client {
         Ok(())
     }
 
-    /// Leaves a server that is gone for certain, and others by chance.
+    /// Disconnects from a stopped node, and occasionally from a running one.
     fn maybe_leave(&mut self, world: &mut World) {
         let Some(session) = &mut self.session else { return };
         let leaves = match world.serving(session.node) {
-            Some((_, life)) if life != session.life => true,
+            Some((_, incarnation)) if incarnation != session.incarnation => true,
             Some((kv, _)) => {
                 let is_restored = session.restores != kv.restores;
                 session.restores = kv.restores;
@@ -199,16 +198,16 @@ impl Client {
         }
     }
 
-    /// Goes on at this server, if it answers.
+    /// Resumes on this node if it is responsive.
     fn connect(&mut self, world: &mut World, id: NodeId) -> Checked {
-        let Some((kv, life)) = world.serving(id) else { return Ok(()) };
+        let Some((kv, incarnation)) = world.serving(id) else { return Ok(()) };
         let woken = Arc::new(AtomicBool::new(false));
         let wake = Arc::clone(&woken);
         let stream =
             kv.store().open_watch_stream(Arc::new(move || wake.store(true, Ordering::Relaxed)));
         self.session = Some(Session {
             node: id,
-            life,
+            incarnation,
             restores: kv.restores,
             stream,
             woken,
@@ -245,7 +244,7 @@ impl Client {
                     world.note(note);
                     return Ok(());
                 }
-                // The client lists the keys, and goes on from there.
+                // The client lists the keys and resumes from that revision.
                 Err(StoreError::Compacted) if is_compacted => {
                     let now = kv.revision() + 1;
                     *next = if self.draws.percent(50) { compact } else { now };
@@ -261,10 +260,13 @@ impl Client {
         Err(format!("{id} refuses a watcher from {next} on, and is compacted to {compact}"))
     }
 
-    /// Takes one thing that the server has for this client. False if there is nothing.
+    /// Receives one notification. Returns false if there is none.
     fn read(&mut self, world: &mut World) -> Checked<bool> {
         let Some(session) = &self.session else { return Ok(false) };
-        if world.serving(session.node).is_none_or(|(_, life)| life != session.life) {
+        if world
+            .serving(session.node)
+            .is_none_or(|(_, incarnation)| incarnation != session.incarnation)
+        {
             return Ok(false);
         }
         let is_history_first = self.draws.percent(50);
@@ -289,14 +291,14 @@ impl Client {
             }
             Some(Told::Behind(watcher)) => session.behind.push_back(watcher),
             None => {
-                self.hear_progress(world)?;
+                self.on_progress(world)?;
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Reads what a watcher has missed, or tells it what was read.
+    /// Reads or delivers a watcher's missed events.
     fn read_history(&mut self, world: &mut World) -> Checked<bool> {
         let bytes_max = self.draws.log_uniform(1..=20_000);
         let Some(session) = &mut self.session else { return Ok(false) };
@@ -331,7 +333,7 @@ impl Client {
         Ok(true)
     }
 
-    /// A watcher is told of events.
+    /// Checks delivered events.
     fn hear(
         &mut self,
         world: &mut World,
@@ -342,21 +344,21 @@ impl Client {
         let Some((kv, _)) = world.serving(session.node) else { return Ok(()) };
         let Some(&at) = session.ids.get(&watcher) else { return Ok(()) };
         let Watcher { keys, next } = &mut self.watchers[at];
-        let upto = world.truth.assert_told(keys, (*next, kv.compact_revision()), events)?;
+        let upto = world.model.assert_delivered(keys, (*next, kv.compact_revision()), events)?;
         *next = upto + 1;
         world.watchers.counts.events += u64::try_from(events.len()).unwrap_or_default();
         world.note(Note::Told { node: session.node, client: self.number, upto });
         Ok(())
     }
 
-    /// The server may say up to where this client has everything.
-    fn hear_progress(&mut self, world: &World) -> Checked {
+    /// Checks a progress notification.
+    fn on_progress(&mut self, world: &World) -> Checked {
         let takes_note = self.draws.percent(50);
         let Some(session) = &self.session else { return Ok(()) };
         let Some(upto) = session.stream.synced() else { return Ok(()) };
         for &at in session.ids.values() {
             let Watcher { keys, next } = &mut self.watchers[at];
-            world.truth.assert_nothing_between(keys, (*next, upto))?;
+            world.model.assert_nothing_between(keys, (*next, upto))?;
             if takes_note {
                 *next = (upto + 1).max(*next);
             }
@@ -364,7 +366,7 @@ impl Client {
         Ok(())
     }
 
-    /// Hears all that there is, where it is or at another server.
+    /// Receives all remaining events, on another node if necessary.
     fn finish(&mut self, world: &mut World) -> Checked {
         let has_all = |world: &World, id: NodeId| {
             world.serving(id).is_some()
@@ -377,7 +379,7 @@ impl Client {
         }
         while self.read(world)? {}
         let all = |watcher: &Watcher| {
-            world.truth.assert_nothing_between(&watcher.keys, (watcher.next, i64::MAX))
+            world.model.assert_nothing_between(&watcher.keys, (watcher.next, i64::MAX))
         };
         self.watchers.iter().try_for_each(all)
     }

@@ -1,4 +1,4 @@
-//! What clients and operators ask of a world.
+//! Client and operator requests.
 
 use kontiki::{Event, SessionCommand};
 use kontiki_raft::{Bytes, NodeId, ReadMode};
@@ -10,7 +10,7 @@ use crate::{
     workload::command::{Action, Command, Stamp, number},
     world::{
         machine::MachineKind,
-        node::{Asked, Happening},
+        node::{Asked, NodeEvent},
     },
 };
 
@@ -38,11 +38,11 @@ impl World {
         self.call(id, action, None)
     }
 
-    /// A client asks a node for an operation, once more perhaps. Returns the number of the request.
+    /// Sends or retries an operation. Returns the request number.
     ///
-    /// A client that tries again needs a session. If it has none yet it is that which it asks for:
-    /// the outcome is [`Opened`](crate::check::requests::Outcome::Opened) then, and it has to call once
-    /// more. The store of the server has no sessions: there a transaction guards the operation.
+    /// Retries need a session. If the client has none, this opens one, the outcome is
+    /// [`Opened`](crate::Outcome::Opened), and the client must call again. A store has no sessions,
+    /// so a transaction guards the operation instead.
     ///
     /// # Errors
     ///
@@ -64,7 +64,7 @@ impl World {
             let open = SessionCommand::Open.encode();
             return self.propose(id, Ask::Open { client }, open, true);
         };
-        // A client does one thing at a time: it has the answers to all before, or has given up.
+        // A client has one request in flight. Earlier ones are complete or abandoned.
         let lowest_unanswered = sequence;
         let command = SessionCommand::Command { session, sequence, lowest_unanswered, command };
         self.propose(id, write, command.encode(), true)
@@ -89,7 +89,7 @@ impl World {
         self.read_with(id, key, ReadMode::ReadIndex)
     }
 
-    /// As [`read`](Self::read), by the means that are named.
+    /// Like [`read`](Self::read), with the given read mode.
     ///
     /// # Errors
     ///
@@ -108,20 +108,21 @@ impl World {
             self.requests.on_down(id, self.now());
             return Ok(number);
         };
-        let happening = Happening::Asked { life: process.life, number, asked };
-        self.happen(id, happening).map_err(|broken| self.failure(broken))?;
+        let node_event = NodeEvent::Asked { incarnation: process.incarnation, number, asked };
+        self.dispatch(id, node_event).map_err(|broken| self.failure(broken))?;
         Ok(number)
     }
 
-    /// Tells a node to hand its leadership over.
+    /// Asks a node to transfer its leadership.
     ///
     /// # Errors
     ///
     /// When an invariant breaks.
     pub fn transfer_leadership(&mut self, id: NodeId, to: Option<NodeId>) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
-        let life = process.life;
+        let incarnation = process.incarnation;
         let event = Event::TransferLeadership { to };
-        self.happen(id, Happening::Event { life, event }).map_err(|broken| self.failure(broken))
+        self.dispatch(id, NodeEvent::Event { incarnation, event })
+            .map_err(|broken| self.failure(broken))
     }
 }

@@ -1,4 +1,4 @@
-//! A disk that loses, tears, fills up, fails and rots, all of it from a seed.
+//! A simulated disk with seeded lost writes, torn writes, full disks, I/O errors and bit rot.
 //!
 //! What is modelled, and what is not: `docs/log-format.md`, "What a disk may do". In short:
 //!
@@ -12,7 +12,7 @@
 //! - After a crash what the dead machine held open is dead, too.
 //! - File systems and drives differ: see [`Habits`].
 //!
-//! Chance is a hash of the seed and of a stable key, so one fault more changes nothing else.
+//! Each decision is a hash of the seed and a stable key, so adding a fault changes no other.
 
 mod state;
 
@@ -27,7 +27,7 @@ use kontiki_disk::{Disk, DiskFile, DiskLock};
 
 use state::{InodeId, Name, State};
 
-/// The size of what a disk writes at once.
+/// The sector size.
 pub const SECTOR_BYTES: usize = 512;
 
 /// How an operation goes wrong.
@@ -40,18 +40,17 @@ pub enum Fault {
     NoSpace,
 }
 
-/// What some file systems and drives do, and others do not.
+/// Behaviors that only some file systems and drives have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "whoever sets up a disk names what it does")]
 pub struct Habits {
-    /// What is overwritten takes new space first, as where files share blocks (btrfs, XFS after
-    /// a `cp`): a full disk refuses that, too.
+    /// Overwrites allocate new space and fail on a full disk, as on btrfs or with XFS reflinks.
     pub copies_on_write: bool,
-    /// Space is looked for when a file is synced, not when it is written: so say network file
-    /// systems and quotas that a disk is full.
+    /// Space is allocated at sync time, so `ENOSPC` is reported there, as with network file systems
+    /// and quotas.
     pub allocates_late: bool,
-    /// A sector that a power cut has torn answers `EIO` until it is written as a whole. One that
-    /// may have held something synced does so only after [`SimDisk::lose_torn`].
+    /// A torn sector returns `EIO` until it is fully rewritten. Sectors that may hold synced data
+    /// do so only after [`SimDisk::lose_torn`].
     pub hides_torn_sectors: bool,
     /// A directory outlives a crash only if the one above it was synced since it was made, as
     /// [`Disk::create_dir_all`] does.
@@ -71,26 +70,26 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk without a bound.
+    /// An empty disk with unlimited capacity.
     #[must_use]
     pub fn new() -> Self {
         Self::with_seed(0)
     }
 
-    /// An empty disk whose failed operations do what this seed says.
+    /// An empty disk. The seed determines the effects of failed operations.
     #[must_use]
     pub fn with_seed(seed: u64) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed))) }
     }
 
-    /// Another disk with the same content, synced and not, and the same faults to come.
+    /// An independent copy, including unsynced data and scheduled faults.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self { state: Arc::new(Mutex::new(self.state().clone())) }
     }
 
-    /// The power fails. What survives of what was not synced, `seed` decides. Locks are free,
-    /// open files are dead, faults to come are forgotten.
+    /// Simulates a power loss. `seed` decides which unsynced data survives. Releases locks,
+    /// invalidates open files and cancels scheduled faults.
     pub fn crash(&self, seed: u64) {
         self.state().crash(seed);
     }
@@ -102,18 +101,17 @@ impl SimDisk {
         self.state().lose_torn()
     }
 
-    /// The process dies, the machine does not: nothing is lost. Locks are free, open files are
-    /// dead.
+    /// Simulates a process exit, which loses no data. Releases locks and invalidates open files.
     pub fn kill(&self) {
         self.state().end_of_process();
     }
 
-    /// Another program makes a directory and those above it, and does not sync their names.
+    /// Creates a directory and its parents without syncing them, as another program might.
     pub fn make_dirs(&self, dir: &Path) {
         self.state().create_dirs(dir);
     }
 
-    /// How many operations were carried out that change something, syncs included.
+    /// The number of mutating operations so far, including syncs.
     #[must_use]
     pub fn ops(&self) -> u64 {
         self.state().ops
@@ -130,24 +128,23 @@ impl SimDisk {
         self.state().halt_after = op;
     }
 
-    /// Whether an operation has failed since the process began, for another reason than want of
-    /// space.
+    /// Whether an operation of this process has failed for a reason other than a full disk.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.state().has_failed
     }
 
-    /// What this disk does that others do not.
+    /// Sets the optional behaviors.
     pub fn set_habits(&self, habits: Habits) {
         self.state().habits = habits;
     }
 
-    /// How many bytes the files may have together.
+    /// Sets the capacity in bytes.
     pub fn set_capacity(&self, bytes: u64) {
         self.state().capacity = bytes;
     }
 
-    /// How many bytes the files have together.
+    /// The total size of all files.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.state().used()
@@ -170,7 +167,7 @@ impl SimDisk {
         state.inode_at(path).volatile.clone()
     }
 
-    /// One bit of a file rots, on the disk and in every cache.
+    /// Flips one bit of a file, on the disk and in every cache.
     ///
     /// # Panics
     ///

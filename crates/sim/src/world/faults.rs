@@ -1,4 +1,4 @@
-//! What can be done to a world on purpose.
+//! Fault injection.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +11,7 @@ use kontiki_raft::NodeId;
 use super::{World, nanos, place};
 use crate::{
     report::trace::{Failure, Fault, Note},
-    world::{network::NetworkSettings, node::Happening, rng::Stream},
+    world::{network::NetworkSettings, node::NodeEvent, rng::Stream},
 };
 
 /// A peer that notices that a process has ended notices within this time.
@@ -38,14 +38,14 @@ impl World {
         }
     }
 
-    /// Lets large packets vanish in one direction of a link, as a wrong MTU does.
+    /// Drops large packets in one direction of a link, as a wrong MTU does.
     pub fn narrow(&mut self, from: NodeId, to: NodeId) {
         if from != to && self.network.set_narrow(from, to, true) {
             self.note(Note::Fault(Fault::Narrow { from, to }));
         }
     }
 
-    /// Lets one direction of a link carry no more than so many bytes in a second.
+    /// Limits one direction of a link to `rate` bytes per second.
     pub fn slow(&mut self, from: NodeId, to: NodeId, rate: u64) {
         if from != to && self.network.set_rate(from, to, rate) {
             self.note(Note::Fault(Fault::Slow { from, to }));
@@ -61,19 +61,19 @@ impl World {
         }
     }
 
-    /// Changes the weather on all links.
+    /// Changes the settings of all links.
     pub fn set_network(&mut self, settings: NetworkSettings) {
         self.network.settings = settings;
     }
 
-    /// The weather on all links.
+    /// The settings of all links.
     #[must_use]
     pub fn network(&self) -> &NetworkSettings {
         &self.network.settings
     }
 
-    /// The power fails: memory is gone, and of what was not synced the disk keeps what chance
-    /// decides. Nothing happens if the node is down.
+    /// Simulates a power loss. A random part of the unsynced data survives. Does nothing if the
+    /// node is down.
     pub fn crash(&mut self, id: NodeId) {
         if !self.is_up(id) {
             return;
@@ -86,7 +86,7 @@ impl World {
         node.disk.crash(self.dice.roll(Stream::Crash, id.get(), node.other_count));
     }
 
-    /// The process is killed; what it had written the operating system still has.
+    /// Kills the process. Its writes remain in the page cache.
     pub fn stop(&mut self, id: NodeId) {
         if self.is_up(id) {
             self.note(Note::Fault(Fault::Stop(id)));
@@ -107,7 +107,7 @@ impl World {
         node.suspended_at = None;
         node.other_count += 1;
         let count = node.other_count;
-        self.ledger.on_down(id);
+        self.invariants.on_down(id);
         self.requests.on_down(id, now);
         self.break_connections(id, count);
     }
@@ -116,7 +116,7 @@ impl World {
     fn break_connections(&mut self, id: NodeId, count: u64) {
         for peer in self.node_ids() {
             let Some(process) = &self.nodes[place(peer)].process else { continue };
-            let life = process.life;
+            let incarnation = process.incarnation;
             let who = id.get() * 64 + peer.get();
             if self.dice.chance(750_000, Stream::Unreachable, who, 2 * count) {
                 let delay = self.dice.within(
@@ -126,12 +126,12 @@ impl World {
                     2 * count + 1,
                 );
                 let event = Event::PeerUnreachable { id };
-                self.schedule(self.now + delay, peer, Happening::Event { life, event });
+                self.schedule(self.now + delay, peer, NodeEvent::Event { incarnation, event });
             }
         }
     }
 
-    /// The process stands still: it loses nothing and does nothing.
+    /// Pauses the process.
     pub fn pause(&mut self, id: NodeId) {
         let node = &mut self.nodes[place(id)];
         if node.process.is_some() && node.held.is_none() {
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// As [`pause`](Self::pause), and when the process goes on its clock has not moved.
+    /// Like [`pause`](Self::pause), but the process's clock stops too.
     pub fn suspend(&mut self, id: NodeId) {
         self.pause(id);
         let now = self.now;
@@ -158,8 +158,7 @@ impl World {
         }
     }
 
-    /// Starts the process of a node that is down. A message that is on its way to it may still
-    /// arrive.
+    /// Starts a node that is down. Messages in flight may still reach it.
     ///
     /// # Errors
     ///
@@ -184,7 +183,7 @@ impl World {
         Ok(())
     }
 
-    /// A paused process goes on: all that has come in the meantime it finds at once.
+    /// Resumes a paused process, which receives all queued events at once.
     ///
     /// # Errors
     ///
@@ -193,11 +192,11 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[place(id)];
         let Some(held) = node.held.take() else { return Ok(()) };
-        // What was asked in the meantime is heard of now, and has all its time for an answer.
+        // Queued requests get their full timeout from now.
         node.resumed = node.resumed.max(now + self.setup.request_timeout);
         if let (Some(since), Some(process)) = (node.suspended_at.take(), &mut node.process) {
             process.clock.started += self.now - since;
-            // By its clock it has as long for an answer as if nothing had been.
+            // The suspension does not count against its deadlines.
             node.resumed += Duration::from_nanos(self.now - since);
         }
         node.other_count += 1;
@@ -205,23 +204,22 @@ impl World {
         let looks_first = self.dice.chance(500_000, Stream::Timer, id.get(), node.other_count);
         self.note(Note::Fault(Fault::Resume(id)));
         let looked = if looks_first { self.finish(id) } else { Ok(()) };
-        looked.and_then(|()| self.happen_at_once(id, held)).map_err(|broken| self.failure(broken))
+        looked.and_then(|()| self.dispatch_all(id, held)).map_err(|broken| self.failure(broken))
     }
 
-    /// The disk of a node does not answer for so long.
+    /// Stalls a node's disk for `time`.
     pub fn stall(&mut self, id: NodeId, time: Duration) {
         let until = self.now + nanos(time);
         let node = &mut self.nodes[place(id)];
         node.stalled_until = node.stalled_until.max(until);
     }
 
-    /// The disk of a node answers again.
+    /// Ends a disk stall.
     pub fn end_stall(&mut self, id: NodeId) {
         self.nodes[place(id)].stalled_until = 0;
     }
 
-    /// A bit of what a node has on its disk is flipped. The node is down. False if there is
-    /// nothing on it.
+    /// Flips a bit on the disk of a stopped node. Returns false if the disk is empty.
     pub(crate) fn rot(&mut self, id: NodeId, luck: u64) -> bool {
         let disk = &self.nodes[place(id)].disk;
         let has_content = |path: &PathBuf| {
@@ -243,8 +241,8 @@ impl World {
         true
     }
 
-    /// A bit of the log is flipped, and the last one that was written: of the newest term and vote
-    /// nothing may be left. The node is down. False if there is no log.
+    /// Flips a random bit and the last written bit of a stopped node's log, which may lose its
+    /// latest term and vote. Returns false if there is no log.
     pub(crate) fn rot_at_end(&mut self, id: NodeId, luck: u64) -> bool {
         let disk = &self.nodes[place(id)].disk;
         let used = |path: &PathBuf| {
@@ -261,8 +259,8 @@ impl World {
         true
     }
 
-    /// The power cut that a node went down with has cost it what it had synced, or nobody can tell.
-    /// False if it has not.
+    /// Makes the sectors torn by the last power loss unreadable. Returns whether synced data may be
+    /// lost.
     pub(crate) fn lose_torn(&mut self, id: NodeId) -> bool {
         let lost = self.nodes[place(id)].disk.lose_torn();
         lost.iter().for_each(|path| self.note_damage(id, path));
@@ -271,10 +269,10 @@ impl World {
 
     fn note_damage(&mut self, id: NodeId, path: &Path) {
         if path.parent().is_some_and(|dir| dir.ends_with("store")) {
-            self.nodes[place(id)].kv_is_rotten = true;
+            self.nodes[place(id)].kv_is_corrupt = true;
             self.nodes[place(id)].store_rollbacks += 1;
         } else {
-            self.ledger.on_damage(id);
+            self.invariants.on_damage(id);
         }
         self.note(Note::Fault(Fault::Rot(id)));
     }

@@ -1,7 +1,7 @@
-//! What carries out the actions of a node: the counterpart of production's threads and sockets.
+//! Executes a node's actions, in place of production's threads and sockets.
 //!
-//! What is to be done the [`kontiki::host::Node`] decides, as in production; here it takes the
-//! time that the seed says, and is judged.
+//! [`kontiki::host::Node`] chooses the actions, as in production. This module delays and checks
+//! them.
 
 pub(crate) mod apply;
 mod compare;
@@ -29,7 +29,7 @@ use crate::{
         Checked, World, encode,
         machine::SimMachine,
         network::{Arrivals, nanos},
-        node::{Asked, Happening, NO_MESSAGE, Node, Process},
+        node::{Asked, NO_MESSAGE, Node, NodeEvent, Process},
         place,
         rng::Stream,
     },
@@ -48,28 +48,27 @@ impl World {
         self.nodes[place(id)].process.as_mut().ok_or_else(|| format!("{id} is down"))
     }
 
-    pub(crate) fn life(&self, id: NodeId) -> u64 {
-        self.node(id).process.as_ref().map_or(0, |process| process.life)
+    pub(crate) fn incarnation(&self, id: NodeId) -> u64 {
+        self.node(id).process.as_ref().map_or(0, |process| process.incarnation)
     }
 
-    /// A count that is never used twice for this node: a key of decisions.
+    /// Returns a fresh RNG key for this node.
     pub(crate) fn count(&mut self, id: NodeId) -> u64 {
         let node = self.node_mut(id);
         node.other_count += 1;
         node.other_count
     }
 
-    /// Something happens to a node: at once, later if it is paused, never if it is meant for a
-    /// process that is gone.
-    pub(crate) fn happen(&mut self, id: NodeId, what: Happening) -> Checked {
-        let life = self.life(id);
-        if life == 0 {
-            if let Happening::Arrives { from, number, .. } = what {
+    /// Delivers an event. It is queued if the node is paused, and dropped if its process has ended.
+    pub(crate) fn dispatch(&mut self, id: NodeId, what: NodeEvent) -> Checked {
+        let incarnation = self.incarnation(id);
+        if incarnation == 0 {
+            if let NodeEvent::Arrives { from, number, .. } = what {
                 self.note_undelivered(from, id, number, Undelivered::Down);
             }
             return Ok(());
         }
-        if what.life().is_some_and(|meant| meant != life) {
+        if what.incarnation().is_some_and(|meant| meant != incarnation) {
             return Ok(());
         }
         if let Some(held) = &mut self.node_mut(id).held {
@@ -81,20 +80,20 @@ impl World {
         self.check_overdue()
     }
 
-    /// All that has come while the node was paused is taken in, and only then acted upon.
-    pub(crate) fn happen_at_once(&mut self, id: NodeId, held: Vec<Happening>) -> Checked {
-        let life = self.life(id);
+    /// Delivers all events queued during a pause, and then polls the node once.
+    pub(crate) fn dispatch_all(&mut self, id: NodeId, held: Vec<NodeEvent>) -> Checked {
+        let incarnation = self.incarnation(id);
         for what in held {
-            if what.life().is_none_or(|meant| meant == life) {
+            if what.incarnation().is_none_or(|meant| meant == incarnation) {
                 self.take(id, what)?;
             }
         }
         self.finish(id)
     }
 
-    fn take(&mut self, id: NodeId, what: Happening) -> Checked {
+    fn take(&mut self, id: NodeId, what: NodeEvent) -> Checked {
         match what {
-            Happening::Arrives { from, store, bytes, number } => {
+            NodeEvent::Arrives { from, store, bytes, number } => {
                 if !self.network.delivers(from, id) {
                     self.note_undelivered(from, id, number, Undelivered::Cut);
                     return Ok(());
@@ -114,30 +113,30 @@ impl World {
                 self.note(Note::Delivered(Summary::new(number, from, &envelope)));
                 self.handle_message(id, from, envelope.message)
             }
-            Happening::Event { event, .. } => self.handle(id, event),
-            Happening::Asked { number, asked, .. } => self.on_asked(id, number, asked),
-            Happening::Timer { .. } => {
+            NodeEvent::Event { event, .. } => self.handle(id, event),
+            NodeEvent::Asked { number, asked, .. } => self.on_asked(id, number, asked),
+            NodeEvent::Timer { .. } => {
                 let now = self.now;
                 self.process(id)?.timer.take_if(|timer| *timer <= now);
                 Ok(())
             }
-            Happening::Synced { .. } => self.step_log(id),
-            Happening::Applied { .. } => self.on_applied(id),
-            Happening::StoredRead { read, .. } => self.on_stored_read(id, *read),
-            Happening::FillSpare { .. } => self.on_fill_spare(id),
-            Happening::RetryWrite { .. } => {
+            NodeEvent::Synced { .. } => self.step_log(id),
+            NodeEvent::Applied { .. } => self.on_applied(id),
+            NodeEvent::StoredRead { read, .. } => self.on_stored_read(id, *read),
+            NodeEvent::FillSpare { .. } => self.on_fill_spare(id),
+            NodeEvent::RetryWrite { .. } => {
                 self.process(id)?.is_retrying_write = false;
                 self.maybe_step_log(id)
             }
-            Happening::StoreFlush { .. } => self.on_store_flush(id),
-            Happening::RetryRestore { .. } => self.on_retry_restore(id),
-            Happening::LeaseLook { .. } => self.on_lease_look(id),
-            Happening::SnapshotMade { .. } => self.on_snapshot_made(id),
-            Happening::BulkSilence { connection, heard, .. } => {
+            NodeEvent::StoreFlush { .. } => self.on_store_flush(id),
+            NodeEvent::RetryRestore { .. } => self.on_retry_restore(id),
+            NodeEvent::ExpiryCheck { .. } => self.on_expiry_check(id),
+            NodeEvent::SnapshotMade { .. } => self.on_snapshot_made(id),
+            NodeEvent::BulkSilence { connection, heard, .. } => {
                 self.on_bulk_silence(id, connection, heard)
             }
-            Happening::BulkWritten { connection, .. } => self.on_bulk_written(id, connection),
-            Happening::Bulk { from, bulk } => self.on_bulk(id, from, *bulk),
+            NodeEvent::BulkWritten { connection, .. } => self.on_bulk_written(id, connection),
+            NodeEvent::Bulk { from, bulk } => self.on_bulk(id, from, *bulk),
         }
     }
 
@@ -178,8 +177,8 @@ impl World {
         Ok(())
     }
 
-    /// Whoever hears of a higher term is in it (§5.1). Only a request for a vote may be ignored,
-    /// by those who are loyal to a leader (thesis §4.2.3).
+    /// Checks that a node adopts a higher term (§5.1). Only vote requests may be ignored, under
+    /// leader stickiness (thesis §4.2.3).
     fn handle_message(&mut self, id: NodeId, from: NodeId, message: Message) -> Checked {
         let term = message.term;
         let is_vote = matches!(message.body, Body::RequestVote(_));
@@ -191,14 +190,13 @@ impl World {
         Ok(())
     }
 
-    /// Asks the node what is to be done, checks it, does it, and sets its timer.
+    /// Polls the node, checks and executes its actions, and sets its timer.
     pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
         let now = self.now;
         let mut actions = Vec::new();
         let process = self.process(id)?;
         process.node.poll(process.clock.at(now), &mut actions);
-        // What is written is known before anything is judged, and what breaks a rule is noted
-        // before it does: a picture shows it.
+        // Record writes before running the checks, so that the trace shows the offending one.
         for action in &actions {
             match action {
                 NodeAction::Log(LogJob::Write(LogWrite { batch, .. })) => {
@@ -206,7 +204,7 @@ impl World {
                     let leads = (state.role == Role::Leader).then_some(state.term);
                     let note = Note::wrote(id, batch);
                     self.recorder.borrow_mut().note_with(note, Detail::Write(batch));
-                    self.ledger.on_write(id, batch, leads)?;
+                    self.invariants.on_write(id, batch, leads)?;
                 }
                 NodeAction::SoftState(state) => self.note(Note::became(id, *state)),
                 _ => {}
@@ -214,7 +212,7 @@ impl World {
         }
         self.observe(id)?;
         for action in actions {
-            self.carry_out(id, action)?;
+            self.execute(id, action)?;
         }
         self.assert_answered(id)?;
         self.assert_no_conflict(id)?;
@@ -226,16 +224,16 @@ impl World {
         let Some(process) = process else { return Ok(()) };
         let (now, status) = (self.now, process.node.status());
         let lease = status.lease_until.map(|until| process.clock.when(until));
-        let commits = self.ledger.is_ahead(&status);
+        let commits = self.invariants.is_ahead(&status);
         if commits {
             self.note(Note::Committed { node: id, upto: status.commit_index });
         }
-        self.ledger.observe(&status)?;
+        self.invariants.observe(&status)?;
         self.observe_lease(id, lease.filter(|&until| now < until))?;
         if commits {
-            for entry in self.ledger.take_newly_committed() {
+            for entry in self.invariants.take_newly_committed() {
                 self.commit_times.push(self.now);
-                self.truth.commit(&entry)?;
+                self.model.commit(&entry)?;
                 if let Some(application) = &self.application {
                     application.on_commit(&entry)?;
                 }
@@ -258,11 +256,11 @@ impl World {
         let process = self.process(id)?;
         let Some(deadline) = process.node.next_deadline() else { return Ok(()) };
         let when = process.clock.when(deadline).max(now);
-        // A later timer is left alone: when it fires it looks at the deadline of then.
+        // An existing timer rechecks the deadline when it fires.
         if process.timer.is_none_or(|timer| when < timer) {
             process.timer = Some(when);
-            let life = process.life;
-            self.schedule(when + late, id, Happening::Timer { life });
+            let incarnation = process.incarnation;
+            self.schedule(when + late, id, NodeEvent::Timer { incarnation });
         }
         Ok(())
     }
@@ -277,13 +275,13 @@ impl World {
 
     // ------------------------------------------------------------------------- actions
 
-    fn carry_out(&mut self, id: NodeId, action: NodeAction<SimMachine, u64>) -> Checked {
+    fn execute(&mut self, id: NodeId, action: NodeAction<SimMachine, u64>) -> Checked {
         match action {
             NodeAction::Send(envelope) => self.send(id, &envelope),
             NodeAction::ReadStored(read) => {
                 let delay = self.stored_read_delay(id);
-                let (life, read) = (self.life(id), Box::new(read));
-                self.schedule(self.now + delay, id, Happening::StoredRead { life, read });
+                let (incarnation, read) = (self.incarnation(id), Box::new(read));
+                self.schedule(self.now + delay, id, NodeEvent::StoredRead { incarnation, read });
                 Ok(())
             }
             NodeAction::Log(job) => {
@@ -294,13 +292,13 @@ impl World {
             }
             NodeAction::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
-                    self.judge_apply(id, what, waiters)?;
+                    self.check_apply(id, what, waiters)?;
                 }
                 self.submit_apply(id, job)
             }
             NodeAction::SendSnapshot(transfer) => self.begin_transfer(id, transfer),
             NodeAction::CancelSnapshot { to, session } => self.cancel_transfer(id, to, session),
-            NodeAction::TellHashes(hashes) => self.tell_hashes(id, &hashes),
+            NodeAction::TellHashes(hashes) => self.send_hashes(id, &hashes),
             NodeAction::SettleSnapshots(durable) => {
                 self.process(id)?.snapshots.settle(durable);
                 Ok(())
@@ -323,13 +321,13 @@ impl World {
                 self.note(Note::WriteFailed { node: id });
                 Ok(())
             }
-            NodeAction::Stop(Fault::Diverged { at }) => self.judge_diverged(id, at),
+            NodeAction::Stop(Fault::Diverged { at }) => self.check_diverged(id, at),
             NodeAction::Stop(fault) => self.on_apply_fault(id, &fault),
         }
     }
 
     pub(crate) fn send(&mut self, id: NodeId, envelope: &Envelope) -> Checked {
-        self.ledger.on_send(id, envelope)?;
+        self.invariants.on_send(id, envelope)?;
         let bytes = encode(&envelope.message);
         let store = self.process(id)?.store;
         let node = self.node_mut(id);
@@ -357,7 +355,7 @@ impl World {
             self.schedule(
                 at,
                 envelope.to,
-                Happening::Arrives { from: id, store, bytes: bytes.clone(), number },
+                NodeEvent::Arrives { from: id, store, bytes: bytes.clone(), number },
             );
         }
         Ok(())
@@ -369,7 +367,7 @@ impl World {
         }
     }
 
-    /// A transport without a connection knows that it has not sent a message, and may say so.
+    /// A disconnected transport may report that a message was not sent.
     fn maybe_give_back(&mut self, id: NodeId, envelope: &Envelope) {
         if self.setup.given_back == 0 {
             return;
@@ -377,9 +375,9 @@ impl World {
         let count = self.count(id);
         if self.dice.chance(self.setup.given_back, Stream::Unreachable, id.get(), count) {
             let delay = self.small_delay(id, Stream::Unreachable);
-            let (life, event) = (self.life(id), Event::NotSent(envelope.clone()));
+            let (incarnation, event) = (self.incarnation(id), Event::NotSent(envelope.clone()));
             self.given_back += 1;
-            self.schedule(self.now + delay, id, Happening::Event { life, event });
+            self.schedule(self.now + delay, id, NodeEvent::Event { incarnation, event });
         }
     }
 
@@ -400,12 +398,12 @@ impl World {
                         return self.fail_kv(id, &fatal);
                     }
                 };
-                self.truth.assert_read(applied, key, value.as_deref())?;
+                self.model.assert_read(applied, key, value.as_deref())?;
                 self.requests.on_read(id, now, number, (index, applied), value)?
             }
             Answer::MembershipChanged { at, membership } => {
                 self.requests.on_changed(id, now, number, (at, &membership))?;
-                self.ledger.assert_committed_membership(id, at, &membership)?;
+                self.invariants.assert_committed_membership(id, at, &membership)?;
                 How::Applied(at)
             }
             Answer::Rejected(why) => {

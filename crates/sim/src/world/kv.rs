@@ -1,8 +1,7 @@
-//! The state machine of the server: the real store, on the disk of a simulated node.
+//! The real store on the disk of a simulated node.
 //!
-//! What commands do is what [`Machine`] does with them, said in requests of etcd: an operation that
-//! is tried again is guarded by a transaction, and what is appended is put. The machine runs beside
-//! the store and says what each answer must be; the world reads everything back and compares it.
+//! Commands are translated into etcd requests: a transaction guards each retried operation, and
+//! appends become puts. A [`Machine`] runs alongside the store and predicts every response.
 
 use std::{collections::BTreeMap, io, ops::ControlFlow, path::Path, sync::Arc, time::Duration};
 
@@ -23,22 +22,22 @@ use crate::{
     },
 };
 
-/// A store, and what is known of it from outside.
+/// A store and the simulator's bookkeeping for it.
 #[derive(Debug)]
 pub(crate) struct Kv {
     store: Arc<Store>,
-    /// A write of its own waits for its time.
+    /// A flush is scheduled.
     pub(crate) is_scheduled: bool,
     /// It has failed for good; the process is about to exit.
     pub(crate) has_failed: bool,
-    /// How often a snapshot took the place of all that it held.
+    /// The number of installed snapshots.
     pub(crate) restores: u64,
-    /// When leases end, by the clock of the server.
+    /// Lease deadlines on the node's clock.
     pub(crate) expiry: LeaseExpiry,
     changed: Changed,
 }
 
-/// The leases that may have changed since `expiry` has heard of it.
+/// The leases that may have changed since `expiry` was updated.
 #[derive(Debug)]
 enum Changed {
     All,
@@ -78,7 +77,7 @@ impl Kv {
         })
     }
 
-    /// The store itself, for those who watch it.
+    /// The underlying store.
     pub(crate) const fn store(&self) -> &Arc<Store> {
         &self.store
     }
@@ -89,7 +88,7 @@ impl Kv {
         EntryId::new(index, term)
     }
 
-    /// Up to here it is known after a crash.
+    /// The applied index that survives a crash.
     pub(crate) fn durable_applied(&self) -> Index {
         Index(self.store.durable_applied())
     }
@@ -102,8 +101,8 @@ impl Kv {
         self.store.compact_revision()
     }
 
-    /// Applies commands as a batch, or as several where one depends on the one before. What became
-    /// of each command that can tell.
+    /// Applies commands, splitting the batch where one depends on an earlier one. Returns the
+    /// effects that the responses reveal.
     pub(crate) fn apply(
         &mut self,
         commands: &[kontiki::Command<'_>],
@@ -161,7 +160,7 @@ impl Kv {
         Ok(())
     }
 
-    /// The clock that ends leases hears of those that have changed.
+    /// Updates the deadlines of changed leases.
     pub(crate) fn follow_leases(&mut self, now: Duration) {
         match std::mem::replace(&mut self.changed, Changed::These(Vec::new())) {
             Changed::All => self.expiry.follow_all(now, &self.store),
@@ -169,7 +168,7 @@ impl Kv {
         }
     }
 
-    /// The request that does what a command says. `None` for one that changes nothing.
+    /// Translates a command into a request. Returns `None` for a no-op.
     fn request(&self, command: &Command, at: Index) -> Result<Option<Request>, Fatal> {
         let put = match &command.action {
             Action::Note { .. } => None,
@@ -224,7 +223,7 @@ impl Kv {
         Ok(response.kvs.into_iter().map(event).collect())
     }
 
-    /// All keys at a revision that is kept; at 0 as they are.
+    /// All keys at an uncompacted revision, or at the current one for 0.
     pub(crate) fn all_at(&self, revision: i64) -> Result<Vec<KvEvent>, Fatal> {
         let all = Bytes::from_static(b"\0");
         let range = RangeRequest { key: all.clone(), range_end: all, revision, ..<_>::default() };
@@ -250,7 +249,7 @@ impl Kv {
         }
     }
 
-    /// The machine that holds what the store holds.
+    /// Builds a [`Machine`] from the store's contents.
     pub(crate) fn machine(&self) -> Result<Machine, Fatal> {
         let mut machine = Machine::at(self.applied().index);
         for event in self.all_at(0)? {
@@ -292,24 +291,24 @@ impl Kv {
         self.store.restore((at.index.get(), at.term.get()), from)
     }
 
-    /// One number for what it is, and one for what it has done.
+    /// The hashes of the state and of its changes.
     pub(crate) fn quick_hash(&self) -> QuickHash {
         self.store.quick_hash()
     }
 
-    /// Writes out what is applied. Whether the disk is full.
+    /// Flushes the store. Returns whether the disk is full.
     pub(crate) fn flush(&self) -> Result<bool, Fatal> {
         self.store.flush()?;
         Ok(self.store.is_full())
     }
 
-    /// A little of what is due beside that. Whether there is more.
+    /// Runs one compaction step. Returns whether more remain.
     pub(crate) fn upkeep(&self) -> Result<bool, Fatal> {
         self.store.compact_step()
     }
 }
 
-/// Removes a damaged store, first what makes it one.
+/// Removes a corrupt store, starting with its state file.
 pub(crate) fn remove(disk: &SimDisk, dir: &Path) -> io::Result<()> {
     let state = dir.join("STATE");
     if disk.files().contains(&state) {
@@ -339,7 +338,7 @@ fn key_of(kind: u8, number: u64) -> Bytes {
     key.into()
 }
 
-/// What is kept of a client: its newest operation, and where that took effect. Greater is later.
+/// Encodes a client's latest operation and its index, in an order-preserving form.
 pub(crate) fn guard_value(sequence: u64, at: Index) -> Bytes {
     let mut value = sequence.to_be_bytes().to_vec();
     value.extend_from_slice(&at.get().to_be_bytes());
@@ -358,7 +357,7 @@ fn put(key: Bytes, value: Bytes) -> PutRequest {
     PutRequest { key, value, ..PutRequest::default() }
 }
 
-/// Does it if the client has not done it yet, else finds out what it has done.
+/// A transaction that executes an operation once, and otherwise reads the client's guard.
 fn once(stamp: Stamp, at: Index, put: Option<PutRequest>) -> TxnRequest {
     let key = guard_key(stamp.session);
     let before = guard_value(stamp.sequence.saturating_sub(1), Index(u64::MAX));
@@ -389,7 +388,7 @@ fn if_absent(put: PutRequest) -> TxnRequest {
     TxnRequest { compare: vec![is_absent], success: vec![RequestOp::Put(put)], failure: Vec::new() }
 }
 
-/// What became of a command, if the answer tells.
+/// A command's effect, if its response reveals it.
 fn effect_of(command: &StoreCommand, answer: &Result<Outcome, StoreError>) -> Option<Effect> {
     match (command, answer) {
         (
@@ -412,7 +411,7 @@ fn effect_of(command: &StoreCommand, answer: &Result<Outcome, StoreError>) -> Op
     }
 }
 
-/// What a client has done instead of this transaction.
+/// The effect of a transaction whose guard found an earlier execution.
 fn repeated(txn: &TxnRequest, mut newest: &[u8]) -> Effect {
     let (sequence, at) = (take_big(&mut newest), Index(take_big(&mut newest)));
     let asked = match txn.failure.first() {

@@ -1,8 +1,8 @@
 //! The state machine of simulated nodes: a small key-value store.
 //!
-//! [`Machine`] is what it holds, with a digest of all of that, so that after each entry all nodes
-//! can be compared (State Machine Safety, §5.4.3). The digest of a restored machine is made from
-//! what the snapshot holds, not taken from it. [`SimMachine`] is what the host of a node drives.
+//! [`Machine`] holds the data and a digest, so that nodes can be compared after each entry (State
+//! Machine Safety, §5.4.3). After a restore, the digest is recomputed from the data. [`SimMachine`]
+//! is the state machine that the host drives.
 
 mod leases;
 
@@ -47,18 +47,18 @@ pub(crate) struct Machine {
     /// The lease of each key that has one.
     leased: BTreeMap<u64, i64>,
     ended: Vec<Vec<u64>>,
-    /// Of all that it holds, whatever the order in which that was filled.
+    /// An order-independent digest of the contents.
     digest: u64,
 }
 
-/// What became of a command.
+/// The effect of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// It was carried out.
     Done,
-    /// The operation was carried out by an earlier try, at this index.
+    /// An earlier attempt executed the operation, at this index.
     Repeated(Index),
-    /// The client has gone on to later operations: nobody waits for this one.
+    /// The client has abandoned this operation.
     Stale,
     /// A lease does not exist that should, or exists that should not. Nothing else has changed.
     Refused,
@@ -80,7 +80,7 @@ impl Machine {
         self.set_guard(client, newest);
     }
 
-    /// Applies the command of the entry `at`. What became of it, if it is one.
+    /// Applies the entry `at`. Returns its effect if it is a valid command.
     pub(crate) fn apply(&mut self, at: Index, data: &[u8]) -> Option<Effect> {
         self.applied = at;
         self.ended.clear();
@@ -150,7 +150,7 @@ impl Machine {
         self.store.get(&key).cloned()
     }
 
-    /// One number for the whole content.
+    /// A digest of the contents and the applied index.
     pub(crate) fn digest(&self) -> u64 {
         self.digest ^ splitmix(self.applied.get())
     }
@@ -170,7 +170,7 @@ impl Machine {
         bytes
     }
 
-    /// The machine that was encoded. `None` if these are not its bytes.
+    /// Decodes a machine. Returns `None` for invalid input.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let bytes = &mut bytes;
         let mut machine = Self::at(Index(take_word(bytes)?));
@@ -196,7 +196,7 @@ fn guard_digest(client: u64, (sequence, at): (u64, Index)) -> u64 {
     splitmix(splitmix(splitmix(!client) ^ sequence) ^ at.get())
 }
 
-/// One number for these bytes.
+/// A 64-bit digest of `bytes`.
 pub(crate) fn bytes_digest(bytes: &[u8]) -> u64 {
     let mut digest = count(bytes.len());
     for chunk in bytes.chunks(8) {
@@ -210,7 +210,7 @@ pub(crate) fn bytes_digest(bytes: &[u8]) -> u64 {
 /// The state machine that the host of a node drives.
 #[derive(Debug)]
 pub(crate) struct SimMachine {
-    /// What the state is, be it kept in a store or not.
+    /// The expected state, also if a store is used.
     pub(crate) content: Machine,
     /// The store, if the state is kept in one.
     pub(crate) kv: Option<Kv>,
@@ -218,19 +218,19 @@ pub(crate) struct SimMachine {
     pub(crate) application: Option<Box<dyn ApplicationMachine>>,
     /// Saved up to here, if it is saved.
     pub(crate) saved: Option<Index>,
-    /// What it was given since the world last looked.
+    /// Applied commands that are not checked yet.
     pub(crate) steps: Vec<Step>,
     pub(crate) features: Features,
     pub(crate) flip: Flip,
 }
 
-/// Whether a state machine applies a command as another one, as a bug or a flipped bit has it.
+/// An injected divergence: the state machine misapplies one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flip {
     No,
     /// The next one.
     Next,
-    /// It has done so: its state is not that of the others any more.
+    /// The state has diverged.
     Done,
 }
 
@@ -255,7 +255,7 @@ impl SimMachine {
         Self { content, kv, application: None, saved, steps: Vec::new(), features, flip: Flip::No }
     }
 
-    /// Whether `content` is what the log makes. Beside a store it always is.
+    /// Whether `content` matches the log. With a store, only the store diverges.
     pub(crate) fn is_true(&self) -> bool {
         self.flip != Flip::Done || self.kv.is_some()
     }
@@ -281,7 +281,7 @@ impl SimMachine {
 }
 
 impl StateMachine for SimMachine {
-    /// Where the command took effect: there, or where an earlier try of the same operation stands.
+    /// The index at which the command took effect, which is earlier for a retry.
     type Response = u64;
     type Snapshot = SimSnapshot;
 
@@ -392,7 +392,7 @@ impl StateMachine for SimMachine {
     }
 }
 
-/// As the server says it: a full disk by its kind.
+/// Preserves the error kind of a full disk, as the server does.
 fn restore_failed(error: RestoreError) -> io::Error {
     let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
     let kind = match &fatal {

@@ -1,4 +1,4 @@
-//! Servers that come and go, as an operator sees it.
+//! Membership changes and disk loss, from the operator's side.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,8 +26,8 @@ impl World {
         self.ask(id, Ask::Change { awaited: None }, Asked::Change(change))
     }
 
-    /// As [`change_membership`](Self::change_membership), for a server that is to take the place of
-    /// `old`. The answer comes when it has.
+    /// Like [`change_membership`](Self::change_membership), for a member that replaces `old`. The
+    /// request completes when it has.
     ///
     /// # Errors
     ///
@@ -47,14 +47,13 @@ impl World {
     /// The newest membership that is committed, and where.
     #[must_use]
     pub fn committed_membership(&self) -> (EntryId, &Membership) {
-        let (at, membership) = self.ledger.committed_membership();
+        let (at, membership) = self.invariants.committed_membership();
         (*at, membership)
     }
 
-    /// Sets up the machines of members that have none, as servers that join: they take the
-    /// committed membership for the one they begin with.
+    /// Creates nodes for new members. They start with the committed membership.
     pub(crate) fn set_up_members(&mut self) -> Vec<NodeId> {
-        let (_, membership) = self.ledger.committed_membership();
+        let (_, membership) = self.invariants.committed_membership();
         let membership = Membership::clone(membership);
         let mut joined = Vec::new();
         for member in &membership.members {
@@ -70,7 +69,7 @@ impl World {
         joined
     }
 
-    /// A disk is gone for ever, with all that was on it.
+    /// Destroys a node's disk permanently.
     pub(crate) fn destroy(&mut self, id: NodeId) {
         self.crash(id);
         self.nodes[place(id)].is_dead = true;
@@ -82,7 +81,7 @@ impl World {
         self.nodes.get(place(id)).is_some_and(|node| node.genesis.is_some() && !node.is_dead)
     }
 
-    /// Whether its disk is gone for ever.
+    /// Whether its disk was destroyed.
     #[must_use]
     pub fn is_dead(&self, id: NodeId) -> bool {
         self.nodes.get(place(id)).is_some_and(|node| node.is_dead)
@@ -92,9 +91,9 @@ impl World {
     /// have.
     #[must_use]
     pub fn is_damaged(&self, id: NodeId) -> bool {
-        let has_lost = |node: &Node| node.kv_is_rotten || node.kv_is_lost;
-        self.ledger.is_damaged(id)
-            || self.ledger.lacks_entries(id)
+        let has_lost = |node: &Node| node.kv_is_corrupt || node.kv_is_lost;
+        self.invariants.is_damaged(id)
+            || self.invariants.lacks_entries(id)
             || self.nodes.get(place(id)).is_some_and(has_lost)
     }
 
@@ -106,19 +105,18 @@ impl World {
             || process.has_failed_store()
     }
 
-    /// Whether the others can do without what this node holds: of every membership that may
-    /// count, a quorum has whole disks without it.
+    /// Whether every possible membership has an intact quorum without this node.
     pub(crate) fn can_lose(&self, id: NodeId) -> bool {
         let mut memberships = self.possible_memberships().into_iter();
-        memberships.all(|m| m.has_quorum(|other| other != id && self.is_whole(other)))
+        memberships.all(|m| m.has_quorum(|other| other != id && self.is_intact(other)))
     }
 
-    /// As [`can_lose`](Self::can_lose), whatever other member a change that is under way takes away.
+    /// Like [`can_lose`](Self::can_lose), even if a change in flight removes any other member.
     pub(crate) fn can_lose_in_change(&self, id: NodeId) -> bool {
         let is_enough = |membership: &Membership, gone: NodeId| {
             let mut rest = membership.clone();
             rest.members.retain(|member| member.id != gone);
-            rest.has_quorum(|other| other != id && self.is_whole(other))
+            rest.has_quorum(|other| other != id && self.is_intact(other))
         };
         let memberships = self.possible_memberships();
         self.can_lose(id)
@@ -127,8 +125,7 @@ impl World {
             })
     }
 
-    /// Whether it was removed, runs, and takes itself for a voter all the same, though it asks the
-    /// leader for its vote.
+    /// Whether a removed node still considers itself a voter although it can reach the leader.
     pub(crate) fn is_unaware_of_removal(&self, id: NodeId) -> bool {
         let Some(process) = &self.nodes[place(id)].process else { return false };
         let is_sound = !self.is_dead(id) && !self.is_damaged(id);
@@ -145,62 +142,59 @@ impl World {
             return;
         }
         let count = self.count(id);
-        let witness = self.ledger.back_up(id);
+        let history = self.invariants.back_up(id);
         let seed = self.dice.roll(Stream::Crash, id.get(), count);
         let node = &mut self.nodes[place(id)];
         let (disk, saved, kv_durable) = (node.disk.fork(), node.saved.clone(), node.kv_durable);
         disk.crash(seed);
-        node.backup = Some(Box::new(Backup { disk, saved, kv_durable, witness }));
+        node.backup = Some(Box::new(Backup { disk, saved, kv_durable, history }));
     }
 
-    /// Whether something would be lost if the copy took the place of what this node has on its disk,
-    /// and the protocol can stand it.
-    pub(crate) fn can_set_back(&self, id: NodeId) -> bool {
+    /// Whether a rollback would lose data in a way that the protocol tolerates.
+    pub(crate) fn can_roll_back(&self, id: NodeId) -> bool {
         let Some(copy) = self.nodes.get(place(id)).and_then(|node| node.backup.as_ref()) else {
             return false;
         };
         let memberships = self.possible_memberships();
         let others: BTreeSet<NodeId> = memberships.iter().flat_map(Membership::replicas).collect();
         let others: Vec<NodeId> = others.into_iter().filter(|&other| other != id).collect();
-        self.is_whole(id)
+        self.is_intact(id)
             && self.can_lose(id)
-            && others.iter().all(|&other| self.is_whole(other))
-            && self.ledger.can_set_back(id, &copy.witness, &others)
+            && others.iter().all(|&other| self.is_intact(other))
+            && self.invariants.can_roll_back(id, &copy.history, &others)
     }
 
-    /// Puts the copy in the place of what a node that is down has on its disk.
+    /// Rolls a stopped node's disk back to its copy.
     pub(crate) fn set_back(&mut self, id: NodeId) {
         let node = &mut self.nodes[place(id)];
         let Some(copy) = node.backup.take().filter(|_| node.process.is_none()) else { return };
-        let Backup { disk, saved, kv_durable, witness } = *copy;
+        let Backup { disk, saved, kv_durable, history } = *copy;
         (node.disk, node.saved, node.kv_durable) = (Arc::new(disk), saved, kv_durable);
         node.store_rollbacks += 1;
-        self.ledger.set_back(id, witness);
+        self.invariants.set_back(id, history);
         self.note(Note::Fault(Fault::SetBack(id)));
     }
 
     /// Whether it can run, and holds all that it has acknowledged.
-    fn is_whole(&self, id: NodeId) -> bool {
+    fn is_intact(&self, id: NodeId) -> bool {
         self.is_set_up(id) && !self.is_damaged(id)
     }
 
-    /// Whether every member is whole.
-    pub(crate) fn are_all_whole(&self) -> bool {
+    /// Whether every member is intact.
+    pub(crate) fn are_all_intact(&self) -> bool {
         let memberships = self.possible_memberships();
-        memberships.iter().all(|m| m.replicas().into_iter().all(|id| self.is_whole(id)))
+        memberships.iter().all(|m| m.replicas().into_iter().all(|id| self.is_intact(id)))
     }
 
-    /// Whether the members would still decide something without the vote of this one, as an
-    /// operator asks before taking it away.
+    /// Whether an intact quorum would remain after removing this member.
     pub(crate) fn can_remove(&self, id: NodeId) -> bool {
         self.possible_memberships().into_iter().all(|mut membership| {
             membership.members.retain(|member| member.id != id);
-            membership.has_quorum(|other| self.is_whole(other))
+            membership.has_quorum(|other| self.is_intact(other))
         })
     }
 
-    /// What counts now or may count by itself soon: a learner that has just caught up may yet
-    /// become a voter, whatever happens to it.
+    /// The current memberships, and those that automatic promotion may produce.
     fn possible_memberships(&self) -> Vec<Membership> {
         let live = self.live_memberships();
         let promoted: Vec<Membership> = live.iter().flat_map(|m| promotions(m)).collect();
@@ -208,18 +202,17 @@ impl World {
     }
 
     fn live_memberships(&self) -> Vec<Arc<Membership>> {
-        self.ledger.memberships_of(self.node_ids().filter(|&id| self.is_set_up(id)))
+        self.invariants.memberships_of(self.node_ids().filter(|&id| self.is_set_up(id)))
     }
 
-    /// Nodes that are a quorum, of whatever membership may count, beginning the choice with
-    /// `first`; all that can run if `is_all`. A server that waits for its first entry is chosen,
-    /// too, now and then.
+    /// Chooses a quorum of every possible membership, starting at `first`, or all usable nodes if
+    /// `is_all`. It may include a member that has no entries yet.
     pub(crate) fn choose_core(&self, first: u64, is_all: bool) -> Vec<NodeId> {
         let memberships = self.possible_memberships();
         let mut nodes: Vec<NodeId> = self.node_ids().filter(|&id| self.is_set_up(id)).collect();
         let shift = usize::try_from(first).unwrap_or_default() % nodes.len().max(1);
         nodes.rotate_left(shift);
-        // Who has lost something can neither vote nor be counted before it is whole again.
+        // A corrupted node neither votes nor counts until it is repaired.
         nodes.sort_by_key(|&id| self.is_damaged(id));
         let mut core: Vec<NodeId> = Vec::new();
         let has_quorum = |core: &[NodeId]| {
@@ -235,10 +228,9 @@ impl World {
         core
     }
 
-    /// Whether these nodes, those of them that are whole, are a quorum of whatever membership
-    /// stands in their logs.
+    /// Whether the intact nodes among these are a quorum of every membership in their logs.
     pub(crate) fn is_quorum(&self, core: &[NodeId]) -> bool {
-        let memberships = self.ledger.memberships_of(core.iter().copied());
+        let memberships = self.invariants.memberships_of(core.iter().copied());
         let counts = |id| core.contains(&id) && !self.is_damaged(id) && !self.is_dead(id);
         memberships.iter().all(|membership| membership.has_quorum(counts))
     }
@@ -250,7 +242,7 @@ impl World {
         nodes.iter().find(fits).copied()
     }
 
-    /// What these nodes would say of themselves.
+    /// Describes these nodes for a failure message.
     pub(crate) fn describe(&self, nodes: &[NodeId]) -> String {
         let (at, membership) = self.committed_membership();
         let voters: Vec<NodeId> = membership.voters().collect();
@@ -268,7 +260,7 @@ impl World {
     }
 }
 
-/// What a membership becomes when learners are promoted by themselves: each alone, or all.
+/// The memberships after automatically promoting each learner, or all of them.
 fn promotions(membership: &Membership) -> Vec<Membership> {
     let promote = |chosen: &dyn Fn(NodeId) -> bool| {
         let mut next = membership.clone();

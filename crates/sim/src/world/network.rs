@@ -1,4 +1,4 @@
-//! The links between nodes: every directed pair has its own weather.
+//! The simulated network. Each direction of a link has its own faults.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use kontiki_raft::{Message, NodeId, Purpose};
 
 use crate::world::rng::{Dice, Stream};
 
-/// How messages travel. Rates count in a million.
+/// Network behavior. Probabilities are per million messages.
 #[derive(Clone, Debug)]
 pub struct NetworkSettings {
-    /// How long a message travels.
+    /// The minimum and maximum latency.
     pub delay: (Duration, Duration),
     /// How many messages are lost.
     pub loss: u64,
@@ -22,12 +22,11 @@ pub struct NetworkSettings {
     pub has_long_reordering: bool,
     /// Messages of a link arrive in the order in which they were sent, as on a TCP connection.
     pub is_ordered: bool,
-    /// What is on its way when a link is cut still arrives.
+    /// Messages in flight survive a partition.
     pub keeps_in_flight: bool,
-    /// What a link carries in a second, in bytes. What is sent faster waits, and all behind it.
-    /// Zero: as much as there is.
+    /// The bandwidth in bytes per second, or zero for no limit. Excess traffic is queued.
     pub rate: u64,
-    /// What is small does not wait behind what is large, as with a connection for each.
+    /// Small and large messages use separate connections.
     pub has_lanes: bool,
 }
 
@@ -65,8 +64,7 @@ impl NetworkSettings {
 pub(crate) struct Network {
     pub(crate) settings: NetworkSettings,
     dice: Dice,
-    /// So much waits for a slow link; what comes then is refused, as by a connection with a full
-    /// queue.
+    /// The queue size of a slow link. Further messages are rejected.
     pub(crate) queue_bytes_max: u64,
     /// By sender, then by receiver.
     links: Vec<Vec<Link>>,
@@ -77,14 +75,14 @@ struct Link {
     is_cut: bool,
     /// Packets of more than [`PACKET_BYTES`] vanish.
     is_narrow: bool,
-    /// What it carries in a second, if that is less than the others do.
+    /// This link's own bandwidth limit, in bytes per second.
     rate: u64,
     sent: u64,
     /// By lane: when the last message arrives, so that the next can arrive after it.
     last_arrival: [u64; 2],
-    /// By lane, that of snapshots last: when all that was sent has left.
+    /// When each lane's queue will be empty. The snapshot lane is last.
     free_at: [u64; 3],
-    /// What has left, in all.
+    /// The total bytes sent.
     bytes: u64,
     bulk_sent: u64,
     last_bulk: u64,
@@ -99,7 +97,7 @@ const SNAPSHOTS: usize = 2;
 /// When a message arrives: not at all, once or twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrivals {
-    /// It was not sent, for too much is waiting.
+    /// The queue was full.
     Full,
     None,
     Once(u64),
@@ -116,7 +114,7 @@ impl Network {
         self.links.iter().map(|links| links[place(to)].bytes).sum()
     }
 
-    /// One more node: its links are whole.
+    /// Adds a fully connected node.
     pub(crate) fn add(&mut self, id: NodeId) {
         let count = place(id) + 1;
         self.links.resize(count, Vec::new());
@@ -141,7 +139,7 @@ impl Network {
         std::mem::replace(&mut link.is_narrow, is_narrow) != is_narrow
     }
 
-    /// Limits what one direction carries, in bytes in a second. Zero: no more than all are.
+    /// Limits one direction, in bytes per second. Zero removes its own limit.
     pub(crate) fn set_rate(&mut self, from: NodeId, to: NodeId, rate: u64) -> bool {
         let link = self.link(from, to);
         std::mem::replace(&mut link.rate, rate) != rate
@@ -156,7 +154,7 @@ impl Network {
         self.settings.keeps_in_flight || !self.is_cut(from, to)
     }
 
-    /// Decides what becomes of a message.
+    /// Decides whether and when a message arrives.
     pub(crate) fn send(
         &mut self,
         now: u64,
@@ -187,7 +185,7 @@ impl Network {
         Arrivals::Once(first)
     }
 
-    /// When the last byte of a message is on the link. `None` if too much waits before it.
+    /// When a message's last byte is sent, or `None` if the queue is full.
     fn leave(
         &mut self,
         now: u64,
@@ -207,7 +205,7 @@ impl Network {
         };
         let free_at = link.free_at[lane].max(now);
         let waiting = (free_at - now).saturating_mul(rate) / NANOS;
-        // What is larger than the queue is taken when nothing else waits.
+        // An empty queue accepts a message of any size.
         if lane != SNAPSHOTS && 0 < waiting && queue_bytes_max < waiting.saturating_add(bytes) {
             return None;
         }
@@ -216,7 +214,7 @@ impl Network {
         Some(link.free_at[lane])
     }
 
-    /// When a piece on a connection for snapshots arrives: in order, or never.
+    /// When data on a snapshot connection arrives. It arrives in order or not at all.
     pub(crate) fn send_bulk(
         &mut self,
         now: u64,
@@ -275,7 +273,7 @@ impl Network {
 /// One second, in nanoseconds.
 const MAX_STRAGGLE: u64 = 1_000_000_000;
 
-/// A key for decisions that other links do not share.
+/// The link's RNG key.
 const fn key(from: NodeId, to: NodeId) -> u64 {
     from.get() << 16 | to.get()
 }

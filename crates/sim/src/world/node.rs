@@ -17,12 +17,12 @@ use kontiki_raft::{
 };
 
 use crate::{
-    check::{node_history::Witness, watched_log::WatchedLog},
+    check::{node_history::NodeHistory, watched_log::WatchedLog},
     world::{
         disk::SimDisk,
         host::{
             apply::WatchedReader,
-            snapshots::{Bulk, Shipping},
+            snapshots::{Bulk, SnapshotTransfers},
         },
         kv::Kv,
         machine::{Machine, SimMachine},
@@ -35,37 +35,37 @@ pub(crate) struct Node {
     pub(crate) disk: Arc<SimDisk>,
     /// The state machine, as it was last made durable.
     pub(crate) saved: Saved,
-    /// Up to here its store has said that it is durable.
+    /// The highest index that its store has reported as durable.
     pub(crate) kv_durable: Index,
-    /// Its store was damaged on purpose, and was not opened since.
-    pub(crate) kv_is_rotten: bool,
-    /// Its store was damaged, and no other server has given back what it held.
+    /// Corruption was injected into its store since it was last opened.
+    pub(crate) kv_is_corrupt: bool,
+    /// Its store was lost and is not resynchronized yet.
     pub(crate) kv_is_lost: bool,
     /// Counts the faults that may have silently removed the tail of its store.
     pub(crate) store_rollbacks: u64,
-    /// It has found that its state is not that of the others.
+    /// It has detected that its state diverged.
     pub(crate) has_diverged: bool,
     /// An older copy of all that it has on its disk.
     pub(crate) backup: Option<Box<Backup>>,
-    /// It has noted on its disk that it has met others of its cluster.
+    /// It has durably recorded contact with a peer.
     pub(crate) has_had_peers: bool,
     pub(crate) process: Option<Process>,
     /// The membership that its data directory is made with. `None` before it has joined.
     pub(crate) genesis: Option<Membership>,
-    /// Its disk does not answer before this time.
+    /// The end of the current disk stall.
     pub(crate) stalled_until: u64,
-    /// Its disk is gone for ever.
+    /// Its disk was destroyed.
     pub(crate) is_dead: bool,
     /// How many processes there have been.
-    pub(crate) lives: u64,
-    /// What happened to it while it was paused, in order.
-    pub(crate) held: Option<Vec<Happening>>,
-    /// Since when its clock stands still.
+    pub(crate) incarnations: u64,
+    /// The events queued while it is paused.
+    pub(crate) held: Option<Vec<NodeEvent>>,
+    /// When its clock was stopped.
     pub(crate) suspended_at: Option<u64>,
     /// When it last came back from a pause.
     pub(crate) resumed: Duration,
     pub(crate) counts: Counts,
-    /// Keys of the decisions about this node.
+    /// RNG keys for decisions about this node.
     pub(crate) sync_count: u64,
     pub(crate) apply_count: u64,
     pub(crate) other_count: u64,
@@ -79,16 +79,16 @@ pub(crate) struct Saved {
     pub(crate) sessions: Option<SessionTable>,
 }
 
-/// What a node had on its disk at one moment, and what was known of that.
+/// A copy of a node's disk, with the checker's record of it.
 #[derive(Debug)]
 pub(crate) struct Backup {
     pub(crate) disk: SimDisk,
     pub(crate) saved: Saved,
     pub(crate) kv_durable: Index,
-    pub(crate) witness: Witness,
+    pub(crate) history: NodeHistory,
 }
 
-/// What a node has put on the network.
+/// The traffic that a node has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Messages.
@@ -97,47 +97,47 @@ pub struct Counts {
     pub bytes: u64,
 }
 
-/// All that a crash forgets.
+/// The volatile state of a node.
 pub(crate) struct Process {
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     /// Its requests are named by their numbers in the world.
     pub(crate) node: kontiki::host::Node<SimMachine, u64>,
     pub(crate) log: LogWorker<WatchedLog>,
     pub(crate) reader: LogReader,
     pub(crate) spares: SpareMaker,
-    /// The state machine, and what feeds it.
+    /// The apply worker and its state machine.
     pub(crate) applier: Applier<SimMachine>,
-    /// Through which it reads old entries.
+    /// The apply worker's log reader.
     pub(crate) apply_reader: Arc<WatchedReader>,
     pub(crate) snapshots: Snapshots,
-    pub(crate) shipping: Shipping,
+    pub(crate) transfers: SnapshotTransfers,
     /// The core needs nothing up to here.
     pub(crate) purge_asked: Index,
     pub(crate) is_filling: bool,
-    /// What waits for the state machine.
+    /// Queued apply jobs.
     pub(crate) to_apply: VecDeque<ApplyJob<SimMachine>>,
-    /// Which of the entries that it was given answer which request.
+    /// The index and request of each submitted entry that has a waiter.
     pub(crate) handed: Vec<(Index, u64)>,
-    /// A snapshot that has found no space will be tried again.
+    /// A retry of a snapshot installation is scheduled.
     pub(crate) is_retrying: bool,
-    /// A write that has found no space will be tried again.
+    /// A retry of a log write is scheduled.
     pub(crate) is_retrying_write: bool,
-    /// For when its timer is set, in the time of the world.
+    /// The world time of its timer.
     pub(crate) timer: Option<u64>,
     /// Its data directory.
     pub(crate) store: StoreId,
     /// The membership in force.
     pub(crate) membership: Arc<Membership>,
-    /// The data directories of the peers that it has met in this life.
+    /// The store IDs of the peers that this process has seen.
     pub(crate) met: BTreeMap<NodeId, StoreId>,
-    /// Until when it may serve reads by a lease, in the time of the world.
+    /// The world time at which its leader lease ends.
     pub(crate) lease: Option<u64>,
-    /// A record is on its way to the disk.
+    /// A sync is in progress.
     pub(crate) is_syncing: bool,
-    /// Whether the disk is full, and for whom.
+    /// Which components find the disk full.
     pub(crate) space: SpaceSources,
-    /// The request that ends leases.
+    /// The last request to expire leases.
     pub(crate) expiring: Option<u64>,
 }
 
@@ -160,18 +160,18 @@ impl Process {
 
 impl fmt::Debug for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Process").field("life", &self.life).finish_non_exhaustive()
+        f.debug_struct("Process").field("life", &self.incarnation).finish_non_exhaustive()
     }
 }
 
-/// The clock of one process: started somewhere, and never quite right.
+/// A process's clock, with an arbitrary origin and drift.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     pub(crate) started: u64,
     pub(crate) offset: u64,
     /// Nanoseconds it advances in a millisecond of the world.
     pub(crate) rate: u64,
-    /// So much of what it shows has never passed.
+    /// The sum of its forward jumps.
     pub(crate) jumped: u64,
 }
 
@@ -183,7 +183,7 @@ impl Clock {
         Timestamp(self.offset + narrow(passed / EXACT_RATE))
     }
 
-    /// As [`at`](Self::at), for what does not know of timestamps.
+    /// Like [`at`](Self::at), as a duration.
     pub(crate) fn time(&self, now: u64) -> Duration {
         Duration::from_nanos(self.at(now).get())
     }
@@ -199,12 +199,12 @@ fn narrow(value: u128) -> u64 {
     u64::try_from(value).unwrap_or(u64::MAX).min(u64::MAX / 4)
 }
 
-/// The number of what is no message of the protocol.
+/// The message number of traffic other than Raft messages.
 pub(crate) const NO_MESSAGE: u64 = 0;
 
-/// Something that happens to a node at a moment of the world.
+/// An event for one node.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum NodeEvent {
     Arrives {
         from: NodeId,
         store: StoreId,
@@ -212,71 +212,71 @@ pub(crate) enum Happening {
         /// Of the message, or [`NO_MESSAGE`].
         number: u64,
     },
-    /// An event for the process of this life.
+    /// An input for one incarnation.
     Event {
-        life: u64,
+        incarnation: u64,
         event: Event,
     },
-    /// A client asks for something.
+    /// A client request.
     Asked {
-        life: u64,
+        incarnation: u64,
         number: u64,
         asked: Asked,
     },
     Timer {
-        life: u64,
+        incarnation: u64,
     },
     Synced {
-        life: u64,
+        incarnation: u64,
     },
     Applied {
-        life: u64,
+        incarnation: u64,
     },
     StoredRead {
-        life: u64,
+        incarnation: u64,
         read: Box<StoredRead>,
     },
     FillSpare {
-        life: u64,
+        incarnation: u64,
     },
     SnapshotMade {
-        life: u64,
+        incarnation: u64,
     },
-    /// Something arrives on a connection for snapshots.
+    /// Data arrives on a snapshot connection.
     Bulk {
         from: NodeId,
         bulk: Box<Bulk>,
     },
-    /// The other end of a connection for snapshots may have been silent for long.
+    /// The idle timeout of a snapshot connection.
     BulkSilence {
-        life: u64,
+        incarnation: u64,
         connection: u64,
         heard: u64,
     },
-    /// The disk has done what a snapshot that is received needs next.
+    /// A disk job of an incoming snapshot completes.
     BulkWritten {
-        life: u64,
+        incarnation: u64,
         connection: u64,
     },
-    /// What did not fit on the disk is written once more.
+    /// Retries a log write that ran out of space.
     RetryWrite {
-        life: u64,
+        incarnation: u64,
     },
-    /// The store writes out what was applied.
+    /// Flushes the store.
     StoreFlush {
-        life: u64,
+        incarnation: u64,
     },
-    /// A snapshot that has found no space is tried again.
+    /// Retries a snapshot installation that ran out of space.
     RetryRestore {
-        life: u64,
+        incarnation: u64,
     },
-    /// The server looks for leases that have ended.
-    LeaseLook {
-        life: u64,
+    /// Checks for expired leases.
+    ExpiryCheck {
+        incarnation: u64,
     },
 }
 
-/// What a client asks of a node.
+/// A client request.
 #[derive(Debug)]
 pub(crate) enum Asked {
     Propose {
@@ -285,41 +285,41 @@ pub(crate) enum Asked {
     },
     Read(ReadMode),
     Change(ChangeSet),
-    /// Answered when the new servers vote.
+    /// Completes when the new members are voters.
     ChangeAndWait(ChangeSet),
 }
 
-impl Happening {
+impl NodeEvent {
     /// Addressed to no process, so it only causes the application to be polled.
     #[cfg(feature = "server")]
-    pub(crate) const WAKEUP: Self = Self::Timer { life: 0 };
+    pub(crate) const WAKEUP: Self = Self::Timer { incarnation: 0 };
 
-    /// The life that it is meant for; a message is for whoever lives.
-    pub(crate) fn life(&self) -> Option<u64> {
+    /// The incarnation that the event is for. Messages reach any incarnation.
+    pub(crate) fn incarnation(&self) -> Option<u64> {
         match self {
             Self::Arrives { .. } | Self::Bulk { .. } => None,
-            Self::Event { life, .. }
-            | Self::Asked { life, .. }
-            | Self::Timer { life }
-            | Self::Synced { life }
-            | Self::Applied { life }
-            | Self::StoredRead { life, .. }
-            | Self::FillSpare { life }
-            | Self::SnapshotMade { life }
-            | Self::BulkSilence { life, .. }
-            | Self::BulkWritten { life, .. }
-            | Self::RetryWrite { life }
-            | Self::StoreFlush { life }
-            | Self::RetryRestore { life }
-            | Self::LeaseLook { life } => Some(*life),
+            Self::Event { incarnation, .. }
+            | Self::Asked { incarnation, .. }
+            | Self::Timer { incarnation }
+            | Self::Synced { incarnation }
+            | Self::Applied { incarnation }
+            | Self::StoredRead { incarnation, .. }
+            | Self::FillSpare { incarnation }
+            | Self::SnapshotMade { incarnation }
+            | Self::BulkSilence { incarnation, .. }
+            | Self::BulkWritten { incarnation, .. }
+            | Self::RetryWrite { incarnation }
+            | Self::StoreFlush { incarnation }
+            | Self::RetryRestore { incarnation }
+            | Self::ExpiryCheck { incarnation } => Some(*incarnation),
         }
     }
 }
 
-/// A node, as one sees it from outside.
+/// The observable state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// What it takes itself for.
+    /// Its role.
     pub role: Role,
     /// Its term.
     pub term: Term,
@@ -329,7 +329,7 @@ pub struct NodeStatus {
     pub commit: Index,
     /// Applied up to here.
     pub applied: Index,
-    /// How many commands that are; blank entries are not counted.
+    /// The number of applied commands, excluding no-op entries.
     pub commands: u64,
     /// The last entry of its log.
     pub last: EntryId,

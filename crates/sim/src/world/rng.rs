@@ -1,9 +1,8 @@
-//! Chance, as a function.
+//! A stateless, keyed random number generator.
 //!
-//! There is no stream of random numbers that everyone draws from: every decision is a hash of
-//! the seed and of a *stable key*, such as "the 17th message from n1 to n3". Take one fault
-//! away, and all other decisions of the world stay what they were. A shared stream would
-//! scramble everything after it.
+//! Every decision is a hash of the seed and a *stable key*, such as "the 17th message from n1 to
+//! n3". Removing one fault therefore leaves other decisions unchanged. With a shared sequence, it
+//! would change all later ones.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -11,7 +10,7 @@ use std::{ops::RangeInclusive, time::Duration};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stream {
-    /// Which of two things at the same instant comes first.
+    /// The order of simultaneous events.
     Tiebreak,
     /// Whether a message is lost.
     Loss,
@@ -31,7 +30,7 @@ pub enum Stream {
     Housekeeping,
     /// How late a timer fires.
     Timer,
-    /// What a clock says at its start, and how fast it runs.
+    /// A clock's origin and drift.
     Clock,
     /// What a process is seeded with.
     Process,
@@ -47,24 +46,25 @@ pub enum Stream {
     Scenario,
     /// What a client does next.
     Client,
-    /// How long a snapshot takes, and what becomes of its pieces.
+    /// Snapshot latency and chunk corruption.
     Snapshot,
-    /// What a cluster is tried with when all faults have ended.
+    /// The trial after the faults have ended.
     Bounds,
-    /// What becomes of the hashes that nodes tell each other.
+    /// Loss and delay of state hashes.
     Hashes,
-    /// What a client does that watches keys.
+    /// The actions of a watch client.
     Watcher,
-    /// What a client does that has leases.
+    /// The actions of a lease client.
     Lease,
-    /// What a client does that takes locks.
+    /// The actions of a lock client.
     Lock,
     /// Task scheduling and randomness in a simulated server.
     Task,
 }
 
-/// A die for every decision of one world.
+/// The random number generator of one run.
 #[derive(Clone, Copy, Debug)]
+#[doc(alias = "Rng")]
 pub struct Dice {
     seed: u64,
 }
@@ -91,7 +91,7 @@ impl Dice {
     #[must_use]
     pub fn below(self, bound: u64, stream: Stream, who: u64, count: u64) -> u64 {
         assert!(0 < bound, "there is no number below zero");
-        // The high half of the product: no bias worth naming, no division.
+        // The high half of the product has negligible bias and needs no division.
         let wide = u128::from(self.roll(stream, who, count)) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or_default()
     }
@@ -103,7 +103,7 @@ impl Dice {
         range.start() + self.below(span, stream, who, count)
     }
 
-    /// Whether something happens that happens so many times in a million.
+    /// Returns true with a probability of `per_million` in a million.
     #[must_use]
     pub fn chance(self, per_million: u64, stream: Stream, who: u64, count: u64) -> bool {
         0 < per_million && self.below(1_000_000, stream, who, count) < per_million
@@ -119,8 +119,7 @@ pub(crate) const fn splitmix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The decisions of one actor in the order in which it makes them: the key is how many came
-/// before.
+/// One actor's sequence of random numbers, keyed by a counter.
 #[derive(Clone, Debug)]
 pub struct Draws {
     dice: Dice,
@@ -163,7 +162,7 @@ impl Draws {
         self.dice.within(&range, self.stream, self.who, count)
     }
 
-    /// Whether something happens that happens so many times in a hundred.
+    /// Returns true with the given probability in percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         let count = self.next_count();
         self.dice.chance(percent * 10_000, self.stream, self.who, count)
@@ -174,7 +173,7 @@ impl Draws {
         Duration::from_millis(self.within(range))
     }
 
-    /// A number of a range, each power of two as likely as the next: for sizes and rates.
+    /// A log-uniform number, for sizes and rates.
     pub fn log_uniform(&mut self, range: RangeInclusive<u64>) -> u64 {
         let (low, high) = (range.start().max(&1), range.end().max(&1));
         let bits = self.within(u64::from(low.ilog2())..=u64::from(high.ilog2()));
@@ -182,7 +181,7 @@ impl Draws {
         self.within(floor..=floor.saturating_mul(2) - 1).clamp(*low, *high)
     }
 
-    /// One of several things. There must be one.
+    /// A random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         let at = self.below(u64::try_from(items.len()).unwrap_or(u64::MAX));
         &items[usize::try_from(at).unwrap_or_default()]

@@ -1,58 +1,63 @@
-//! The judgement of the ledger: what a node may apply, say, lead and commit.
+//! The rules for applying, sending, leading and committing.
 
 use kontiki_raft::{
     AppendResult, Body, Bytes, Entry, EntryId, Envelope, Index, Membership, NodeId, Payload,
     Recovered, Role, Status, Term, VoteKind,
 };
 
-use super::{Broken, Ledger, index_of, place_of, position};
-use crate::check::{log_view::LogView, node_history::Life};
+use super::{InvariantChecker, Violation, index_of, place_of, position};
+use crate::check::{log_view::LogView, node_history::Incarnation};
 
-impl Ledger {
-    /// A node hands out committed entries to be applied.
-    pub(crate) fn on_apply(&mut self, id: NodeId, first: Index, last: Index) -> Result<(), Broken> {
+impl InvariantChecker {
+    /// Checks entries that a node submits to its state machine.
+    pub(crate) fn on_apply(
+        &mut self,
+        id: NodeId,
+        first: Index,
+        last: Index,
+    ) -> Result<(), Violation> {
         let committed = self.committed_index();
-        let witness = self.witness(id);
-        if first != witness.life.handed.next() || last < first {
-            let handed = witness.life.handed;
+        let history = self.history(id);
+        if first != history.incarnation.handed.next() || last < first {
+            let handed = history.incarnation.handed;
             return Err(format!("{id} applies {first} to {last} after {handed}"));
         }
         if committed < last {
             return Err(format!("{id} applies {last}, but only {committed} is committed"));
         }
-        if witness.durable.last().index < last {
-            let durable = witness.durable.last();
+        if history.durable.last().index < last {
+            let durable = history.durable.last();
             return Err(format!("{id} applies {last}, but its disk holds only {durable}"));
         }
-        self.witness_mut(id).life.handed = last;
+        self.history_mut(id).incarnation.handed = last;
         Ok(())
     }
 
-    /// A node hands out a snapshot to be applied: of what is committed, and what its log begins
-    /// after.
-    pub(crate) fn on_apply_snapshot(&mut self, id: NodeId, last: EntryId) -> Result<(), Broken> {
+    /// Checks a snapshot that a node installs. It must be committed, and the log must continue from
+    /// it.
+    pub(crate) fn on_apply_snapshot(&mut self, id: NodeId, last: EntryId) -> Result<(), Violation> {
         let is_committed = position(last.index).and_then(|at| self.committed.get(at));
-        let witness = self.witness(id);
-        let (handed, start) = (witness.life.handed, witness.durable.start());
-        // Who has lost its state alone goes on with the log that it has.
-        let goes_on = witness.life.is_bereft && start.index <= last.index;
-        let is_held = start == last || (goes_on && witness.durable.holds(last));
+        let history = self.history(id);
+        let (handed, start) = (history.incarnation.handed, history.durable.start());
+        // A node that has lost only its state keeps its log.
+        let goes_on = history.incarnation.needs_snapshot && start.index <= last.index;
+        let is_held = start == last || (goes_on && history.durable.holds(last));
         if is_committed != Some(&last.term) || last.index <= handed || !is_held {
             return Err(format!(
                 "{id} applies a snapshot of {last} after {handed}, with a log after {start}"
             ));
         }
-        self.witness_mut(id).life.handed = last.index;
+        self.history_mut(id).incarnation.handed = last.index;
         Ok(())
     }
 
-    /// A state machine is given this command, as that of the committed entry `at`.
+    /// Checks that an applied command is that of the committed entry `at`.
     pub(crate) fn assert_command(
         &self,
         id: NodeId,
         at: EntryId,
         command: &Bytes,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let committed = position(at.index).and_then(|at| self.committed.get(at));
         let entry = self.known(at).filter(|_| committed == Some(&at.term));
         let is_same = entry.is_some_and(|known| match &known.entry.payload {
@@ -68,7 +73,7 @@ impl Ledger {
     }
 
     /// A state machine applies this entry.
-    pub(crate) fn on_applied(&self, id: NodeId, entry: &Entry) -> Result<(), Broken> {
+    pub(crate) fn on_applied(&self, id: NodeId, entry: &Entry) -> Result<(), Violation> {
         let committed = position(entry.id.index).and_then(|at| self.committed.get(at));
         if committed != Some(&entry.id.term) {
             return Err(format!("{id} applies {}, but {committed:?} is committed", entry.id));
@@ -80,26 +85,26 @@ impl Ledger {
     }
 
     /// A message leaves a node. Whatever it claims must be durable (thesis §3.8).
-    pub(crate) fn on_send(&self, id: NodeId, envelope: &Envelope) -> Result<(), Broken> {
-        let (term, witness) = (envelope.message.term, self.witness(id));
-        if witness.life.is_stopped {
+    pub(crate) fn on_send(&self, id: NodeId, envelope: &Envelope) -> Result<(), Violation> {
+        let (term, history) = (envelope.message.term, self.history(id));
+        if history.incarnation.is_stopped {
             let said = &envelope.message.body;
             return Err(format!("{id} speaks after its log has failed (pitfall D4): {said:?}"));
         }
-        if witness.hard_state.term < term {
-            let durable = witness.hard_state.term;
+        if history.hard_state.term < term {
+            let durable = history.hard_state.term;
             return Err(format!("{id} speaks in term {term}, but only {durable} is durable"));
         }
-        if term < witness.hard_state.term {
-            let durable = witness.hard_state.term;
+        if term < history.hard_state.term {
+            let durable = history.hard_state.term;
             return Err(format!("{id} speaks in term {term}, though it knows of term {durable}"));
         }
         match &envelope.message.body {
             Body::RequestVoteReply(reply) if reply.granted && reply.kind != VoteKind::PreVote => {
-                witness.assert_voted(reply.for_term, envelope.to)
+                history.assert_voted(reply.for_term, envelope.to)
             }
             Body::RequestVote(request) if request.kind != VoteKind::PreVote => {
-                witness.assert_voted(request.for_term, id)
+                history.assert_voted(request.for_term, id)
             }
             Body::AppendEntriesReply(reply) => {
                 let AppendResult::Match(index) = reply.result else { return Ok(()) };
@@ -118,8 +123,14 @@ impl Ledger {
     }
 
     /// A follower claims that its durable log agrees with its leader's up to `index`.
-    fn assert_match(&self, id: NodeId, term: Term, to: NodeId, index: Index) -> Result<(), Broken> {
-        let durable = &self.witness(id).durable;
+    fn assert_match(
+        &self,
+        id: NodeId,
+        term: Term,
+        to: NodeId,
+        index: Index,
+    ) -> Result<(), Violation> {
+        let durable = &self.history(id).durable;
         let Some(durable_term) = durable.term_at(index) else {
             let last = durable.last();
             if index < durable.start().index {
@@ -127,9 +138,9 @@ impl Ledger {
             }
             return Err(format!("{id} acknowledges {index}, but its disk holds only {last}"));
         };
-        let leader = self.witness(to);
+        let leader = self.history(to);
         // A leader's log of an older term is not known any more.
-        if leader.life.leads == Some(term)
+        if leader.incarnation.leads == Some(term)
             && leader.view.term_at(index).is_some_and(|expected| expected != durable_term)
         {
             let expected = leader.view.term_at(index);
@@ -147,7 +158,7 @@ impl Ledger {
         id: NodeId,
         term: Term,
         append: &kontiki_raft::AppendEntries,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         if self.leaders.get(&term) != Some(&id) {
             return Err(format!("{id} sends AppendEntries in term {term}, which it does not lead"));
         }
@@ -170,32 +181,32 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether the node takes more for committed than when it was last looked at.
+    /// Whether the node's commit index has advanced since it was last observed.
     pub(crate) fn is_ahead(&self, status: &Status<'_>) -> bool {
-        self.witness(status.id).life.commit < status.commit_index
+        self.history(status.id).incarnation.commit < status.commit_index
     }
 
-    /// Looks at a node after something has happened to it.
-    pub(crate) fn observe(&mut self, status: &Status<'_>) -> Result<(), Broken> {
+    /// Checks a node's status after an event.
+    pub(crate) fn observe(&mut self, status: &Status<'_>) -> Result<(), Violation> {
         let id = status.id;
-        let life = self.witness(id).life;
+        let incarnation = self.history(id).incarnation;
         let term = status.soft_state.term;
-        if term < life.term {
-            return Err(format!("{id} goes back from term {} to {term}", life.term));
+        if term < incarnation.term {
+            return Err(format!("{id} goes back from term {} to {term}", incarnation.term));
         }
-        if status.commit_index < life.commit || status.applied_index < life.applied {
+        if status.commit_index < incarnation.commit || status.applied_index < incarnation.applied {
             return Err(format!(
                 "{id} goes back from commit {} and applied {} to {} and {}",
-                life.commit, life.applied, status.commit_index, status.applied_index
+                incarnation.commit, incarnation.applied, status.commit_index, status.applied_index
             ));
         }
-        // A log that was damaged may end before what was applied, until it is refilled.
-        let is_damaged = self.witness(id).is_damaged;
+        // A corrupted log may end before the applied index until it is repaired.
+        let is_damaged = self.history(id).is_damaged;
         if (status.commit_index < status.applied_index && !is_damaged)
             || status.last.index < status.commit_index
             || (status.applied_index < status.log_start.index
-                && life.installs.is_none()
-                && !life.is_bereft)
+                && incarnation.installs.is_none()
+                && !incarnation.needs_snapshot)
         {
             return Err(format!(
                 "{id}: log start {} <= applied {} <= commit {} <= last {} does not hold",
@@ -203,21 +214,22 @@ impl Ledger {
             ));
         }
         let leads = (status.soft_state.role == Role::Leader).then_some(term);
-        if leads.is_some() && leads != life.leads {
+        if leads.is_some() && leads != incarnation.leads {
             self.on_elected(id, term)?;
         }
         if self.is_ahead(status) {
-            self.on_commit(id, life.commit, status)?;
+            self.on_commit(id, incarnation.commit, status)?;
         }
-        self.witness_mut(id).life = Life {
+        self.history_mut(id).incarnation = Incarnation {
             term,
             leads,
             commit: status.commit_index,
             applied: status.applied_index,
-            handed: life.handed,
-            installs: life.installs.filter(|last| status.applied_index < last.index),
+            handed: incarnation.handed,
+            installs: incarnation.installs.filter(|last| status.applied_index < last.index),
             is_stopped: status.soft_state.role == Role::Stopped,
-            is_bereft: life.is_bereft && status.applied_index < status.log_start.index,
+            needs_snapshot: incarnation.needs_snapshot
+                && status.applied_index < status.log_start.index,
         };
         for (by, at) in std::mem::take(&mut self.changes) {
             self.on_change(by, at)?;
@@ -227,9 +239,9 @@ impl Ledger {
 
     /// A leader has appended a membership: the one before it must be committed, and so must an
     /// entry of its own term (§6; the bug of single-server changes).
-    fn on_change(&mut self, by: NodeId, at: usize) -> Result<(), Broken> {
+    fn on_change(&mut self, by: NodeId, at: usize) -> Result<(), Violation> {
         let (id, next) = &self.memberships[at];
-        let prev = self.witness(by).view.term_at(id.index.prev()).unwrap_or_default();
+        let prev = self.history(by).view.term_at(id.index.prev()).unwrap_or_default();
         let prev = EntryId { index: id.index.prev(), term: prev };
         let (before, former) = &self.memberships[self.membership_at(prev)];
         if self.committed_index() < before.index {
@@ -249,28 +261,28 @@ impl Ledger {
     }
 
     /// Election Safety and Leader Completeness.
-    fn on_elected(&mut self, id: NodeId, term: Term) -> Result<(), Broken> {
+    fn on_elected(&mut self, id: NodeId, term: Term) -> Result<(), Violation> {
         if let Some(other) = self.leaders.insert(term, id) {
             return Err(format!("{id} is elected in term {term}, which {other} has led"));
         }
-        if self.witness(id).is_damaged {
+        if self.history(id).is_damaged {
             return Err(format!("{id} is elected in term {term} with a damaged log"));
         }
         self.leader_changes += 1;
-        let (at, membership) = &self.memberships[self.membership_at(self.witness(id).view.last())];
-        let votes = |voter| self.witness(voter).votes.get(&term) == Some(&id);
+        let (at, membership) = &self.memberships[self.membership_at(self.history(id).view.last())];
+        let votes = |voter| self.history(voter).votes.get(&term) == Some(&id);
         if !membership.has_quorum(votes) {
-            let votes = self.witnesses.iter().filter(|w| w.votes.get(&term) == Some(&id)).count();
+            let votes = self.histories.iter().filter(|w| w.votes.get(&term) == Some(&id)).count();
             return Err(format!(
                 "{id} is elected in term {term} with {votes} durable votes, no quorum of {at}"
             ));
         }
-        // What the poll of the election itself appends is not in the view yet. Votes that come
-        // late may elect a leader of a term that is over, who can commit nothing any more: of
-        // what later terms have committed it need not know.
+        // Entries appended by the winning poll are not in the view yet. Late votes can elect a
+        // leader of a past term. It cannot commit anything, so it need not have the entries that
+        // later terms committed.
         let index = index_of(self.committed_in.partition_point(|&by| by < term));
         let committed = position(index).and_then(|at| self.committed.get(at));
-        let view = &self.witness(id).view;
+        let view = &self.history(id).view;
         let holds = |committed: &Term| match view.term_at(index) {
             Some(found) => found == *committed,
             None => index < view.start().index,
@@ -285,14 +297,14 @@ impl Ledger {
         Ok(())
     }
 
-    /// Everything that a node takes for committed must be what all others do; the first who
-    /// does must be a leader that has a quorum of disks behind an entry of its own term.
-    fn on_commit(&mut self, id: NodeId, from: Index, status: &Status<'_>) -> Result<(), Broken> {
+    /// Checks that all nodes agree on committed entries. The first to commit must be a leader with
+    /// an entry of its own term on a quorum of disks.
+    fn on_commit(&mut self, id: NodeId, from: Index, status: &Status<'_>) -> Result<(), Violation> {
         let upto = status.commit_index;
         let known_upto = self.committed_index();
         // By Log Matching the last one stands for all before it.
         let compared = upto.min(known_upto);
-        let view = &self.witness(id).view;
+        let view = &self.history(id).view;
         if from < compared && view.start().index <= compared {
             let (mine, theirs) = (view.term_at(compared), self.committed[place_of(compared)]);
             if mine.is_some_and(|mine| mine != theirs) {
@@ -307,10 +319,10 @@ impl Ledger {
         }
         let term = view.term_at(upto).unwrap_or_default();
         let top = EntryId { index: upto, term };
-        // It may have committed first and then, before anyone looked, have stepped down.
+        // It may have committed and then stepped down between two observations.
         let leads = match status.soft_state.role {
             Role::Leader => Some(status.soft_state.term),
-            _ => self.witness(id).life.leads,
+            _ => self.history(id).incarnation.leads,
         };
         let Some(leads) = leads else {
             return Err(format!("{id} does not lead, and is the first to commit {top}"));
@@ -320,20 +332,20 @@ impl Ledger {
                 "{id} leads term {leads} and commits {top} of another term by counting (§5.4.2)"
             ));
         }
-        // The leader goes by the newest membership of its log; one that it has appended in this
-        // very step came after the count.
+        // The leader uses the newest membership in its log, unless it appended that in this step,
+        // after counting.
         let memberships = [self.membership_at(view.last()), self.membership_at(top)];
-        let holds = |id| self.witness(id).holds(top);
+        let holds = |id| self.history(id).holds(top);
         // Once a joint membership is committed, in the same step, too, the new one decides alone.
         let has_quorum = |&at: &usize| {
             let (joint_at, membership) = &self.memberships[at];
-            let is_committed = membership.has_quorum(|id| self.witness(id).holds(*joint_at));
+            let is_committed = membership.has_quorum(|id| self.history(id).holds(*joint_at));
             let alone = Membership { outgoing: Vec::new(), ..Membership::clone(membership) };
             membership.has_quorum(holds) || (is_committed && alone.has_quorum(holds))
         };
         if !memberships.iter().any(has_quorum) {
             let holders: Vec<NodeId> =
-                self.witnesses.iter().filter(|w| w.holds(top)).map(|w| w.id).collect();
+                self.histories.iter().filter(|w| w.holds(top)).map(|w| w.id).collect();
             let memberships = memberships.map(|at| self.memberships[at].clone());
             return Err(format!(
                 "{id} commits {top}, which only {holders:?} hold, of {memberships:?}"
@@ -342,7 +354,7 @@ impl Ledger {
         let mut index = known_upto;
         while index < upto {
             index = index.next();
-            let view = &self.witness(id).view;
+            let view = &self.history(id).view;
             let term = view
                 .term_at(index)
                 .ok_or_else(|| format!("{id} commits {index}, which it does not hold"))?;
@@ -356,19 +368,19 @@ impl Ledger {
         Ok(())
     }
 
-    /// If all of these disks lost their power now and came back with this, nothing that was
-    /// acknowledged may be missing, and what is committed must still be on a quorum.
-    pub(crate) fn audit(&self, recovered: &[(NodeId, Recovered)]) -> Result<(), Broken> {
+    /// Checks logs recovered after a power loss. They must retain all acknowledged entries, and a
+    /// quorum must have all committed ones.
+    pub(crate) fn audit(&self, recovered: &[(NodeId, Recovered)]) -> Result<(), Violation> {
         let Some(&term) = self.committed.last() else { return Ok(()) };
         let top = EntryId { index: self.committed_index(), term };
         let mut holders = Vec::new();
         for (id, recovered) in recovered {
-            self.witness(*id).clone().restart(recovered)?;
+            self.history(*id).clone().restart(recovered)?;
             if LogView::of(recovered).covers(top) {
                 holders.push(*id);
             }
         }
-        // A change that is not committed may be in force already, and then it is what counts.
+        // An uncommitted membership may already be in effect.
         let memberships = &self.memberships[self.membership_at(top)..];
         if memberships.iter().any(|(_, m)| m.has_quorum(|id| holders.contains(&id))) {
             return Ok(());

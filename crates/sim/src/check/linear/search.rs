@@ -1,21 +1,20 @@
-//! The search for an order, for any model: that of Wing and Gong with the memory of Lowe.
+//! The Wing and Gong linearizability search with Lowe's memoization, for any model.
 //!
-//! Calls and returns stand in a doubly linked list in the order of time. What could come first
-//! is lifted out of it, and put back if it leads nowhere. The same set of operations done with
-//! the same state is never looked at twice. Because an operation that was answered before
-//! another was called is done before it, that set differs from "all that was called so far" only
-//! within the window of what overlaps, and only that window is kept in the memory: a point at
-//! which nothing is open costs nothing, and a long history is as cheap as its pieces.
+//! Calls and returns form a doubly linked list in time order. A candidate is lifted out of the
+//! list, and put back on backtracking. Each pair of linearized set and state is visited once. That
+//! set differs from the set of all invoked operations only within the window of overlapping ones,
+//! so only the window is memoized. A long history therefore costs no more than its parts.
 //!
-//! An operation without an answer may take effect at any time after its call, or never.
+//! An operation without a response may take effect at any time after its call, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the system under test should have done.
+/// The sequential specification of the system under test.
 pub trait Model {
-    /// What it is in. The memory compares whole states, so nothing hides behind a hash.
+    /// The model's state. Memoization compares entire states, so hash collisions cannot hide an
+    /// order.
     type State: Clone + Ord;
-    /// A request with its answer, or without one.
+    /// A request and its response, if any.
     type Action;
     /// What makes actions depend on each other: a key.
     type Part: Clone + Ord;
@@ -23,10 +22,10 @@ pub trait Model {
     /// The state before the history.
     fn initial(&self) -> Self::State;
 
-    /// The state after the action. `None` if its answer would be wrong here.
+    /// The state after the action, or `None` if its response is invalid in this state.
     fn step(&self, state: &Self::State, action: &Self::Action) -> Option<Self::State>;
 
-    /// Whether the action, with its answer, leaves every state as it is in which it fits.
+    /// Whether the action leaves unchanged every state in which it is valid.
     fn is_read(&self, action: &Self::Action) -> bool;
 
     /// The parts that an action touches. Actions that share one, directly or through others, are
@@ -38,11 +37,11 @@ pub trait Model {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Call<A> {
-    /// What was asked, and what was answered.
+    /// The request and its response.
     pub action: A,
-    /// When it was asked, on any one clock.
+    /// The invocation time. All operations must use the same clock.
     pub start: u64,
-    /// When the answer was there. `None` if the outcome is unknown.
+    /// The response time, or `None` if the outcome is unknown.
     pub end: Option<u64>,
 }
 
@@ -54,7 +53,7 @@ pub enum Verdict {
     Linearizable,
     /// There is none.
     NotLinearizable(Stuck),
-    /// The search was given up. Never to be taken for a yes.
+    /// The search budget ran out. That is not a pass.
     Undecided,
 }
 
@@ -64,13 +63,13 @@ pub enum Verdict {
 pub struct Stuck {
     /// The longest order that was found.
     pub ordered: Vec<usize>,
-    /// The operation that has to come next, because its answer was there, and cannot.
+    /// The completed operation that must come next but is invalid there.
     pub at: usize,
-    /// What had been called by then, could come before it, and does not help.
+    /// Concurrent operations that do not help when ordered first.
     pub open: Vec<usize>,
 }
 
-/// Looks for an order of a history that keeps to real time and in which every answer is right.
+/// Searches for an order that respects real time and explains every response.
 ///
 /// `steps_max` bounds how many operations are tried, over all parts.
 #[must_use]
@@ -132,7 +131,7 @@ struct Taken<S> {
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [&'a Call<M::Action>],
-    /// Operations are numbered anew: first the answered ones by their start, then the others.
+    /// Operations are renumbered: completed ones by start time, then the rest.
     place: Vec<usize>,
     answered: usize,
     /// The starts of the answered operations, in order.
@@ -153,7 +152,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut place: Vec<usize> = (0..calls.len()).collect();
         place.sort_by_key(|&at| (calls[at].end.is_none(), calls[at].start, at));
         let answered = calls.iter().filter(|call| call.end.is_some()).count();
-        // At the same instant calls come first: what touches may overlap.
+        // At the same instant calls come first, so adjacent operations may overlap.
         let mut events: Vec<(u64, bool, usize)> = Vec::new();
         for (number, &at) in place.iter().enumerate() {
             let Call { start, end, .. } = *calls[at];
@@ -240,7 +239,7 @@ impl<'a, M: Model> Search<'a, M> {
                 link = self.next[0];
                 continue;
             }
-            // The answer of an operation that is not in order was there: a dead end.
+            // An unlinearized operation has returned: backtrack.
             if furthest.as_ref().is_none_or(|stuck| stuck.ordered.len() <= stack.len()) {
                 furthest = Some(self.stuck(link, &stack));
             }
@@ -260,10 +259,10 @@ impl<'a, M: Model> Search<'a, M> {
         Verdict::Linearizable
     }
 
-    /// What may come now, from `link` on; `link` is left at it, or where the choices end.
+    /// Finds the next candidate from `link` on, and leaves `link` at it or at the end.
     ///
-    /// A read that fits may as well come now: it is no worse for the others. So only what can
-    /// change something is a choice, and what has no answer only where it does.
+    /// A valid read can be linearized at once without excluding any order. Only operations that
+    /// change the state are choice points.
     fn candidate(&self, link: &mut usize, state: &M::State) -> Option<(usize, M::State, bool)> {
         let is_read = |number: usize| self.model.is_read(&self.call(number).action);
         let after = |number: usize| self.model.step(state, &self.call(number).action);
@@ -287,9 +286,8 @@ impl<'a, M: Model> Search<'a, M> {
         None
     }
 
-    /// The set of operations in order, without those that are in it by need: the number of the
-    /// first answered operation that is not, the bits from there on, and those of operations
-    /// without an answer.
+    /// A compact form of the linearized set: the first completed operation that is not in it, the
+    /// bits from there on, and the bits of operations without a response.
     fn window(&self) -> Vec<u64> {
         let mut first = self.next[0];
         while first != 0 && self.answered <= self.operation[first] {

@@ -1,13 +1,11 @@
-//! Histories of a store with etcd's revisions, judged by the revisions in its answers.
+//! Checks histories of an etcd store using the revisions in its responses.
 //!
-//! Every change takes the next revision, and every answer carries the revision of the store at
-//! that moment. So the order is given: changes by revision, and after each change the reads that
-//! carry its revision. It is the only order that can explain the history, and it is checked in
-//! one pass: against real time, and by doing it all again on a map.
+//! Every change takes the next revision, and every response carries the store's revision. This
+//! fixes the order: changes by revision, each followed by the reads at that revision. One pass
+//! checks that order against real time and replays it on a map.
 //!
-//! Only a change whose answer was lost has no revision. It fills a revision that nobody else
-//! claims, or did not happen; the pass tries those that fit (`Limits`), and comes back when one
-//! of them leads nowhere.
+//! A change whose response was lost has no known revision. It either fills an unclaimed revision or
+//! did not happen. The pass tries the candidates that fit (`Limits`) and backtracks.
 //!
 //! [`Store`] is the same store for the [`search`](super::search), which does not trust the
 //! revisions to give the order. It is slower, and the oracle of this one.
@@ -19,11 +17,10 @@ use std::{
 
 use super::{Call, Model};
 
-/// How many revisions are told before the search for lost answers is given up. A history that
-/// can be explained needs about one step for each revision.
+/// The search budget for lost responses. A valid history needs about one step per revision.
 const STEPS_MAX: u64 = 1_000_000;
 
-/// What is asked of the store.
+/// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a checker that overlooks a kind must not compile")]
 pub enum Request {
@@ -94,7 +91,7 @@ pub struct Found {
     pub mod_revision: u64,
 }
 
-/// What the store answered.
+/// A response of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Answer {
@@ -106,13 +103,13 @@ pub struct Answer {
     pub found: Vec<Found>,
 }
 
-/// A request with its answer, if there was one.
+/// A request and its response, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Exchange {
     /// What was asked.
     pub request: Request,
-    /// What was answered. `None` exactly if the call has no end.
+    /// The response. `None` exactly if the call has no end time.
     pub answer: Option<Answer>,
 }
 
@@ -139,7 +136,7 @@ impl Store {
         Self { revision, keys: BTreeMap::new() }
     }
 
-    /// Does what is asked, and returns what has to be answered.
+    /// Executes a request and returns the expected response.
     pub fn apply(&mut self, request: &Request) -> Answer {
         let next = self.revision + 1;
         let mut found = Vec::new();
@@ -223,7 +220,7 @@ pub struct Unexplained {
     pub stuck: Option<Call<Exchange>>,
     /// One that it contradicts.
     pub because: Option<Call<Exchange>>,
-    /// False if there were too many ways to try them all. Never to be taken for a yes.
+    /// False if the search budget ran out. That is not a pass.
     pub is_decided: bool,
 }
 
@@ -256,7 +253,7 @@ struct Ordered<'a> {
     history: &'a [Call<Exchange>],
     /// The change that was answered with this revision.
     changes: BTreeMap<u64, usize>,
-    /// What changed nothing, by the revision that it saw.
+    /// Read-only operations, by the revision that they saw.
     reads: BTreeMap<u64, Vec<usize>>,
     /// Changes without an answer, by their start.
     unknown: Vec<usize>,
@@ -268,12 +265,11 @@ struct Ordered<'a> {
     furthest: Option<Box<Unexplained>>,
 }
 
-/// What the whole history says of the revisions that a change without an answer can have. While
-/// no server answers, clients leave hundreds of those behind, and a wrong choice among them may
-/// show only much later.
+/// Constraints on the revisions of changes without a response. An outage leaves hundreds of those,
+/// and a wrong choice among them may only show much later.
 #[derive(Default)]
 struct Limits<'a> {
-    /// The earliest end of all that was answered with this revision or a later one.
+    /// The earliest response with this revision or a later one.
     first_end: BTreeMap<u64, u64>,
     /// For each key: at which revisions it is known, and the `mod_revision` that it had there.
     known: BTreeMap<&'a str, BTreeMap<u64, u64>>,
@@ -352,7 +348,7 @@ impl<'a> Limits<'a> {
 struct Told {
     store: Store,
     used: Vec<bool>,
-    /// Of all that is told, what was called last.
+    /// The explained operation that was invoked last.
     latest: Option<usize>,
 }
 
@@ -414,7 +410,7 @@ impl<'a> Ordered<'a> {
     fn explain(&mut self, initial: &Store) -> Result<(), Box<Unexplained>> {
         let start =
             Told { store: initial.clone(), used: vec![false; self.unknown.len()], latest: None };
-        // What can still be told from where; the last is tried first.
+        // The stack of alternatives.
         let mut open = vec![self.tell_reads(start)?];
         let mut visited = BTreeSet::new();
         while let Some(told) = open.pop() {
@@ -447,7 +443,7 @@ impl<'a> Ordered<'a> {
         told.latest.map(|at| self.history[at].start)
     }
 
-    /// All that can have the next revision, with the reads that follow it.
+    /// The candidates for the next revision, each with the reads that follow it.
     fn next(&mut self, told: &Told) -> Vec<Told> {
         let revision = told.store.revision + 1;
         if let Some(&at) = self.changes.get(&revision) {
@@ -515,7 +511,7 @@ impl<'a> Ordered<'a> {
         Ok(told)
     }
 
-    /// Tells what saw this revision. Those operations change nothing, so any order will do.
+    /// Explains the reads at this revision. Their order is irrelevant.
     fn tell_reads(&self, mut told: Told) -> Result<Told, Box<Unexplained>> {
         let reads = self.reads.get(&told.store.revision).map_or(&[][..], Vec::as_slice);
         let latest = told.latest;

@@ -1,4 +1,4 @@
-//! What is in the logs: a write, the repair of Figure 7, and the rule behind Figure 8.
+//! Chapters on replication: a write, the repair of Figure 7, and the commit rule of Figure 8.
 
 use kontiki_raft::NodeId;
 

@@ -1,4 +1,4 @@
-//! Who leads: an election, a split vote, a partition.
+//! Chapters on leadership: an election, a split vote and a partition.
 
 use kontiki_raft::{NodeId, Role};
 

@@ -1,4 +1,4 @@
-//! The small pictures of the book, drawn from its traces: logs at remarks, and who leads when.
+//! The book's figures, rendered from its traces: logs at remarks, and roles over time.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::report::trace::Failure;
 
-/// A picture that answers a question.
+/// One figure of the book.
 #[derive(Clone, Copy, Debug)]
 pub struct Figure {
     /// The name of its file.
@@ -22,7 +22,7 @@ pub struct Figure {
 enum Shows {
     /// The logs of all servers at these remarks, counted from 1.
     Logs(&'static [Panel]),
-    /// What the servers are from the beginning to a remark.
+    /// The servers' roles from the start to a remark.
     Time { to: usize },
 }
 
@@ -30,7 +30,7 @@ enum Shows {
 struct Panel {
     remark: usize,
     title: &'static str,
-    /// Whether a line shows where the network is cut.
+    /// Whether to mark the network partition.
     has_cut: bool,
 }
 
@@ -74,7 +74,7 @@ const WIDTH: u64 = 460;
 const LEFT: u64 = 56;
 const CELL: u64 = 30;
 const ROW: u64 = 25;
-/// Colours of terms, one after the other, for lines and for what is behind them.
+/// Stroke and fill colors, by term.
 const TERMS: [(&str, &str); 6] = [
     ("#0b7285", "#e3f4f6"),
     ("#2f6fd0", "#e7effb"),
@@ -243,7 +243,7 @@ impl Drawing {
                 return;
             }
         };
-        // What takes a moment only has no room for words.
+        // Short intervals have no room for a label.
         if 50 < ends - begins {
             self.text(begins + 3, top + 14, "", &words);
         }

@@ -1,10 +1,8 @@
-//! The worlds of the book's first part, *Raft in an evening*: each chapter is a small cluster in
-//! which the real code plays what the text tells.
+//! The runs of the book *Raft in an evening*. Each chapter runs the real code on a small cluster.
 //!
-//! A chapter is a script with remarks. The remarks stand in its trace, at the event that they
-//! explain; the page of the run stops at each. What is left to chance is drawn from a seed, and the
-//! first seed is taken under which the story happens. So a chapter stays true when the protocol
-//! changes, or it fails.
+//! A chapter is a script whose remarks appear in the trace at the events that they explain. The
+//! first seed that produces the scripted events is used. When the protocol changes, a chapter
+//! therefore either stays accurate or fails.
 
 mod agreement;
 mod elections;
@@ -19,12 +17,14 @@ pub use figure::{FIGURES, Figure};
 pub use replay::{Moment, Server, moments};
 
 use crate::{
-    report::trace::{Event, Failure, JsonLines, Listener, Listeners, Recorder, RunName, tell_run},
+    report::trace::{
+        Event, Failure, JsonLines, Listener, Listeners, Recorder, RunName, report_run,
+    },
     world::Setup,
 };
 use stage::{Stage, Stop, Told};
 
-/// So many seeds are tried until the story of a chapter happens.
+/// The maximum number of seeds tried for a chapter.
 const SEEDS_MAX: u64 = 2_000;
 
 /// A chapter with a trace.
@@ -87,7 +87,7 @@ pub fn chapter_named(name: &str) -> Option<&'static Chapter> {
 }
 
 impl Chapter {
-    /// Plays its runs and tells the listeners each event.
+    /// Plays its runs and reports each event to the listeners.
     ///
     /// # Errors
     ///
@@ -124,8 +124,8 @@ impl Chapter {
                     missed = what;
                     false
                 }
-                // A run that breaks a rule is one to look at.
-                Ok(()) | Err(Stop::Broken(_)) => true,
+                // A run that violates an invariant must be shown.
+                Ok(()) | Err(Stop::Violation(_)) => true,
             }
         });
         let Some(seed) = seed else {
@@ -135,12 +135,12 @@ impl Chapter {
         let replay = format!("cargo run -p kontiki-sim --example book -- {}", self.name);
         let run = RunName { name: story.title.to_owned(), seed, nodes: story.nodes, replay };
         let broken = |told: &Told| match told {
-            Err(Stop::Broken(failure)) => Some(failure.what.clone()),
+            Err(Stop::Violation(failure)) => Some(failure.what.clone()),
             Ok(()) | Err(Stop::OtherStory(_)) => None,
         };
         let recorder = Recorder::telling(listeners.clone());
-        match tell_run(listeners, &run, || play(story, seed, recorder), broken) {
-            Err(Stop::Broken(failure)) => Err(*failure),
+        match report_run(listeners, &run, || play(story, seed, recorder), broken) {
+            Err(Stop::Violation(failure)) => Err(*failure),
             Ok(()) | Err(Stop::OtherStory(_)) => Ok(()),
         }
     }

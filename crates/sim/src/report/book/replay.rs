@@ -1,10 +1,10 @@
-//! A trace read back (`docs/trace-format.md`): what every server was at each remark.
+//! Parses a trace (`docs/trace-format.md`) into the state of every server at each remark.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// What a server is at a moment.
+/// The state of a server at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Server {
     /// Whether its process runs.
@@ -15,11 +15,11 @@ pub struct Server {
     pub term: u64,
     /// The terms of the entries of its log, from index 1 on.
     pub log: Vec<u64>,
-    /// What it knows to be committed.
+    /// Its commit index.
     pub commit: u64,
 }
 
-/// A remark, and what there is then.
+/// A remark and the cluster's state at that time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
     /// In nanoseconds since the beginning.
@@ -28,25 +28,25 @@ pub struct Moment {
     pub remark: String,
     /// All servers, by number.
     pub servers: BTreeMap<u64, Server>,
-    /// Pairs of servers of which the first is not heard by the second.
+    /// The partitioned links, as sender and receiver.
     pub cut: Vec<(u64, u64)>,
 }
 
 impl Moment {
-    /// Who leads, in the newest term.
+    /// The leader with the highest term.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         let leading = self.servers.iter().filter(|(_, it)| it.is_up && it.role == "leader");
         leading.max_by_key(|(_, it)| it.term).map(|(&id, _)| id)
     }
 
-    /// The log of a server; of one that is not there it is empty.
+    /// A server's log. Empty for an unknown server.
     #[must_use]
     pub fn log(&self, id: u64) -> &[u64] {
         self.servers.get(&id).map_or(&[], |server| &server.log)
     }
 
-    /// What a server knows to be committed.
+    /// A server's commit index.
     #[must_use]
     pub fn commit(&self, id: u64) -> u64 {
         self.servers.get(&id).map_or(0, |server| server.commit)
@@ -60,8 +60,8 @@ impl Moment {
     }
 }
 
-/// The moments of a trace at which something is said, and its end, which says what has failed, if
-/// anything has.
+/// Returns the state at each remark and at the end of a trace. The last remark is the failure, if
+/// any.
 #[must_use]
 pub fn moments(trace: &str) -> Vec<Moment> {
     let mut now = Moment::default();
@@ -88,7 +88,7 @@ pub fn moments(trace: &str) -> Vec<Moment> {
     found
 }
 
-/// What each server becomes: when, which, and what it is then.
+/// Returns each role change: the time, the server and its new state.
 pub(super) fn servers_after(trace: &str) -> Vec<(u64, u64, Server)> {
     let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
     let mut found = Vec::new();

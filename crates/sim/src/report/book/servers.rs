@@ -1,4 +1,4 @@
-//! What happens to servers: members that come and go, and a disk that forgets.
+//! Chapters on membership changes and data loss.
 
 use kontiki_raft::{Bytes, Change, ChangeSet, NodeId, Role};
 

@@ -1,4 +1,4 @@
-//! What a script can do: connect servers, wait for something, write, and explain what is seen.
+//! The operations of a chapter script: partition, wait, write and annotate.
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
@@ -10,8 +10,8 @@ use crate::{
     world::{Setup, World},
 };
 
-/// What is waited for comes within this time, or never.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a script waits for a condition.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A script that was played to its end, or not.
 pub(super) type Told = Result<(), Stop>;
@@ -22,12 +22,12 @@ pub(super) enum Stop {
     /// Under this seed something else happens.
     OtherStory(String),
     /// An invariant is broken.
-    Broken(Box<Failure>),
+    Violation(Box<Failure>),
 }
 
 impl From<Failure> for Stop {
     fn from(failure: Failure) -> Self {
-        Self::Broken(Box::new(failure))
+        Self::Violation(Box::new(failure))
     }
 }
 
@@ -44,20 +44,20 @@ impl Stage {
         Self { world }
     }
 
-    /// Explains what has just happened, or what comes.
+    /// Adds a remark to the trace.
     pub(super) fn say(&self, text: &'static str) {
         self.world.note(Note::Remark(text));
     }
 
-    /// Goes on until this holds. That it never does is another story.
+    /// Runs until the condition holds. Rejects the seed on a timeout.
     pub(super) fn until(&mut self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
-        if self.world.run_until(PATIENCE, condition)? {
+        if self.world.run_until(TIMEOUT, condition)? {
             return Ok(());
         }
         Err(Stop::OtherStory(format!("never: {what}")))
     }
 
-    /// The story needs this to be so now.
+    /// Rejects the seed unless the condition holds.
     pub(super) fn expect(&self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
         if condition(&self.world) { Ok(()) } else { Err(Stop::OtherStory(format!("not: {what}"))) }
     }
@@ -66,13 +66,13 @@ impl Stage {
         Ok(self.world.run_for(Duration::from_millis(millis))?)
     }
 
-    /// Nobody hears anybody until nobody leads any more.
+    /// Isolates all servers until there is no leader.
     pub(super) fn silence(&mut self) -> Told {
         self.part(&[]);
         self.until("the last leader gives up", |world| leader(world).is_none())
     }
 
-    /// From now on these pairs of servers hear each other, and no others.
+    /// Connects exactly these pairs of servers.
     pub(super) fn connect(&mut self, talk: impl Fn(u64, u64) -> bool) {
         for from in self.world.node_ids() {
             for to in self.world.node_ids() {
@@ -85,12 +85,12 @@ impl Stage {
         }
     }
 
-    /// These hear only `hub`, and it hears them: nobody else of them can win an election.
+    /// Connects these servers only to `hub`, so that no other can win an election.
     pub(super) fn gather(&mut self, hub: u64, others: &[u64]) {
         self.connect(|one, other| one == hub && others.contains(&other));
     }
 
-    /// Servers hear each other if they are in the same group.
+    /// Partitions the servers into groups.
     pub(super) fn part(&mut self, groups: &[&[u64]]) {
         self.connect(|one, other| {
             groups.iter().any(|group| group.contains(&one) && group.contains(&other))
@@ -133,12 +133,12 @@ pub(super) fn leads(world: &World, id: u64, term: u64) -> bool {
         && world.status(NodeId(id)).is_some_and(|status| status.term.get() == term)
 }
 
-/// Whether a server takes itself for this.
+/// Whether a server has this role.
 pub(super) fn is(world: &World, id: u64, role: Role) -> bool {
     world.status(NodeId(id)).is_some_and(|status| status.role == role)
 }
 
-/// Who leads, in the newest term.
+/// The leader with the highest term.
 pub(super) fn leader(world: &World) -> Option<(u64, u64)> {
     let leading = world.node_ids().filter_map(|id| {
         let status = world.status(id).filter(|status| status.role == Role::Leader)?;

@@ -17,7 +17,7 @@ use crate::{check::model::command_of, workload::command::Action};
 /// Changes with the meaning of a field. New fields and events do not change it.
 const VERSION: u64 = 1;
 
-/// Longer values of commands are cut.
+/// Longer command values are truncated.
 const VALUE_CHARS_MAX: usize = 120;
 
 /// Writes runs as lines of JSON.
@@ -29,16 +29,16 @@ pub struct JsonTrace<W> {
 }
 
 impl<W: io::Write> JsonTrace<W> {
-    /// Writes to `out`, a little at a time.
+    /// Streams to `out`.
     pub fn new(out: W) -> Self {
         Self { out, lines: JsonLines::default(), result: Ok(()) }
     }
 
-    /// Whether all was written.
+    /// Flushes the output.
     ///
     /// # Errors
     ///
-    /// The first error there was.
+    /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
         std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
     }
@@ -65,20 +65,19 @@ impl<W: io::Write> Listener for JsonTrace<W> {
     fn end(&mut self, at: Duration, failure: Option<&str>) {
         self.lines.end(at, failure);
         self.write();
-        // Nothing may come after this: a panic ends the process.
+        // Flush now, because a panic may abort the process.
         if self.result.is_ok() {
             self.result = self.out.flush();
         }
     }
 }
 
-/// Puts events into lines of JSON. In them `<` is written as an escape, so that they can stand in
-/// a page as they are.
+/// Formats events as JSON lines. `<` is escaped, so they can be embedded in HTML.
 #[derive(Debug, Default)]
 pub(crate) struct JsonLines {
     /// What was written since this was last cleared.
     pub(crate) text: String,
-    /// Entries whose content was told.
+    /// Entries whose content was already written.
     told: BTreeSet<(Index, Term)>,
 }
 
@@ -364,7 +363,7 @@ const fn type_name(kind: &Kind) -> &'static str {
     }
 }
 
-/// What a write does to the log, in this order: drop it, put entries in, note term and vote.
+/// Describes a write: reset, entries, then term and vote.
 fn written<'a>(mut line: Line<'a>, batch: &WriteBatch) -> Line<'a> {
     if let Some(snapshot) = &batch.reset_to {
         line = line.text("reset_to", snapshot.last);
@@ -399,7 +398,7 @@ fn bits(set: u64) -> impl Iterator<Item = u64> {
     (0..64).filter(move |id| (set >> id) & 1 == 1)
 }
 
-/// What an entry holds, for a person.
+/// A readable description of an entry.
 fn content(entry: &Entry) -> String {
     match &entry.payload {
         Payload::Blank => "blank".to_owned(),

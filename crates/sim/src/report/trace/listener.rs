@@ -1,4 +1,4 @@
-//! Who is told of a run while it happens. Traces and pictures of runs are listeners.
+//! Observers of a run, such as trace writers and diagrams.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,7 +11,7 @@ use kontiki_raft::{Recovered, WriteBatch};
 
 use super::{Note, line};
 
-/// Which run it is that one is told of.
+/// Identifies a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunName {
     /// The scenario, or the file that it was read from.
@@ -20,11 +20,11 @@ pub struct RunName {
     pub seed: u64,
     /// How many nodes it begins with.
     pub nodes: u64,
-    /// The command that runs it once more.
+    /// The command that replays it.
     pub replay: String,
 }
 
-/// Something that happened in a world. [`Display`](fmt::Display) puts it into a line.
+/// An event of a run. [`Display`](fmt::Display) formats it as one line.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub(super) at: Duration,
@@ -32,7 +32,7 @@ pub struct Event<'a> {
     pub(super) detail: Detail<'a>,
 }
 
-/// What belongs to an event and has no place in a line.
+/// Event data that does not fit on one line.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Detail<'a> {
     None,
@@ -46,17 +46,17 @@ impl fmt::Display for Event<'_> {
     }
 }
 
-/// Is told of runs, one after the other.
+/// Observes a sequence of runs.
 pub trait Listener {
     /// A run begins.
     fn begin(&mut self, run: &RunName);
-    /// Something has happened in it.
+    /// Called for each event.
     fn event(&mut self, event: &Event<'_>);
-    /// It is over, and this is what went wrong, if anything did.
+    /// Called when the run ends, with its failure, if any.
     fn end(&mut self, at: Duration, failure: Option<&str>);
 }
 
-/// Listeners that are told the same.
+/// A group of listeners that receive the same events.
 #[derive(Clone, Default)]
 pub struct Listeners {
     all: Vec<Rc<RefCell<dyn Listener>>>,
@@ -71,12 +71,12 @@ impl fmt::Debug for Listeners {
 }
 
 impl Listeners {
-    /// One more. The caller keeps it, too, to ask what became of it.
+    /// Adds a listener. The caller can keep a reference to collect its result.
     pub fn add(&mut self, listener: Rc<RefCell<dyn Listener>>) {
         self.all.push(listener);
     }
 
-    /// Whether nobody listens.
+    /// Whether there are no listeners.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
@@ -92,11 +92,11 @@ impl Listeners {
         self.all.iter().for_each(|listener| listener.borrow_mut().begin(run));
     }
 
-    /// Each run ends once, also if it is a panic that has ended it, and was caught later.
+    /// Ends a run only once, even if a panic has already ended it.
     fn end(&self, failure: Option<&str>) {
         let Some(at) = self.last.take() else { return };
         for listener in &self.all {
-            // One that has panicked itself is told nothing more.
+            // Skip a listener that has panicked.
             if let Ok(mut listener) = listener.try_borrow_mut() {
                 listener.end(at, failure);
             }
@@ -105,12 +105,12 @@ impl Listeners {
 }
 
 thread_local! {
-    /// Those who are told of the run on this thread.
+    /// The listeners of the run on this thread.
     static CURRENT: RefCell<Option<Listeners>> = const { RefCell::new(None) };
 }
 
-/// Tells of a run from its beginning to its end. `failure` says what went wrong in it.
-pub(crate) fn tell_run<T>(
+/// Reports a run from start to end. `failure` extracts its failure.
+pub(crate) fn report_run<T>(
     listeners: &Listeners,
     run: &RunName,
     play: impl FnOnce() -> T,
@@ -124,8 +124,7 @@ pub(crate) fn tell_run<T>(
     result
 }
 
-/// From now on a panic inside of a run is told to those who listen to it, before it ends the
-/// process.
+/// Installs a panic hook that reports a panic to the current run's listeners.
 pub fn fail_on_panic() {
     let former = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -140,7 +139,7 @@ pub fn fail_on_panic() {
     }));
 }
 
-/// Puts runs into lines for a person.
+/// Formats runs as readable text.
 pub struct TextTrace<F>(F);
 
 impl<F> fmt::Debug for TextTrace<F> {

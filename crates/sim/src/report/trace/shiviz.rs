@@ -1,5 +1,4 @@
-//! Runs for ShiViz, which draws logs with vector clocks: two lines an event, the text and then
-//! the node with what it has heard of.
+//! Writes logs for ShiViz. Each event takes two lines: its text, then its node and vector clock.
 
 use std::{collections::BTreeMap, fmt::Write as _, io, time::Duration};
 
@@ -7,7 +6,7 @@ use kontiki_raft::NodeId;
 
 use super::{Event, Fault, Listener, Note, RunName, Summary};
 
-/// How ShiViz reads the log, to be typed in above it.
+/// The parser expression to enter in ShiViz.
 pub const SHIVIZ_EXPRESSION: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
 /// By node, how many of its events are known.
@@ -18,22 +17,22 @@ type Clock = BTreeMap<u64, u64>;
 pub struct ShivizLog<W> {
     out: W,
     clocks: BTreeMap<NodeId, Clock>,
-    /// What the sender knew, by message. One that came may come again.
+    /// The sender's clock for each message. Kept after delivery, for duplicates.
     sent: BTreeMap<u64, Clock>,
     result: io::Result<()>,
 }
 
 impl<W: io::Write> ShivizLog<W> {
-    /// Writes to `out`, a little at a time.
+    /// Streams to `out`.
     pub fn new(out: W) -> Self {
         Self { out, clocks: BTreeMap::new(), sent: BTreeMap::new(), result: Ok(()) }
     }
 
-    /// Whether all was written.
+    /// Flushes the output.
     ///
     /// # Errors
     ///
-    /// The first error there was.
+    /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
         std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
     }
@@ -81,7 +80,7 @@ impl<W: io::Write> Listener for ShivizLog<W> {
     }
 }
 
-/// Where it happens. Links have no place.
+/// The node of an event. Link events have none.
 const fn node_of(note: &Note) -> Option<NodeId> {
     match note {
         Note::Sent { message, .. } => Some(message.from),

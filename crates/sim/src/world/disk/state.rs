@@ -1,4 +1,4 @@
-//! What is on the simulated disk, in its caches, and on its way from one to the other.
+//! The durable and cached state of the simulated disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ pub(super) type InodeId = u64;
 /// Sectors are torn at multiples of this.
 const WORD_BYTES: usize = 8;
 
-/// Of the sectors that survive a crash so many in a hundred are torn.
+/// The percentage of surviving sectors that a crash tears.
 const TORN_PERCENT: u64 = 5;
 
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub(super) struct State {
     pub(super) ops: u64,
     pub(super) faults: BTreeMap<u64, Fault>,
     pub(super) halt_after: u64,
-    /// The process has been told that the disk is broken.
+    /// The process has seen an I/O error.
     pub(super) has_failed: bool,
     pub(super) capacity: u64,
     pub(super) habits: Habits,
@@ -33,18 +33,18 @@ pub(super) struct State {
     pub(super) locks: BTreeSet<PathBuf>,
     /// As a process sees them.
     dirs: BTreeSet<PathBuf>,
-    /// All of them, but on a disk that forgets directories.
+    /// Equal to `dirs` unless unsynced directories can be lost.
     durable_dirs: BTreeSet<PathBuf>,
     /// As a process sees them.
     pub(super) names: BTreeMap<PathBuf, InodeId>,
     durable_names: BTreeMap<PathBuf, InodeId>,
-    /// What happened to names since their directories were synced.
+    /// Unsynced directory operations.
     pending: Vec<Name>,
     inodes: BTreeMap<InodeId, Inode>,
     next_inode: InodeId,
 }
 
-/// Something that happened to a name.
+/// A directory operation.
 #[derive(Clone, Debug)]
 pub(super) enum Name {
     Made { path: PathBuf, inode: InodeId },
@@ -84,7 +84,7 @@ impl Name {
 /// A file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode {
-    /// The name it was made with: a key for chance that other files do not move.
+    /// Derived from the file's original name, as a stable RNG key.
     key: u64,
     pub(super) durable: Vec<u8>,
     /// As a process sees it.
@@ -137,7 +137,7 @@ impl State {
         }))
     }
 
-    /// What a file without a name has counts as long as the file is open.
+    /// An unlinked file occupies space while it is open.
     pub(super) fn used(&self) -> u64 {
         let named: BTreeSet<InodeId> = self.names.values().copied().collect();
         let counts = |(id, inode): &(&InodeId, &Inode)| named.contains(id) || 0 < inode.handles;
@@ -304,7 +304,7 @@ impl State {
         let is_full = self.habits.allocates_late && self.capacity < self.used();
         let copies_on_write = self.habits.copies_on_write;
         let inode = self.inode(id);
-        // What has its space already can be synced, unless it takes new space all the same.
+        // Allocated sectors can be synced, except on a copy-on-write disk.
         let takes_space = copies_on_write || inode.durable.len() < inode.volatile.len();
         let is_refused = is_full && takes_space && !inode.dirty.is_empty();
         let fault = fault.or_else(|| is_refused.then(|| io::ErrorKind::StorageFull.into()));
@@ -354,7 +354,7 @@ impl State {
         lost
     }
 
-    /// Of what happened in each directory the first so many survive.
+    /// A prefix of each directory's operations survives.
     fn crash_names(&mut self, seed: u64) {
         let pending = std::mem::take(&mut self.pending);
         let dirs: BTreeSet<Option<PathBuf>> =
@@ -366,7 +366,7 @@ impl State {
                 self.make_durable(name);
             }
         }
-        // With a directory goes all that is below it.
+        // Losing a directory loses its contents.
         let known = std::mem::take(&mut self.durable_dirs);
         let is_there = |dir: &Path| dir.ancestors().all(|above| known.contains(above));
         self.durable_names.retain(|path, _| path.parent().is_none_or(is_there));
@@ -416,7 +416,7 @@ impl Inode {
             self.volatile.resize(end, 0);
         }
         for (sector, _) in sectors(start, bytes) {
-            // The cache may have written back what was there before, unasked.
+            // The cache may already have written back the previous contents.
             if !self.dirty.insert(sector) && mix(luck, sector as u64).is_multiple_of(2) {
                 self.write_back(sector, SECTOR_BYTES);
             }
@@ -471,7 +471,8 @@ impl Inode {
 
     fn crash(&mut self, luck: u64, hides_torn: bool) {
         self.torn_edges.clear();
-        // Some crashes lose all, some nothing: a coin for each sector alone would hardly ever.
+        // Some crashes lose everything or nothing, which independent choices per sector rarely
+        // would.
         let mood = mix(luck, 1) % 4;
         let dirty = std::mem::take(&mut self.dirty);
         for &sector in &dirty {
@@ -493,7 +494,7 @@ impl Inode {
                 }
             }
         }
-        // The length travels by itself: it may be there before the bytes.
+        // The length may become durable before the data.
         if self.durable.len() != self.volatile.len() && mix(luck, 5).is_multiple_of(2) {
             self.durable.resize(self.volatile.len(), 0);
         }

@@ -1,5 +1,4 @@
-//! The apply thread: the worker that production runs, and the time that it takes between its jobs.
-//! What the worker has done is judged after each.
+//! Drives the production apply worker with simulated delays, and checks the result of each job.
 
 use std::{
     mem,
@@ -21,7 +20,7 @@ use crate::{
         Checked, World,
         machine::{MachineKind, SimMachine, SimSnapshot, Step},
         network::nanos,
-        node::{Happening, Saved},
+        node::{NodeEvent, Saved},
         rng::Stream,
     },
 };
@@ -29,7 +28,7 @@ use crate::{
 /// How much of the log is read at once to be applied.
 const APPLY_BYTES: usize = 64 * 1024;
 
-/// Reads the log for the state machine, and keeps what was read until the ledger has seen it.
+/// Reads the log for the state machine, and retains the entries for checking.
 #[derive(Debug)]
 pub(crate) struct WatchedReader {
     log: kontiki_log::LogReader,
@@ -60,8 +59,8 @@ impl LogReader for WatchedReader {
 }
 
 impl World {
-    /// The ledger hears what a node is about to apply, and for whom.
-    pub(super) fn judge_apply(
+    /// Checks an apply job and records its waiters.
+    pub(super) fn check_apply(
         &mut self,
         id: NodeId,
         what: &Apply,
@@ -70,12 +69,12 @@ impl World {
         match what {
             Apply::Entries(entries) => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {
-                    self.ledger.on_apply(id, first.id.index, last.id.index)?;
+                    self.invariants.on_apply(id, first.id.index, last.id.index)?;
                 }
                 _ => return Err(format!("{id} applies nothing")),
             },
-            Apply::Stored(range) => self.ledger.on_apply(id, *range.start(), *range.end())?,
-            Apply::Snapshot(meta) => self.ledger.on_apply_snapshot(id, meta.last)?,
+            Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
+            Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
         }
         let process = self.process(id)?;
         let (node, handed) = (&process.node, &mut process.handed);
@@ -99,11 +98,11 @@ impl World {
         let count = node.apply_count;
         let range = nanos(self.setup.apply.0)..=nanos(self.setup.apply.1);
         let delay = self.dice.within(&range, Stream::Apply, id.get(), count);
-        let life = self.life(id);
-        self.schedule(self.now + delay, id, Happening::Applied { life });
+        let incarnation = self.incarnation(id);
+        self.schedule(self.now + delay, id, NodeEvent::Applied { incarnation });
     }
 
-    /// The thread has done its next job, or all that waited.
+    /// Runs the next job, or all queued jobs.
     pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
         let count = self.node(id).apply_count;
         let takes_all = self.dice.chance(500_000, Stream::Apply, !id.get(), count);
@@ -117,7 +116,7 @@ impl World {
         let mut events = Vec::new();
         for job in jobs {
             if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &job {
-                entries.iter().try_for_each(|entry| self.ledger.on_applied(id, entry))?;
+                entries.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
             }
             self.process(id)?.applier.step(job, &mut events);
         }
@@ -129,7 +128,7 @@ impl World {
         Ok(())
     }
 
-    /// There may be space now for a snapshot that had found none.
+    /// Retries a snapshot installation that ran out of space.
     pub(super) fn on_retry_restore(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_retrying = false;
@@ -142,16 +141,16 @@ impl World {
         self.after_apply(id, events)
     }
 
-    /// The worker has done something: it is judged, and the node hears of it.
+    /// Checks the worker's results and reports them to the node.
     fn after_apply(&mut self, id: NodeId, events: Vec<ApplyEvent<u64>>) -> Checked {
         let process = self.process(id)?;
         let read = process.apply_reader.take();
         let steps = mem::take(&mut process.applier.machine_mut().steps);
         let frozen = process.applier.take_frozen();
-        read.iter().try_for_each(|entry| self.ledger.on_applied(id, entry))?;
+        read.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
         for Step { at, command, digest } in steps {
-            self.ledger.assert_command(id, at, &command)?;
-            self.truth.assert_digest(id, at.index, digest)?;
+            self.invariants.assert_command(id, at, &command)?;
+            self.model.assert_digest(id, at.index, digest)?;
         }
         self.follow_leases(id)?;
         let (mut has_failed, mut applied_bytes) = (false, 0);
@@ -182,7 +181,7 @@ impl World {
         self.maybe_snapshot(id, applied_bytes)
     }
 
-    /// The state, its sessions and its place in the log are what the committed entries make.
+    /// Checks the state, sessions and applied index against the reference model.
     pub(super) fn assert_state(&self, id: NodeId) -> Checked {
         let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
         let (applier, applied) = (&process.applier, process.applied());
@@ -192,10 +191,10 @@ impl World {
         if !applier.machine().is_true() {
             return Ok(());
         }
-        self.truth.assert_machine(id, &applier.machine().content)?;
+        self.model.assert_machine(id, &applier.machine().content)?;
         match applier.sessions() {
             Some(sessions) if applied != Index::ZERO => {
-                self.truth.assert_sessions(id, applied, sessions)
+                self.model.assert_sessions(id, applied, sessions)
             }
             _ => Ok(()),
         }
@@ -221,7 +220,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever waited for an entry that is applied has its answer.
+    /// Checks that every applied request has a response.
     pub(super) fn assert_answered(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         if process.has_failed_store() {
@@ -255,7 +254,7 @@ impl World {
         self.note_restored(id, meta)
     }
 
-    /// The state machine has failed. Only the disk under its store may be to blame.
+    /// Checks that a state machine failure was caused by the disk.
     pub(super) fn on_apply_fault(&mut self, id: NodeId, fault: &Fault) -> Checked {
         let source = match fault {
             Fault::Machine { source, .. } | Fault::Restore { source, .. } => source.get_ref(),
@@ -267,7 +266,7 @@ impl World {
         }
     }
 
-    /// A snapshot that has found no space is tried again, as the worker says.
+    /// Schedules a retry of a snapshot installation if the worker asks for one.
     fn maybe_retry_restore(&mut self, id: NodeId) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
@@ -275,13 +274,12 @@ impl World {
             return Ok(());
         };
         process.is_retrying = true;
-        let life = process.life;
-        self.schedule(now + nanos(pause), id, Happening::RetryRestore { life });
+        let incarnation = process.incarnation;
+        self.schedule(now + nanos(pause), id, NodeEvent::RetryRestore { incarnation });
         Ok(())
     }
 
-    /// A durable state machine saves itself now and then; up to there it will be known after a
-    /// crash.
+    /// Occasionally saves a durable state machine.
     fn maybe_save(&mut self, id: NodeId) -> Checked {
         let count = self.count(id);
         if self.dice.chance(200_000, Stream::Checkpoint, id.get(), count) {
@@ -290,7 +288,7 @@ impl World {
         Ok(())
     }
 
-    /// The state and the client sessions are saved in one.
+    /// Saves the state and the client sessions atomically.
     pub(super) fn save(&mut self, id: NodeId) -> Checked {
         if self.setup.machine == MachineKind::Durable {
             let applier = &mut self.process(id)?.applier;
@@ -302,18 +300,18 @@ impl World {
         Ok(())
     }
 
-    /// A frozen state is written to a file, beside everything else.
+    /// Starts writing a frozen state in the background.
     fn on_frozen(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
         let meta = &frozen.meta;
-        let committed = self.ledger.snapshot_meta(meta.last.index);
+        let committed = self.invariants.snapshot_meta(meta.last.index);
         if committed.as_ref() != Some(meta) && !self.is_from_invitation(id, meta, committed) {
             return Err(format!("{id} saves {meta:?}, which nothing committed stands for"));
         }
         self.write_snapshot(id, frozen)
     }
 
-    /// Whether a server that was added has not applied any membership yet: until then it goes by
-    /// the one that it was told when it joined, which is newer than its place in the log.
+    /// Whether a new member has not applied a membership yet. Until then it uses the one it joined
+    /// with, which is ahead of its log.
     fn is_from_invitation(
         &self,
         id: NodeId,

@@ -1,5 +1,4 @@
-//! Whether all nodes have come to the same state, as they find it themselves. Nobody may be told
-//! that it has diverged when it has not.
+//! Divergence detection between nodes. It must have no false positives.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use crate::{
         Checked, World, kv,
         machine::{Flip, MachineKind},
         network::nanos,
-        node::{Happening, NO_MESSAGE, Saved},
+        node::{NO_MESSAGE, NodeEvent, Saved},
         place,
         rng::Stream,
     },
@@ -30,8 +29,8 @@ impl World {
         }
     }
 
-    /// A node has found that its state is not that of the others at this index.
-    pub(super) fn judge_diverged(&mut self, id: NodeId, at: Index) -> Checked {
+    /// Checks that a reported divergence was injected.
+    pub(super) fn check_diverged(&mut self, id: NodeId, at: Index) -> Checked {
         if self.process(id)?.applier.machine().flip != Flip::Done {
             return Err(format!("{id} finds that it has diverged at {at}, and it has not"));
         }
@@ -39,24 +38,24 @@ impl World {
         Ok(())
     }
 
-    /// The state machine of this node will apply a command as another one.
+    /// Makes this node misapply its next command.
     pub(crate) fn flip(&mut self, id: NodeId) {
         if let Some(process) = &mut self.node_mut(id).process {
             process.applier.machine_mut().flip = Flip::Next;
         }
     }
 
-    /// Whether this node has found that its state is not that of the others.
+    /// Whether this node has detected its divergence.
     pub(crate) fn has_diverged(&self, id: NodeId) -> bool {
         self.node(id).has_diverged
     }
 
-    /// What becomes of a node that has diverged: it stops, and has its log and no state.
+    /// Stops a diverged node and removes its state. Its log remains.
     ///
     /// # Errors
     ///
-    /// When its disk does not do what is asked of it.
-    pub(crate) fn set_state_aside(&mut self, id: NodeId) -> Result<(), Failure> {
+    /// If a disk operation fails.
+    pub(crate) fn discard_state(&mut self, id: NodeId) -> Result<(), Failure> {
         let snapshots = self.node(id).process.as_ref().map(|process| process.snapshots.clone());
         if let Some(snapshots) = snapshots {
             remove_snapshots(&snapshots);
@@ -74,8 +73,8 @@ impl World {
         Ok(())
     }
 
-    /// Tells all other members. Some of it is lost.
-    pub(super) fn tell_hashes(&mut self, id: NodeId, hashes: &[AppliedHash]) -> Checked {
+    /// Sends state hashes to all peers, subject to message loss.
+    pub(super) fn send_hashes(&mut self, id: NodeId, hashes: &[AppliedHash]) -> Checked {
         let process = self.process(id)?;
         let (store, members) = (process.store, process.node.status().membership.replicas());
         let mut encoded = Vec::new();
@@ -89,7 +88,7 @@ impl World {
                 let at = now + self.dice.within(&range, Stream::Hashes, !key, now);
                 let bytes = bytes.clone();
                 let number = NO_MESSAGE;
-                self.schedule(at, to, Happening::Arrives { from: id, store, bytes, number });
+                self.schedule(at, to, NodeEvent::Arrives { from: id, store, bytes, number });
             }
         }
         Ok(())

@@ -1,9 +1,7 @@
-//! The store of a node: how it is opened, written out and looked after, and what may become of
-//! it.
+//! Opens, flushes and audits a node's store.
 //!
-//! The thread that writes behind the state machine is here an event that comes later. A crash
-//! may come in the middle of what it does: then the first operations of that are done, and the
-//! disk decides what is left of them.
+//! The store's background thread is a delayed event here. A crash can interrupt it after any disk
+//! operation.
 
 use std::{error::Error, io, iter, path::PathBuf, sync::Arc};
 
@@ -20,38 +18,39 @@ use crate::{
         kv::{self, Kv},
         machine::{Flip, MachineKind},
         network::nanos,
-        node::Happening,
+        node::NodeEvent,
         rng::Stream,
     },
 };
 
-/// How often in a million the store is read back after it was written out.
+/// Audits per million flushes.
 const AUDITS: u64 = 50_000;
 
-/// The operations that a crash lets through, at most, of what was being written.
+/// The maximum number of disk operations that an interrupted flush completes.
 const INTERRUPTED_OPS: u64 = 12;
 
 impl World {
     // ------------------------------------------------------------------------ starting
 
-    /// Opens the store; a damaged one is removed, and opened empty. `None` if there is no room.
+    /// Opens the store, replacing a corrupt one with an empty one. Returns `None` if the disk is
+    /// full.
     pub(super) fn open_kv(&mut self, id: NodeId) -> Checked<Option<Kv>> {
         let disk = Arc::clone(&self.node(id).disk);
-        let is_rotten = std::mem::take(&mut self.node_mut(id).kv_is_rotten);
-        if is_rotten {
-            // Damage at the very end looks like what a crash has torn, and the log has it.
+        let is_corrupt = std::mem::take(&mut self.node_mut(id).kv_is_corrupt);
+        if is_corrupt {
+            // Corruption at the end looks like a torn write. The log still has that data.
             self.node_mut(id).kv_durable = Index::ZERO;
         }
         let mut opened = self.open_kv_on(id, Arc::clone(&disk));
-        // What is read seldom may be damaged as well.
+        // Opening does not read every frame.
         let verified =
-            opened.as_ref().map_or(Ok(()), |kv| if is_rotten { kv.verify() } else { Ok(()) });
+            opened.as_ref().map_or(Ok(()), |kv| if is_corrupt { kv.verify() } else { Ok(()) });
         if verified.is_err() || matches!(opened, Err(OpenError::Damaged { .. })) {
             let what = match &opened {
                 Err(error) => error.to_string(),
                 Ok(_) => verified.err().unwrap_or_default(),
             };
-            if !is_rotten {
+            if !is_corrupt {
                 return Err(format!(
                     "the store of {id} is damaged, and nobody has done it: {what}"
                 ));
@@ -65,8 +64,8 @@ impl World {
         match opened {
             Ok(kv) => Ok(Some(kv)),
             Err(OpenError::Io { source, .. }) if is_full(&*source) => {
-                // Nothing has been looked at: the next start finds what this one has not.
-                self.node_mut(id).kv_is_rotten = is_rotten;
+                // The next start must still look for the corruption.
+                self.node_mut(id).kv_is_corrupt = is_corrupt;
                 Ok(None)
             }
             Err(error) => Err(format!("the store of {id} does not open: {error}")),
@@ -86,7 +85,7 @@ impl World {
         Ok(kv)
     }
 
-    /// Reads all of a store back and compares it with what is true.
+    /// Compares an entire store with the reference model.
     fn audit_kv(&mut self, id: NodeId, kv: &Kv) -> Checked {
         if let Some(application) = &self.application {
             self.store_audits += 1;
@@ -94,25 +93,25 @@ impl World {
         }
         let unreadable = |fatal: Fatal| format!("the store of {id} cannot be read: {fatal}");
         let applied = kv.applied();
-        self.truth.assert_machine(id, &kv.machine().map_err(unreadable)?)?;
+        self.model.assert_machine(id, &kv.machine().map_err(unreadable)?)?;
         let history = kv.history().map_err(unreadable)?;
         let bounds = (kv.compact_revision(), kv.revision());
-        self.truth.assert_history(id, applied.index, bounds, &history)?;
+        self.model.assert_history(id, applied.index, bounds, &history)?;
         let (oldest, newest) = (bounds.0.max(1), bounds.1);
         let count = self.count(id);
         let span = u64::try_from(newest - oldest).unwrap_or_default() + 1;
         let back = self.dice.below(span, Stream::Checkpoint, id.get(), count);
         let revision = newest - i64::try_from(back).unwrap_or_default();
         let all = kv.all_at(revision).map_err(unreadable)?;
-        self.truth.assert_all_at(id, revision, &all)?;
+        self.model.assert_all_at(id, revision, &all)?;
         self.store_audits += 1;
         Ok(())
     }
 
-    /// What the store would be after a crash: `disk` is a copy.
+    /// Audits the store on a crashed copy of the disk.
     pub(super) fn audit_kv_on(&mut self, id: NodeId, disk: Arc<SimDisk>) -> Checked {
-        let (is_rotten, durable) = (self.node(id).kv_is_rotten, self.node(id).kv_durable);
-        if self.setup.machine != MachineKind::Store || is_rotten {
+        let (is_corrupt, durable) = (self.node(id).kv_is_corrupt, self.node(id).kv_durable);
+        if self.setup.machine != MachineKind::Store || is_corrupt {
             return Ok(());
         }
         let kv = self
@@ -127,7 +126,7 @@ impl World {
 
     // ------------------------------------------------------------------------- writing
 
-    /// Something was applied: it will be written out.
+    /// Schedules a flush after an apply.
     pub(super) fn maybe_flush(&mut self, id: NodeId) -> Checked {
         if self.process(id)?.kv().is_none() {
             return Ok(());
@@ -141,12 +140,12 @@ impl World {
     fn schedule_flush(&mut self, id: NodeId, delay: u64) -> Checked {
         let at = (self.now + delay).max(self.node(id).stalled_until);
         let process = self.process(id)?;
-        let life = process.life;
+        let incarnation = process.incarnation;
         let Some(kv) = process.kv().filter(|kv| !kv.is_scheduled && !kv.has_failed) else {
             return Ok(());
         };
         kv.is_scheduled = true;
-        self.schedule(at, id, Happening::StoreFlush { life });
+        self.schedule(at, id, NodeEvent::StoreFlush { incarnation });
         Ok(())
     }
 
@@ -180,7 +179,7 @@ impl World {
     }
 
     pub(super) fn audit_running(&mut self, id: NodeId) -> Checked {
-        // Taken out so that the world can look at it.
+        // Moved out to allow borrowing the world.
         let machine = self.process(id)?.applier.machine_mut();
         if machine.flip == Flip::Done {
             return Ok(());
@@ -191,7 +190,7 @@ impl World {
         audited
     }
 
-    /// The store has failed, and the process exits soon. Only the disk may be to blame.
+    /// Marks the store as failed. Only an injected disk fault may cause this.
     pub(crate) fn fail_kv(&mut self, id: NodeId, fatal: &Fatal) -> Checked {
         if let Fatal::Corrupt { .. } = fatal {
             return Err(format!("the store of {id} is damaged, and nobody has done it: {fatal}"));
@@ -203,7 +202,7 @@ impl World {
         Ok(())
     }
 
-    /// A process ends, by chance in the middle of what it writes out.
+    /// May run part of a flush before a process ends.
     pub(crate) fn interrupt(&mut self, id: NodeId) {
         if self.setup.machine != MachineKind::Store {
             return;
@@ -216,7 +215,7 @@ impl World {
             let ops = self.dice.below(INTERRUPTED_OPS, Stream::Crash, id.get(), !count);
             let disk = &self.node(id).disk;
             disk.halt_after(disk.ops() + ops);
-            // Nobody hears how it went.
+            // The process ends before it sees the result.
             let mut is_busy = kv.flush().is_ok();
             while is_busy {
                 is_busy = kv.upkeep().unwrap_or(false);

@@ -1,4 +1,4 @@
-//! The log thread: the worker that production runs, and the disk's time between its steps.
+//! Drives the production log worker with simulated disk latency.
 
 use std::{mem, time::Duration};
 
@@ -14,14 +14,14 @@ use kontiki_raft::{EntryId, NodeId};
 use crate::{
     check::watched_log::Done,
     report::trace::Note,
-    world::{Checked, World, network::nanos, node::Happening, rng::Stream},
+    world::{Checked, World, network::nanos, node::NodeEvent, rng::Stream},
 };
 
-/// How long it takes the core to hear that the log was purged.
+/// The delay before the core learns of a purge.
 const PURGE_DELAY: Duration = Duration::from_millis(1);
 
 impl World {
-    /// Gives the log thread a job. One that syncs takes it up afterwards.
+    /// Submits a log job. It waits if a sync is in progress.
     pub(super) fn submit_log(&mut self, id: NodeId, job: LogJob) -> Checked {
         let log = &mut self.process(id)?.log;
         if matches!(job, LogJob::Write(_)) {
@@ -35,14 +35,14 @@ impl World {
         if self.process(id)?.is_syncing { Ok(()) } else { self.step_log(id) }
     }
 
-    /// One step of the log thread. The disk takes its time until the next.
+    /// Runs one step of the log worker and schedules the next.
     pub(super) fn step_log(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_syncing = false;
-        let (life, mut events) = (process.life, Vec::new());
+        let (incarnation, mut events) = (process.incarnation, Vec::new());
         let next = process.log.step(&mut events);
         for done in process.log.log().take_done() {
-            self.judge(id, done)?;
+            self.check_log_operation(id, done)?;
         }
         for event in events {
             self.on_log_event(id, event)?;
@@ -52,11 +52,15 @@ impl World {
             LogNext::Sync => {
                 self.process(id)?.is_syncing = true;
                 let at = (self.now + self.sync_delay(id)).max(self.node(id).stalled_until);
-                self.schedule(at, id, Happening::Synced { life });
+                self.schedule(at, id, NodeEvent::Synced { incarnation });
             }
             LogNext::Retry => {
                 if !mem::replace(&mut self.process(id)?.is_retrying_write, true) {
-                    self.schedule(self.now + nanos(FULL_RETRY), id, Happening::RetryWrite { life });
+                    self.schedule(
+                        self.now + nanos(FULL_RETRY),
+                        id,
+                        NodeEvent::RetryWrite { incarnation },
+                    );
                 }
             }
         }
@@ -68,19 +72,19 @@ impl World {
         Ok(())
     }
 
-    /// The ledger hears what was done to the log.
-    fn judge(&mut self, id: NodeId, done: Done) -> Checked {
+    /// Passes a log operation to the invariant checker.
+    fn check_log_operation(&mut self, id: NodeId, done: Done) -> Checked {
         match done {
-            Done::Record(count) => self.ledger.on_record(id, count),
-            Done::HardState(count, state) => self.ledger.on_hard_state(id, count, state)?,
-            Done::HardStateTried(count) => self.ledger.on_hard_state_tried(id, count),
+            Done::Record(count) => self.invariants.on_record(id, count),
+            Done::HardState(count, state) => self.invariants.on_hard_state(id, count, state)?,
+            Done::HardStateTried(count) => self.invariants.on_hard_state_tried(id, count),
             Done::Synced => {
-                let last = self.ledger.on_durable(id)?;
+                let last = self.invariants.on_durable(id)?;
                 self.note(Note::Durable { node: id, last });
             }
-            Done::Lost => self.ledger.on_lost(id)?,
+            Done::Lost => self.invariants.on_lost(id)?,
             Done::Purged(upto, start) => {
-                self.ledger.on_purge(id, upto)?;
+                self.invariants.on_purge(id, upto)?;
                 if self.survives_upto(id)? < upto.index {
                     return Err(format!(
                         "{id} purges up to {upto}, which its state would not survive"
@@ -89,7 +93,7 @@ impl World {
                 let Some(start) = start.filter(|&start| start != EntryId::ZERO) else {
                     return Ok(());
                 };
-                if self.ledger.on_purged(id, start)? {
+                if self.invariants.on_purged(id, start)? {
                     self.purges += 1;
                 }
                 self.note(Note::Purged { node: id, upto: start });
@@ -103,8 +107,12 @@ impl World {
         let process = self.process(id)?;
         match event {
             LogEvent::Purged { upto } => {
-                let (life, event) = (process.life, Event::Purged { upto });
-                self.schedule(now + nanos(PURGE_DELAY), id, Happening::Event { life, event });
+                let (incarnation, event) = (process.incarnation, Event::Purged { upto });
+                self.schedule(
+                    now + nanos(PURGE_DELAY),
+                    id,
+                    NodeEvent::Event { incarnation, event },
+                );
             }
             LogEvent::Space { is_full } => return self.set_space(id, SpaceSource::Log, is_full),
             event => process.node.on_log(process.clock.at(now), event),
@@ -112,7 +120,7 @@ impl World {
         Ok(())
     }
 
-    /// The disk is full or not, as one part of the process sees it.
+    /// Records whether one component finds the disk full.
     pub(super) fn set_space(&mut self, id: NodeId, source: SpaceSource, is_full: bool) -> Checked {
         let Some(is_full) = self.process(id)?.space.set(source, is_full) else { return Ok(()) };
         if is_full {
@@ -134,12 +142,12 @@ impl World {
         delay
     }
 
-    /// Wakes the thread that makes segments ahead of their use.
+    /// Schedules segment preallocation.
     pub(super) fn maybe_fill_spare(&mut self, id: NodeId, delay: u64) -> Checked {
         let process = self.process(id)?;
         if !mem::replace(&mut process.is_filling, true) {
-            let life = process.life;
-            self.schedule(self.now + delay, id, Happening::FillSpare { life });
+            let incarnation = process.incarnation;
+            self.schedule(self.now + delay, id, NodeEvent::FillSpare { incarnation });
         }
         Ok(())
     }

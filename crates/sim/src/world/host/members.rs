@@ -1,5 +1,4 @@
-//! Who belongs to the cluster, as the transport of a node sees it; and who may serve reads by a
-//! lease.
+//! The transport's view of the membership, and checks of leader leases.
 
 use std::sync::Arc;
 
@@ -12,8 +11,7 @@ use crate::{
 };
 
 impl World {
-    /// A message of `from` arrives at `id`. False if it is refused: that data directory is not
-    /// the one that the membership names (pitfall M7).
+    /// Returns false if the sender's store ID is not the one in the membership (pitfall M7).
     pub(super) fn meet(&mut self, id: NodeId, from: NodeId, store: StoreId) -> Checked<bool> {
         let has_stores = self.setup.has_stores;
         let process = self.process(id)?;
@@ -36,18 +34,19 @@ impl World {
         at: EntryId,
         membership: Arc<Membership>,
     ) -> Checked {
-        // A node that stops keeps to itself what it has just appended: nobody will ever write it. What is
-        // left of a damaged log may begin with the members that its node was born with.
+        // A stopping node never writes its last appended membership. A corrupted log may fall back
+        // to the initial one.
         let is_stopped = self.process(id)?.node.status().soft_state.role == Role::Stopped;
         if !is_stopped && !self.is_damaged(id) {
-            self.ledger.assert_membership(id, at, &membership)?;
+            self.invariants.assert_membership(id, at, &membership)?;
         }
         self.note(Note::Membership { node: id, at, voters: voters(&membership) });
         self.process(id)?.membership = membership;
         Ok(())
     }
 
-    /// No two leases at any time, whatever the clocks do within their bound (thesis §6.4.1).
+    /// Checks that leader leases never overlap while clock drift is within its bound (thesis
+    /// §6.4.1).
     pub(super) fn observe_lease(&mut self, id: NodeId, lease: Option<u64>) -> Checked {
         let now = self.now;
         if let Some(process) = &mut self.nodes[place(id)].process {

@@ -1,7 +1,7 @@
 //! Snapshots: the transfers that production runs, over the world's disks and links.
 //!
-//! A transfer has a connection: its bytes arrive in order, and when some are lost nothing comes
-//! after them. Each end takes a connection that is silent for too long for broken.
+//! A transfer uses an ordered connection on which nothing arrives after a loss. Both ends close it
+//! after an idle timeout.
 
 use std::time::Duration;
 
@@ -25,18 +25,18 @@ use crate::{
         Checked, World,
         machine::{MachineKind, SimSnapshot},
         network::nanos,
-        node::{Happening, Process},
+        node::{NodeEvent, Process},
         place,
         rng::Stream,
     },
 };
 
-/// An end that hears nothing for so long takes the connection for broken.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The idle timeout of a connection.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The snapshots of a process that are being written, sent and received.
 #[derive(Debug, Default)]
-pub(crate) struct Shipping {
+pub(crate) struct SnapshotTransfers {
     /// How many commands were applied when the last one was asked for or frozen.
     commands_at: u64,
     /// How many bytes were applied since.
@@ -47,13 +47,13 @@ pub(crate) struct Shipping {
     incoming: Option<Incoming>,
 }
 
-impl Shipping {
+impl SnapshotTransfers {
     pub(crate) fn new(commands_at: u64) -> Self {
         Self { commands_at, ..Self::default() }
     }
 }
 
-/// Nobody waits for a snapshot that the world asks for.
+/// The waiter of snapshots that the simulator requests.
 const NOBODY: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -84,11 +84,11 @@ struct Incoming {
 struct Connection {
     number: u64,
     received: Received,
-    /// How often something was heard.
+    /// The number of deliveries.
     heard: u64,
-    /// Something that was sent to this end is lost, and so is all after it.
+    /// Incoming data was lost, so nothing more arrives.
     is_deaf: bool,
-    /// Something that this end has sent is lost, and so is all after it.
+    /// Outgoing data was lost, so nothing more is delivered.
     is_broken: bool,
 }
 
@@ -98,7 +98,7 @@ impl Connection {
     }
 }
 
-/// What travels on the connection of this number.
+/// Data on a snapshot connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Bulk {
     pub(crate) connection: u64,
@@ -107,7 +107,7 @@ pub(crate) struct Bulk {
 
 #[derive(Clone, Debug)]
 pub(crate) enum BulkPart {
-    /// The first bytes of whoever has made the connection.
+    /// The sender's first bytes.
     Open(Vec<u8>),
     /// Later ones.
     ToReceiver(Vec<u8>),
@@ -117,7 +117,7 @@ pub(crate) enum BulkPart {
 }
 
 impl Bulk {
-    /// What it takes of a link, in about.
+    /// The approximate size on the wire.
     fn byte_len(&self) -> usize {
         const HEAD_BYTES: usize = 64;
         match &self.what {
@@ -134,12 +134,11 @@ impl World {
 
     /// The state was replaced by that of a snapshot.
     pub(super) fn note_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
-        self.process(id)?.shipping.commands_at = self.ledger.commands_at(meta.last.index);
+        self.process(id)?.transfers.commands_at = self.invariants.commands_at(meta.last.index);
         Ok(())
     }
 
-    /// So many bytes were applied. A world may want a snapshot after so many commands, too; and of
-    /// a machine that saves itself one is made for who asks.
+    /// Requests a snapshot once the configured number of bytes or commands has been applied.
     pub(super) fn maybe_snapshot(&mut self, id: NodeId, bytes: u64) -> Checked {
         let (bytes_max, commands_max) = match self.setup.machine {
             MachineKind::Store => return Ok(()),
@@ -147,20 +146,20 @@ impl World {
             MachineKind::Durable => (self.setup.snapshot_bytes, self.setup.snapshot_commands),
         };
         let applied = self.process(id)?.applied();
-        let commands = self.ledger.commands_at(applied);
-        let Process { shipping, node, .. } = self.process(id)?;
-        shipping.applied_bytes += bytes;
+        let commands = self.invariants.commands_at(applied);
+        let Process { transfers, node, .. } = self.process(id)?;
+        transfers.applied_bytes += bytes;
         let is_due = |count, max| 0 < max && max <= count;
-        if is_due(shipping.applied_bytes, bytes_max)
-            || is_due(commands.saturating_sub(shipping.commands_at), commands_max)
+        if is_due(transfers.applied_bytes, bytes_max)
+            || is_due(commands.saturating_sub(transfers.commands_at), commands_max)
         {
-            (shipping.commands_at, shipping.applied_bytes) = (commands, 0);
+            (transfers.commands_at, transfers.applied_bytes) = (commands, 0);
             node.save(NOBODY);
         }
         Ok(())
     }
 
-    /// Somebody asks for a snapshot by hand.
+    /// Requests a snapshot manually.
     pub(crate) fn begin_snapshot(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         if process.applied() == Index::ZERO {
@@ -170,8 +169,7 @@ impl World {
         self.finish(id)
     }
 
-    /// Up to here the state is known after a crash, as the files say: what the scheduler says is
-    /// judged by it.
+    /// The index up to which the files preserve the state. Used to check the snapshot scheduler.
     pub(super) fn survives_upto(&mut self, id: NodeId) -> Checked<Index> {
         let process = self.process(id)?;
         let saved = process.applier.machine().durable_applied().unwrap_or(Index::ZERO);
@@ -180,18 +178,18 @@ impl World {
         Ok(saved.max(newest).min(process.applied()))
     }
 
-    /// The state is frozen, and is written beside everything else.
+    /// Writes a frozen state in the background.
     pub(super) fn write_snapshot(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
-        let commands_at = self.ledger.commands_at(frozen.meta.last.index);
+        let commands_at = self.invariants.commands_at(frozen.meta.last.index);
         let process = self.process(id)?;
-        process.shipping.commands_at = commands_at;
+        process.transfers.commands_at = commands_at;
         match process.snapshots.begin(&frozen.meta) {
-            Ok(writer) => process.shipping.making = Some((writer, frozen)),
+            Ok(writer) => process.transfers.making = Some((writer, frozen)),
             Err(error) => return self.on_snapshot_written(id, Err(error.into())),
         }
-        let life = process.life;
+        let incarnation = process.incarnation;
         let delay = self.snapshot_delay(id);
-        self.schedule(self.now + delay, id, Happening::SnapshotMade { life });
+        self.schedule(self.now + delay, id, NodeEvent::SnapshotMade { incarnation });
         Ok(())
     }
 
@@ -202,7 +200,7 @@ impl World {
     }
 
     pub(super) fn on_snapshot_made(&mut self, id: NodeId) -> Checked {
-        let made = self.process(id)?.shipping.making.take();
+        let made = self.process(id)?.transfers.making.take();
         let Some((mut writer, frozen)) = made else { return Ok(()) };
         let meta = frozen.meta.clone();
         let written = frozen.write_to(&mut writer);
@@ -214,7 +212,7 @@ impl World {
         self.on_snapshot_written(id, finished.map(|()| meta))
     }
 
-    /// The snapshot that was taken is durable, or there is none.
+    /// Reports the result of writing a snapshot.
     fn on_snapshot_written(
         &mut self,
         id: NodeId,
@@ -233,7 +231,7 @@ impl World {
     }
 
     fn drop_outgoing(&mut self, id: NodeId, is_it: impl Fn(&Outgoing) -> bool) -> Checked {
-        let outgoing = &mut self.process(id)?.shipping.outgoing;
+        let outgoing = &mut self.process(id)?.transfers.outgoing;
         let ended: Vec<Outgoing> = outgoing.extract_if(.., |outgoing| is_it(outgoing)).collect();
         for Outgoing { to, session, connection, .. } in ended {
             self.send_bulk(id, to, connection.number, BulkPart::Closed);
@@ -262,14 +260,14 @@ impl World {
         let to = outgoing.to;
         let offer = outgoing.transfer.connect(outgoing.session, outgoing.term);
         outgoing.connection = Connection::new(number);
-        self.process(id)?.shipping.outgoing.push(outgoing);
+        self.process(id)?.transfers.outgoing.push(outgoing);
         self.send_on(id, to, number, BulkPart::Open(offer))?;
-        self.expect_word(id, number, 0)
+        self.set_idle_timeout(id, number, 0)
     }
 
-    /// The transfer of this connection has ended, or only the connection has.
+    /// Handles a closed connection by resuming or ending its transfer.
     fn on_sender_end(&mut self, id: NodeId, number: u64, error: Option<&TransferError>) -> Checked {
-        let outgoing = &mut self.process(id)?.shipping.outgoing;
+        let outgoing = &mut self.process(id)?.transfers.outgoing;
         let Some(at) = outgoing.iter().position(|o| o.connection.number == number) else {
             return Ok(());
         };
@@ -290,16 +288,16 @@ impl World {
         session: Session,
         sent: Option<EntryId>,
     ) -> Checked {
-        let life = self.process(id)?.life;
+        let incarnation = self.process(id)?.incarnation;
         let event = Event::SnapshotSent { to, session, sent };
-        self.schedule(self.now, id, Happening::Event { life, event });
+        self.schedule(self.now, id, NodeEvent::Event { incarnation, event });
         Ok(())
     }
 
-    /// What an end has asked the disk for: the next chunk, or none.
+    /// Reads and sends the chunks that the transfer requests.
     fn read_chunks(&mut self, id: NodeId, number: u64) -> Checked {
         loop {
-            let outgoing = &mut self.process(id)?.shipping.outgoing;
+            let outgoing = &mut self.process(id)?.transfers.outgoing;
             let Some(outgoing) = outgoing.iter_mut().find(|o| o.connection.number == number) else {
                 return Ok(());
             };
@@ -307,8 +305,8 @@ impl World {
             let to = outgoing.to;
             let read = outgoing.source.chunk(chunk);
             let frame = read.map(|bytes| OutgoingTransfer::chunk_frame(chunk, &bytes));
-            let (is_rotten, next) = (frame.is_err(), outgoing.transfer.on_read(frame));
-            self.snapshots.rotten += u64::from(is_rotten);
+            let (is_corrupt, next) = (frame.is_err(), outgoing.transfer.on_read(frame));
+            self.snapshots.rotten += u64::from(is_corrupt);
             match next {
                 Ok(None) => {}
                 Ok(Some(frame)) => {
@@ -320,7 +318,7 @@ impl World {
         }
     }
 
-    /// Now and then a bit flips on the way.
+    /// Occasionally flips a bit in transit.
     fn maybe_damage(&mut self, id: NodeId, mut frame: Vec<u8>) -> Vec<u8> {
         let count = self.count(id);
         if !self.dice.chance(self.setup.chunk_damage, Stream::Snapshot, !id.get(), count) {
@@ -350,7 +348,7 @@ impl World {
     }
 
     fn connection(&mut self, id: NodeId, number: u64) -> Checked<Option<&mut Connection>> {
-        let Shipping { outgoing, incoming, .. } = &mut self.process(id)?.shipping;
+        let SnapshotTransfers { outgoing, incoming, .. } = &mut self.process(id)?.transfers;
         let outgoing = outgoing.iter_mut().map(|outgoing| &mut outgoing.connection);
         let incoming = incoming.iter_mut().map(|incoming| &mut incoming.connection);
         Ok(outgoing.chain(incoming).find(|connection| connection.number == number))
@@ -364,15 +362,15 @@ impl World {
         let Some(at) = self.network.send_bulk(self.now, id, to, bulk.byte_len()) else {
             return false;
         };
-        self.schedule(at, to, Happening::Bulk { from: id, bulk: Box::new(bulk) });
+        self.schedule(at, to, NodeEvent::Bulk { from: id, bulk: Box::new(bulk) });
         true
     }
 
-    /// Looks, after a while, whether something was heard since.
-    fn expect_word(&mut self, id: NodeId, connection: u64, heard: u64) -> Checked {
-        let life = self.process(id)?.life;
-        let at = self.now + nanos(PATIENCE);
-        self.schedule(at, id, Happening::BulkSilence { life, connection, heard });
+    /// Schedules the idle timeout.
+    fn set_idle_timeout(&mut self, id: NodeId, connection: u64, heard: u64) -> Checked {
+        let incarnation = self.process(id)?.incarnation;
+        let at = self.now + nanos(TIMEOUT);
+        self.schedule(at, id, NodeEvent::BulkSilence { incarnation, connection, heard });
         Ok(())
     }
 
@@ -383,7 +381,7 @@ impl World {
         }
     }
 
-    /// The other end is gone, or is taken for gone.
+    /// Handles a connection that was closed or has timed out.
     fn on_closed(&mut self, id: NodeId, number: u64) -> Checked {
         self.on_sender_end(id, number, None)?;
         self.end_incoming(id, number, None)
@@ -412,15 +410,15 @@ impl World {
         connection.received.push(&bytes);
         connection.heard += 1;
         let heard = connection.heard;
-        self.expect_word(id, number, heard)?;
+        self.set_idle_timeout(id, number, heard)?;
         while let Some(connection) = self.connection(id, number)? {
             let message = match connection.received.take_message() {
                 Ok(None) => break,
                 Ok(Some(message)) => Ok(message),
                 Err(error) => Err(error),
             };
-            let shipping = &mut self.process(id)?.shipping;
-            let incoming = shipping.incoming.as_mut().filter(|i| i.connection.number == number);
+            let transfers = &mut self.process(id)?.transfers;
+            let incoming = transfers.incoming.as_mut().filter(|i| i.connection.number == number);
             if let Some(incoming) = incoming {
                 match incoming.transfer.on_message(message) {
                     Ok(None) => {}
@@ -430,7 +428,7 @@ impl World {
                 self.maybe_use_disk(id)?;
                 continue;
             }
-            let outgoing = shipping.outgoing.iter_mut().find(|o| o.connection.number == number);
+            let outgoing = transfers.outgoing.iter_mut().find(|o| o.connection.number == number);
             let Some(outgoing) = outgoing else { break };
             let (session, last) = (outgoing.session, outgoing.last);
             let heard = message.map_err(TransferError::from);
@@ -438,7 +436,7 @@ impl World {
             match heard {
                 Ok(false) => self.read_chunks(id, number)?,
                 Ok(true) => {
-                    shipping.outgoing.retain(|outgoing| outgoing.connection.number != number);
+                    transfers.outgoing.retain(|outgoing| outgoing.connection.number != number);
                     return self.end_transfer(id, from, session, Some(last));
                 }
                 Err(error) => return self.on_sender_end(id, number, Some(&error)),
@@ -458,68 +456,68 @@ impl World {
         let message = received.take_message().ok().flatten().unwrap_or_default();
         let Offered { term, offer, .. } = Offered::decode(message)
             .map_err(|error| format!("{id} cannot read an offer of {from}: {error}"))?;
-        let entry = match self.process(id)?.shipping.slot.enter(from, term) {
+        let entry = match self.process(id)?.transfers.slot.enter(from, term) {
             Ok(entry) => entry,
             Err(why) => {
-                self.say_last(id, from, number, Err(&TransferError::Refused(why)));
+                self.send_final_frame(id, from, number, Err(&TransferError::Refused(why)));
                 return Ok(());
             }
         };
-        if let Some(replaced) = &self.process(id)?.shipping.incoming {
+        if let Some(replaced) = &self.process(id)?.transfers.incoming {
             let replaced = replaced.connection.number;
             self.end_incoming(id, replaced, Some(&TransferError::Replaced))?;
         }
         let process = self.process(id)?;
         match DirSnapshots(process.snapshots.clone()).receive(&offer) {
             Ok(Reception::Here) => {
-                process.shipping.slot.leave(entry);
-                self.on_whole(id, from, number, offer.meta)
+                process.transfers.slot.leave(entry);
+                self.on_snapshot_received(id, from, number, offer.meta)
             }
             Ok(Reception::Wanted(sink)) => {
                 let next = sink.next_chunk();
                 let transfer = IncomingTransfer::new(next, offer.chunk_count);
                 let (want, connection) = (transfer.want(), Connection::new(number));
                 let (meta, job) = (offer.meta, None);
-                process.shipping.incoming =
+                process.transfers.incoming =
                     Some(Incoming { from, entry, meta, transfer, sink, job, connection });
                 self.snapshots.resumed += u64::from(next != 0);
                 self.send_on(id, from, number, BulkPart::ToSender(want))?;
-                self.expect_word(id, number, 0)?;
+                self.set_idle_timeout(id, number, 0)?;
                 self.maybe_use_disk(id)
             }
             Err(error) => {
-                process.shipping.slot.leave(entry);
-                self.say_last(id, from, number, Err(&TransferError::Sink(error)));
+                process.transfers.slot.leave(entry);
+                self.send_final_frame(id, from, number, Err(&TransferError::Sink(error)));
                 Ok(())
             }
         }
     }
 
-    /// Gives the disk what has come, if it has nothing to do.
+    /// Starts the next disk job of an incoming transfer, if none is running.
     fn maybe_use_disk(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
-        let life = process.life;
-        let Some(incoming) = &mut process.shipping.incoming else { return Ok(()) };
+        let incarnation = process.incarnation;
+        let Some(incoming) = &mut process.transfers.incoming else { return Ok(()) };
         let Some(job) = incoming.transfer.next_job() else { return Ok(()) };
         incoming.job = Some(job);
         let connection = incoming.connection.number;
         let delay = self.small_delay(id, Stream::Snapshot);
-        self.schedule(self.now + delay, id, Happening::BulkWritten { life, connection });
+        self.schedule(self.now + delay, id, NodeEvent::BulkWritten { incarnation, connection });
         Ok(())
     }
 
-    /// The disk has done what the transfer on this connection has asked for.
+    /// Completes the disk job of an incoming transfer.
     pub(super) fn on_bulk_written(&mut self, id: NodeId, number: u64) -> Checked {
-        let shipping = &mut self.process(id)?.shipping;
+        let transfers = &mut self.process(id)?.transfers;
         let is_it = |incoming: &mut Incoming| incoming.connection.number == number;
-        let Some(mut incoming) = shipping.incoming.take_if(is_it) else { return Ok(()) };
+        let Some(mut incoming) = transfers.incoming.take_if(is_it) else { return Ok(()) };
         let from = incoming.from;
         match incoming.job.take() {
             None => Ok(()),
             Some(SinkJob::Put { number: chunk, chunk: bytes }) => {
                 let result = incoming.sink.put(chunk, &bytes);
                 let next = incoming.transfer.on_put(result);
-                shipping.incoming = Some(incoming);
+                transfers.incoming = Some(incoming);
                 match next {
                     Ok(frame) => self.send_on(id, from, number, BulkPart::ToSender(frame))?,
                     Err(error) => return self.end_incoming(id, number, Some(&error)),
@@ -528,11 +526,11 @@ impl World {
             }
             Some(SinkJob::Finish) => {
                 let Incoming { entry, meta, sink, .. } = incoming;
-                shipping.slot.leave(entry);
+                transfers.slot.leave(entry);
                 match sink.finish() {
-                    Ok(()) => self.on_whole(id, from, number, meta),
+                    Ok(()) => self.on_snapshot_received(id, from, number, meta),
                     Err(error) => {
-                        self.say_last(id, from, number, Err(&TransferError::Sink(error)));
+                        self.send_final_frame(id, from, number, Err(&TransferError::Sink(error)));
                         Ok(())
                     }
                 }
@@ -540,24 +538,32 @@ impl World {
         }
     }
 
-    fn on_whole(&mut self, id: NodeId, from: NodeId, number: u64, meta: SnapshotMeta) -> Checked {
+    fn on_snapshot_received(
+        &mut self,
+        id: NodeId,
+        from: NodeId,
+        number: u64,
+        meta: SnapshotMeta,
+    ) -> Checked {
         self.note(Note::SnapshotReceived { node: id, from, last: meta.last });
         self.handle(id, Event::SnapshotReceived { from, meta })?;
-        self.say_last(id, from, number, Ok(()));
+        self.send_final_frame(id, from, number, Ok(()));
         Ok(())
     }
 
-    /// The transfer that comes on this connection has ended early.
+    /// Aborts an incoming transfer.
     fn end_incoming(&mut self, id: NodeId, number: u64, error: Option<&TransferError>) -> Checked {
-        let shipping = &mut self.process(id)?.shipping;
+        let transfers = &mut self.process(id)?.transfers;
         let is_it = |incoming: &mut Incoming| incoming.connection.number == number;
-        let Some(Incoming { from, entry, connection, .. }) = shipping.incoming.take_if(is_it)
+        let Some(Incoming { from, entry, connection, .. }) = transfers.incoming.take_if(is_it)
         else {
             return Ok(());
         };
-        shipping.slot.leave(entry);
+        transfers.slot.leave(entry);
         match error {
-            Some(error) if !connection.is_broken => self.say_last(id, from, number, Err(error)),
+            Some(error) if !connection.is_broken => {
+                self.send_final_frame(id, from, number, Err(error))
+            }
             _ => {
                 self.send_bulk(id, from, number, BulkPart::Closed);
             }
@@ -565,8 +571,14 @@ impl World {
         Ok(())
     }
 
-    /// The last word of a receiver, and the end of the connection.
-    fn say_last(&mut self, id: NodeId, from: NodeId, number: u64, end: Result<(), &TransferError>) {
+    /// Sends the receiver's final frame and closes the connection.
+    fn send_final_frame(
+        &mut self,
+        id: NodeId,
+        from: NodeId,
+        number: u64,
+        end: Result<(), &TransferError>,
+    ) {
         if let Some(frame) = last_frame(end) {
             self.send_bulk(id, from, number, BulkPart::ToSender(frame));
         }

@@ -1,4 +1,4 @@
-//! How a process begins: what the disk holds, a clock, and a seed.
+//! Process startup: recovery from disk, a new clock and a new seed.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +16,7 @@ use kontiki::{
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
 use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
-use super::{apply::WatchedReader, compare::WINDOW, kv::is_full, snapshots::Shipping};
+use super::{apply::WatchedReader, compare::WINDOW, kv::is_full, snapshots::SnapshotTransfers};
 use crate::{
     check::watched_log::WatchedLog,
     report::trace::{Detail, Note},
@@ -30,14 +30,14 @@ use crate::{
     },
 };
 
-/// What a process begins with, beside its state machine.
+/// The parts of a new process other than its state machine.
 struct Found {
-    life: u64,
+    incarnation: u64,
     clock: Clock,
     node: kontiki::host::Node<SimMachine, u64>,
     log: Log,
     snapshots: Snapshots,
-    shipping: Shipping,
+    transfers: SnapshotTransfers,
     log_start: Index,
     store: StoreId,
     membership: Arc<Membership>,
@@ -50,8 +50,17 @@ impl Found {
         sessions: Option<Sessions<u64>>,
         position: Position,
     ) -> Process {
-        let Self { life, clock, node, log, snapshots, shipping, log_start, store, membership } =
-            self;
+        let Self {
+            incarnation,
+            clock,
+            node,
+            log,
+            snapshots,
+            transfers,
+            log_start,
+            store,
+            membership,
+        } = self;
         let apply_reader = Arc::new(WatchedReader::new(log.reader()));
         let parts = ApplierParts {
             machine,
@@ -62,7 +71,7 @@ impl Found {
         };
         let applier = Applier::with_window(parts, WINDOW);
         Process {
-            life,
+            incarnation,
             clock,
             node,
             reader: log.reader(),
@@ -71,7 +80,7 @@ impl Found {
             applier,
             apply_reader,
             snapshots,
-            shipping,
+            transfers,
             purge_asked: log_start,
             is_filling: false,
             to_apply: VecDeque::new(),
@@ -96,7 +105,7 @@ impl World {
         let disk = Arc::clone(&self.node(id).disk);
         let (log, opened) = match self.open_log(id, Arc::clone(&disk), count) {
             Ok(opened) => opened,
-            Err(error) if error.is_damage() && self.ledger.is_damaged(id) => {
+            Err(error) if error.is_damage() && self.invariants.is_damaged(id) => {
                 return self.give_up_disk(id);
             }
             Err(LogError::NoSpace { .. }) => return self.stay_down(id),
@@ -124,12 +133,12 @@ impl World {
         };
         let position = start.position.clone();
         let has_waiting = snapshots.newest().is_some();
-        // Asked before the log is found whole: the damage may have hit a snapshot alone.
+        // Read this before the log is found intact, because only a snapshot may be corrupt.
         let may_lack_state = self.may_lack_state(id);
         self.recorder
             .borrow_mut()
             .note_with(Note::opened(id, &recovered), Detail::Open(&recovered));
-        self.ledger.on_restart(id, &recovered)?;
+        self.invariants.on_restart(id, &recovered)?;
 
         let log_start = recovered.log_start.index;
         let newest = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
@@ -148,15 +157,24 @@ impl World {
             return Err(format!("{id} has lost its state, and nobody has damaged it"));
         }
         self.lost_states += u64::from(!position.has_state);
-        let commands_at = self.ledger.commands_at(position.applied.index);
-        let shipping = Shipping::new(commands_at);
+        let commands_at = self.invariants.commands_at(position.applied.index);
+        let transfers = SnapshotTransfers::new(commands_at);
         let node = kontiki::host::Node::new(replica, start, self.settings(), clock.at(self.now));
         let server = self.node_mut(id);
         server.kv_is_lost = !position.has_state;
-        server.lives += 1;
-        let (life, store) = (server.lives, opened.identity.store);
-        let found =
-            Found { life, clock, node, log, snapshots, shipping, log_start, store, membership };
+        server.incarnations += 1;
+        let (incarnation, store) = (server.incarnations, opened.identity.store);
+        let found = Found {
+            incarnation,
+            clock,
+            node,
+            log,
+            snapshots,
+            transfers,
+            log_start,
+            store,
+            membership,
+        };
         server.process = Some(found.process(machine, sessions, position));
         self.after_restart(id)?;
         if let Some(application) = &self.application {
@@ -188,7 +206,7 @@ impl World {
         }
     }
 
-    /// The state machine as the last process has left it. `None` if there is no room to open it.
+    /// Opens the state machine. Returns `None` if the disk is full.
     fn open_machine(&mut self, id: NodeId) -> Checked<Option<(SimMachine, Option<Sessions<u64>>)>> {
         let codec = SessionCodec::new();
         let features = Features::new(self.known_by(id), id);
@@ -241,15 +259,15 @@ impl World {
     fn may_lack_state(&self, id: NodeId) -> bool {
         let node = self.node(id);
         let is_new = self.setup.machine == MachineKind::Store && node.kv_durable == Index::ZERO;
-        node.kv_is_lost || is_new || self.ledger.is_damaged(id)
+        node.kv_is_lost || is_new || self.invariants.is_damaged(id)
     }
 
-    /// What a process begins with is judged like what it does.
+    /// Checks the recovered state.
     fn after_restart(&mut self, id: NodeId) -> Checked {
         let durable = self.process(id)?.kv().map(|kv| kv.durable_applied());
         if let Some(durable) = durable {
             self.follow_leases(id)?;
-            self.schedule_lease_look(id)?;
+            self.schedule_expiry_check(id)?;
             self.audit_running(id)?;
             self.node_mut(id).kv_durable = durable;
         }
@@ -257,14 +275,14 @@ impl World {
         self.assert_state(id)
     }
 
-    /// There is no room to recover: the process exits, and may be started again.
+    /// Recovery ran out of space. The process exits and may be restarted.
     fn stay_down(&mut self, id: NodeId) -> Checked {
         self.note(Note::Full { node: id });
         self.node_mut(id).disk.kill();
         Ok(())
     }
 
-    /// A disk that was damaged on purpose cannot be started from: the server has to be replaced.
+    /// Injected corruption has made the disk unusable, so the member must be replaced.
     fn give_up_disk(&mut self, id: NodeId) -> Checked {
         self.note(Note::Lost { node: id });
         let node = self.node_mut(id);
@@ -291,13 +309,12 @@ impl World {
         }
     }
 
-    /// Looks at what would be left if all lost their power now. Copies of the disks are crashed;
-    /// the world does not notice.
+    /// Simulates a power loss on copies of all disks, and checks what survives.
     pub(crate) fn audit(&mut self) -> Checked {
         let mut found = Vec::new();
         for id in self.node_ids() {
             let node = self.node(id);
-            if node.is_dead || node.lives == 0 || self.ledger.is_damaged(id) {
+            if node.is_dead || node.incarnations == 0 || self.invariants.is_damaged(id) {
                 continue;
             }
             let count = self.count(id);
@@ -309,7 +326,7 @@ impl World {
                 .map_err(|error| format!("the log of {id} would not open: {error}"))?;
             found.push((id, opened.1.recovered));
         }
-        self.ledger.audit(&found)
+        self.invariants.audit(&found)
     }
 
     fn new_clock(&self, id: NodeId, count: u64) -> Clock {
@@ -320,7 +337,7 @@ impl World {
             id.get(),
             count,
         );
-        // No two clocks show the same time, and a later life may see an earlier time.
+        // Clock origins are arbitrary, so time may go backwards across a restart.
         let offset = self.dice.below(1 << 50, Stream::Clock, !id.get(), count);
         Clock { started: self.now, offset, rate, jumped: 0 }
     }

@@ -1,4 +1,4 @@
-//! The leases of a store, as its model has them.
+//! The model of a store's leases.
 
 use kontiki_raft::{Bytes, Index};
 use kontiki_store::LeaseCommand;
@@ -19,8 +19,7 @@ impl Machine {
         !self.leases.is_empty()
     }
 
-    /// The keys that each lease had which the last command has ended. Those without keys are left
-    /// out.
+    /// The keys of each non-empty lease that the last command ended.
     pub(crate) fn ended(&self) -> &[Vec<u64>] {
         &self.ended
     }
