@@ -549,9 +549,11 @@ impl Session {
 
     /// The latest revision published to watchers, or the store's revision before the first watcher.
     fn revision(&self) -> i64 {
-        match self.stream.revision() {
-            0 => self.service.store.revision(),
-            revision => revision,
+        // The stream's revision advances only while something is being watched.
+        if self.watchers.is_empty() {
+            self.service.store.revision()
+        } else {
+            self.stream.revision()
         }
     }
 
