@@ -111,7 +111,7 @@ impl LeaseClock {
     }
 
     /// Starts or stops the clock. Call it every [`LeaseExpiry::INTERVAL`].
-    pub(crate) fn sample(&self, status: &Status) {
+    pub(crate) fn sample(&self, status: &Status, has_leader: bool) {
         let (mut state, elapsed) = self.lock();
         let now = self.env.now();
         if state.applied < status.applied_index || status.last.index <= status.applied_index {
@@ -119,7 +119,7 @@ impl LeaseClock {
         }
         let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at);
         let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
-        state.is_running = status.soft_state.leader.is_some() && !is_stalled;
+        state.is_running = has_leader && !is_stalled;
         (state.elapsed, state.sampled_at) = (elapsed, now);
         if !state.is_running || was_suspended {
             state.note_outage();

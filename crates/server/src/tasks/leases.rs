@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kontiki::Role;
+use kontiki::{Role, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{
@@ -21,12 +21,36 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Keeps the lease clock informed of whether the cluster makes progress.
 pub(super) async fn track_availability(service: Arc<Service>) {
+    let timeout = service.settings.timing.election_timeout;
+    let mut confirmed_until = Duration::ZERO;
     loop {
         if let Ok(status) = service.raft.status().await {
-            service.leases.sample(&status);
+            let mut has_leader = status.soft_state.leader.is_some();
+            if has_leader
+                && !notices_leader_loss(&status, timeout)
+                && confirmed_until <= service.env.now()
+            {
+                let barrier = service.env.timeout(timeout, service.raft.read_barrier()).await;
+                has_leader = matches!(barrier, Some(Ok(_)));
+                if has_leader {
+                    confirmed_until = service.env.now() + timeout;
+                }
+            }
+            service.leases.sample(&status, has_leader);
         }
         service.env.sleep(LeaseExpiry::INTERVAL).await;
     }
+}
+
+/// A follower forgets a silent leader only by campaigning. One that cannot campaign, such as a
+/// learner, keeps reporting that leader throughout an outage.
+fn notices_leader_loss(status: &Status, election_timeout: Duration) -> bool {
+    let is_stalled =
+        status.oldest_write.is_some_and(|since| since + election_timeout <= status.now);
+    let can_campaign = status.membership.voters().any(|id| id == status.identity.id)
+        && status.damaged.is_none()
+        && !is_stalled;
+    can_campaign || status.soft_state.role == Role::Leader
 }
 
 /// Expires overdue leases while this member is the leader.

@@ -38,3 +38,22 @@ fn a_scenario_file_replays_the_server_run() {
     let scenario: Scenario = server::draw(1, &[]).to_string().parse().unwrap();
     assert_eq!(swarm::play(&scenario).unwrap(), server::run(1).unwrap().seen);
 }
+
+/// A learner stays up through an outage of all voters, and later becomes the leader.
+#[test]
+fn a_learner_does_not_count_an_outage_against_leases() {
+    let scenario = "kontiki scenario 1
+        set seed 1
+        set nodes 3
+        set clients 3
+        set trial 9
+        set end 45000000
+        at 2000000 add-learner 0
+        at 10000000 kill 1
+        at 10000000 kill 2
+        at 10000000 kill 3
+        at 30000000 start-all
+        at 33000000 promote 1
+        at 34000000 transfer 4";
+    swarm::play(&scenario.parse().unwrap()).unwrap();
+}
