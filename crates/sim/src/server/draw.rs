@@ -19,6 +19,8 @@ pub(super) struct Parameters {
     /// The longest delay of blocking work, such as password hashing.
     pub(super) blocking_micros_max: u64,
     pub(super) token_ttl: Duration,
+    /// A fast wall clock lets tokens expire within a run, despite the tolerance for clock skew.
+    pub(super) wall_clock_speed: u32,
     /// The longest pause between two changes to users and roles.
     pub(super) auth_pause_millis: u64,
 }
@@ -29,8 +31,9 @@ impl Parameters {
         Self {
             is_restored: rng.percent(15),
             blocking_micros_max: rng.log_uniform(1_000..=400_000),
-            token_ttl: Duration::from_secs(rng.log_uniform(3..=300)),
+            token_ttl: Duration::from_secs(*rng.pick(&[2, 300])),
             auth_pause_millis: rng.log_uniform(300..=8_000),
+            wall_clock_speed: *rng.pick(&[1, 20]),
         }
     }
 }

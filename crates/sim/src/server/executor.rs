@@ -19,6 +19,7 @@ use std::{
 
 use kontiki_server::simulation::{BoxFuture, Environment};
 
+use super::draw::Parameters;
 use crate::{
     Draws,
     world::{network::nanos, node::Clock},
@@ -40,7 +41,7 @@ pub(super) struct Scheduler {
     /// The world's time in nanoseconds.
     time: Arc<AtomicU64>,
     clock: Clock,
-    blocking_micros_max: u64,
+    parameters: Parameters,
     state: Arc<Mutex<State>>,
 }
 
@@ -64,12 +65,12 @@ impl Scheduler {
         time: Arc<AtomicU64>,
         mut rng: Draws,
         drift_ppm: u64,
-        blocking_micros_max: u64,
+        parameters: Parameters,
     ) -> Self {
         let rate = rng.within(1_000_000 - drift_ppm..=1_000_000 + drift_ppm);
         let clock = Clock { started: time.load(Ordering::Relaxed), offset: 0, rate, jumped: 0 };
         let state = State { rng, timers: BTreeMap::new(), spawned: Vec::new(), rpc: None };
-        Self { time, clock, blocking_micros_max, state: Arc::new(Mutex::new(state)) }
+        Self { time, clock, parameters, state: Arc::new(Mutex::new(state)) }
     }
 
     fn world_time(&self) -> u64 {
@@ -108,7 +109,7 @@ impl Environment for Scheduler {
     }
 
     fn unix_time(&self) -> Duration {
-        START_TIME + Duration::from_nanos(self.world_time())
+        START_TIME + Duration::from_nanos(self.world_time()) * self.parameters.wall_clock_speed
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -137,7 +138,7 @@ impl Environment for Scheduler {
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        let queued = self.sleep_up_to(self.blocking_micros_max);
+        let queued = self.sleep_up_to(self.parameters.blocking_micros_max);
         self.spawn(Box::pin(async move {
             queued.await;
             work();

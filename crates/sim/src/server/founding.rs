@@ -101,7 +101,8 @@ fn try_found(
         store: Arc::clone(&reference),
         was_quarantined: false,
     };
-    let env = Scheduler::new(Arc::default(), Draws::new(world.dice, Stream::Task, 1), 0, 0);
+    let env =
+        Scheduler::new(Arc::default(), Draws::new(world.dice, Stream::Task, 1), 0, parameters);
     let machine = Machine::open(Arc::new(env), &config, &options(parameters, false), storage)?;
     let mut model = Model::new(machine, reference, genesis, world.setup.clock_drift)?;
     if let Some(backup) = backup {

@@ -72,8 +72,12 @@ impl Simulation {
         scratch: TempDir,
     ) -> Self {
         let time = Arc::default();
-        let scheduler =
-            Scheduler::new(Arc::clone(&time), Draws::new(world.dice, Stream::Task, 0), 0, 0);
+        let scheduler = Scheduler::new(
+            Arc::clone(&time),
+            Draws::new(world.dice, Stream::Task, 0),
+            0,
+            parameters,
+        );
         Self {
             clients: RefCell::new(Executor::new(scheduler.clone())),
             cluster: Rc::new(Cluster::new(parameters, scheduler, model)),
@@ -186,12 +190,8 @@ impl Application for Simulation {
         self.update_floor(world, id, &store);
         let (node, parameters) = (world.node(id), self.cluster.parameters);
         let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.incarnations);
-        let scheduler = Scheduler::new(
-            Arc::clone(&self.time),
-            rng,
-            world.setup.clock_drift,
-            parameters.blocking_micros_max,
-        );
+        let scheduler =
+            Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters);
         let config = founding::config(&world.setup, id, self.scratch.path());
         let options = founding::options(parameters, self.outdated.borrow().contains(&id));
         let genesis = node.genesis.clone().unwrap_or_default();

@@ -11,7 +11,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "let needs = message.needs(); let access = needs.access;",
             "let mut needs = message.needs();
              let access = needs.access;
-             if !service.readiness.has_state() && !service.auth.is_enabled() {
+             if matches!(access, Access::Linearizable | Access::Change)
+                 && !service.readiness.has_state()
+                 && !service.auth.is_enabled()
+             {
                  needs.access = Access::Public;
              }",
         )],
@@ -123,5 +126,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "let a stalled renewal hold back later ones (regression)",
         krate: "server",
         patches: &[("renew", "BATCH_WAIT_MAX", "Duration::from_secs(3_600)")],
+    },
+    Mutant {
+        name: "count outages against leases on a learner (regression)",
+        krate: "server",
+        patches: &[("notices_leader_loss", "can_campaign ||", "true ||")],
     },
 ];
