@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Index, Status};
+use kontiki::{Index, Role, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, Store};
 use tokio::sync::Notify;
 
@@ -114,7 +114,10 @@ impl LeaseClock {
     pub(crate) fn sample(&self, status: &Status, has_leader: bool) {
         let (mut state, elapsed) = self.lock();
         let now = self.env.now();
-        if state.applied < status.applied_index || status.last.index <= status.applied_index {
+        // A follower with a full disk is sent no entries, so its log looks idle during an outage.
+        let sees_backlog = !status.is_storage_full || status.soft_state.role == Role::Leader;
+        let is_idle = sees_backlog && status.last.index <= status.applied_index;
+        if state.applied < status.applied_index || is_idle {
             (state.applied, state.progressed_at) = (status.applied_index, now);
         }
         let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kontiki::{Role, Status};
+use kontiki::{Role, SoftState, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{
@@ -20,23 +20,34 @@ use crate::{
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Keeps the lease clock informed of whether the cluster makes progress.
+///
+/// A leader may be elected and never commit. It counts only once an applied entry or a read barrier
+/// has confirmed it.
 pub(super) async fn track_availability(service: Arc<Service>) {
     let timeout = service.settings.timing.election_timeout;
-    let mut confirmed_until = Duration::ZERO;
+    let mut confirmed: Option<(SoftState, Duration)> = None;
+    let mut applied = None;
     loop {
         if let Ok(status) = service.raft.status().await {
-            let mut has_leader = status.soft_state.leader.is_some();
-            if has_leader
-                && !notices_leader_loss(&status, timeout)
-                && confirmed_until <= service.env.now()
+            let (state, now) = (status.soft_state, service.env.now());
+            let has_applied = applied
+                .replace(status.applied_index)
+                .is_some_and(|before| before < status.applied_index);
+            confirmed = confirmed.filter(|&(known, at)| {
+                known == state && (notices_leader_loss(&status, timeout) || now < at + timeout)
+            });
+            let passes_barrier = || async {
+                matches!(
+                    service.env.timeout(timeout, service.raft.read_barrier()).await,
+                    Some(Ok(_))
+                )
+            };
+            if state.leader.is_some()
+                && (has_applied || (confirmed.is_none() && passes_barrier().await))
             {
-                let barrier = service.env.timeout(timeout, service.raft.read_barrier()).await;
-                has_leader = matches!(barrier, Some(Ok(_)));
-                if has_leader {
-                    confirmed_until = service.env.now() + timeout;
-                }
+                confirmed = Some((state, now));
             }
-            service.leases.sample(&status, has_leader);
+            service.leases.sample(&status, confirmed.is_some());
         }
         service.env.sleep(LeaseExpiry::INTERVAL).await;
     }
