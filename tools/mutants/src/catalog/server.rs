@@ -66,7 +66,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "Permit::check",
             "match self.identity.get()",
-            "match self.identity.get().filter(|_| self.needs.access != Access::Watch)",
+            "match self.identity.get().filter(|_| !matches!(self.needs.access, Access::Watch {..}))",
         )],
     },
     Mutant {
@@ -84,7 +84,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "admit",
             "access != Access::Diagnostic",
-            "access != Access::Diagnostic && access != Access::Watch",
+            "access != Access::Diagnostic && !matches!(access, Access::Watch { .. })",
         )],
     },
     Mutant {
