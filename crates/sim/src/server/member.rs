@@ -184,10 +184,10 @@ impl Member {
             }
             (Some(NodeRequest::Change(_, reply)), other) => drop(reply.send(Err(error(other)))),
             (Some(NodeRequest::Read(_, reply)), Outcome::Read(_)) => {
-                drop(reply.send(Ok(self.applied)))
+                drop(reply.send(Ok(self.applied)));
             }
             (Some(NodeRequest::Read(_, reply)), Outcome::Rejected(why)) => {
-                drop(reply.send(Err(ReadError::Rejected(why))))
+                drop(reply.send(Err(ReadError::Rejected(why))));
             }
             (_, other) => unreachable!("request #{number} cannot end with {other:?}"),
         }

@@ -237,7 +237,7 @@ impl Application for Simulation {
 
     fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64) {
         self.spawn(async move |client| {
-            workload::change_members(client, via, what, member, arg).await
+            workload::change_members(client, via, what, member, arg).await;
         });
     }
 

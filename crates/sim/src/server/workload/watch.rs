@@ -89,7 +89,7 @@ impl<'a> Watcher<'a> {
             client.timeout(Duration::from_secs(1), self.receive(&mut call)).await.transpose()?;
             match client.below(20) {
                 0 => {
-                    call.send(&request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})))
+                    call.send(&request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})));
                 }
                 1 => client.pause(3_000).await, // a slow consumer
                 _ => {}

@@ -562,7 +562,7 @@ impl World {
         transfers.slot.leave(entry);
         match error {
             Some(error) if !connection.is_broken => {
-                self.send_final_frame(id, from, number, Err(error))
+                self.send_final_frame(id, from, number, Err(error));
             }
             _ => {
                 self.send_bulk(id, from, number, BulkPart::Closed);

@@ -112,12 +112,7 @@ impl World {
             Err(error) => return Err(format!("the log of {id} does not open: {error}")),
         };
         let mut recovered = opened.recovered;
-        let chunk_bytes = usize::try_from(self.setup.chunk_bytes).unwrap_or(1);
-        let snapshots = match Snapshots::open_with_chunks(disk, &data_dir(id), chunk_bytes) {
-            Ok(snapshots) => snapshots,
-            Err(LogError::NoSpace { .. }) => return self.stay_down(id),
-            Err(error) => return Err(format!("the snapshots of {id} do not open: {error}")),
-        };
+        let Some(snapshots) = self.open_snapshots(id, disk)? else { return self.stay_down(id) };
         let Some((mut machine, mut sessions)) = self.open_machine(id)? else {
             return self.stay_down(id);
         };
@@ -135,9 +130,8 @@ impl World {
         let has_waiting = snapshots.newest().is_some();
         // Read this before the log is found intact, because only a snapshot may be corrupt.
         let may_lack_state = self.may_lack_state(id);
-        self.recorder
-            .borrow_mut()
-            .note_with(Note::opened(id, &recovered), Detail::Open(&recovered));
+        let note = Note::opened(id, &recovered);
+        self.recorder.borrow_mut().note_with(note, Detail::Open(&recovered));
         self.invariants.on_restart(id, &recovered)?;
 
         let log_start = recovered.log_start.index;
@@ -157,8 +151,7 @@ impl World {
             return Err(format!("{id} has lost its state, and nobody has damaged it"));
         }
         self.lost_states += u64::from(!position.has_state);
-        let commands_at = self.invariants.commands_at(position.applied.index);
-        let transfers = SnapshotTransfers::new(commands_at);
+        let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
         let node = kontiki::host::Node::new(replica, start, self.settings(), clock.at(self.now));
         let server = self.node_mut(id);
         server.kv_is_lost = !position.has_state;
@@ -177,12 +170,17 @@ impl World {
         };
         server.process = Some(found.process(machine, sessions, position));
         self.after_restart(id)?;
-        if let Some(application) = &self.application {
-            application.on_start(self, id);
-        }
-        let delay = self.small_delay(id, Stream::Housekeeping);
-        self.maybe_fill_spare(id, delay)?;
         self.finish(id)
+    }
+
+    /// Returns `None` if the disk is full.
+    fn open_snapshots(&self, id: NodeId, disk: Arc<SimDisk>) -> Checked<Option<Snapshots>> {
+        let chunk_bytes = usize::try_from(self.setup.chunk_bytes).unwrap_or(1);
+        match Snapshots::open_with_chunks(disk, &data_dir(id), chunk_bytes) {
+            Ok(snapshots) => Ok(Some(snapshots)),
+            Err(LogError::NoSpace { .. }) => Ok(None),
+            Err(error) => Err(format!("the snapshots of {id} do not open: {error}")),
+        }
     }
 
     fn settings(&self) -> NodeSettings {
@@ -262,7 +260,7 @@ impl World {
         node.kv_is_lost || is_new || self.invariants.is_damaged(id)
     }
 
-    /// Checks the recovered state.
+    /// Checks the recovered state and starts the background work.
     fn after_restart(&mut self, id: NodeId) -> Checked {
         let durable = self.process(id)?.kv().map(|kv| kv.durable_applied());
         if let Some(durable) = durable {
@@ -272,7 +270,12 @@ impl World {
             self.node_mut(id).kv_durable = durable;
         }
         self.save(id)?;
-        self.assert_state(id)
+        self.assert_state(id)?;
+        if let Some(application) = &self.application {
+            application.on_start(self, id);
+        }
+        let delay = self.small_delay(id, Stream::Housekeeping);
+        self.maybe_fill_spare(id, delay)
     }
 
     /// Recovery ran out of space. The process exits and may be restarted.
