@@ -80,7 +80,11 @@ pub(crate) async fn leader(
     call: Admitted<election::LeaderRequest>,
 ) -> Result<election::LeaderResponse, Failure> {
     let found = queue::find(service, &call.message.name, None).await?;
-    Ok(leader_response(service, found.ok_or_else(|| Status::unknown("election: no leader"))?))
+    Ok(leader_response(
+        service,
+        found.ok_or_else(|| Status::unknown("election: no leader"))?,
+        service.store.revision(),
+    ))
 }
 
 /// `Election.Resign`.
@@ -97,8 +101,8 @@ fn required(leader: Option<election::LeaderKey>) -> Result<election::LeaderKey, 
     leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided").into())
 }
 
-fn leader_response(service: &Service, kv: KeyValue) -> election::LeaderResponse {
-    let header = Some(service.header(service.store.revision()));
+fn leader_response(service: &Service, kv: KeyValue, revision: i64) -> election::LeaderResponse {
+    let header = Some(service.header(revision));
     election::LeaderResponse { header, kv: Some(to_wire::key_value(kv)) }
 }
 
@@ -174,7 +178,7 @@ impl Observer<'_> {
     /// Sends a leader's current and proclaimed values until leadership may have changed.
     async fn follow(&mut self, leader: &KeyValue, changes: &mut Changes) -> Result<(), Failure> {
         if leader.mod_revision != self.sent_revision {
-            self.send(leader).await?;
+            self.send(leader, self.service.store.revision()).await?;
         }
         loop {
             match changes.next().await? {
@@ -187,7 +191,7 @@ impl Observer<'_> {
                         if event.is_deletion() {
                             return Ok(());
                         }
-                        self.send(&event.kv).await?;
+                        self.send(&event.kv, event.kv.mod_revision).await?;
                     }
                 }
                 Change::Gap => return Ok(()),
@@ -197,10 +201,10 @@ impl Observer<'_> {
         }
     }
 
-    async fn send(&mut self, kv: &KeyValue) -> Result<(), Failure> {
+    async fn send(&mut self, kv: &KeyValue, revision: i64) -> Result<(), Failure> {
         self.permit.recheck(self.service)?;
         self.sent_revision = kv.mod_revision;
-        let frame = grpc::encode_answer(&leader_response(self.service, kv.clone()))?;
+        let frame = grpc::encode_answer(&leader_response(self.service, kv.clone(), revision))?;
         // `observe` detects a disconnected client.
         drop(self.responses.send(Ok(frame)).await);
         Ok(())
