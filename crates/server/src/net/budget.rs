@@ -53,11 +53,13 @@ pub(crate) struct Budget {
     bytes_max: usize,
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
+    next_connection: AtomicUsize,
 }
 
 /// One connection's share of the budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
+    connection: ConnectionId,
     budget: Arc<Budget>,
     own: Arc<Semaphore>,
     /// The authenticated user's budget.
@@ -97,6 +99,7 @@ impl Budget {
             bytes_max,
             small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
             large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
+            next_connection: AtomicUsize::new(0),
         })
     }
 
@@ -117,7 +120,13 @@ impl Budget {
             count: AtomicUsize::new(0),
             progress_at: Mutex::new(Instant::now()),
         };
-        Share { budget: Arc::clone(self), own, user: None, responses: Arc::new(responses) }
+        Share {
+            connection: self.next_connection.fetch_add(1, Ordering::Relaxed),
+            budget: Arc::clone(self),
+            own,
+            user: None,
+            responses: Arc::new(responses),
+        }
     }
 }
 
@@ -131,7 +140,7 @@ impl Share {
 
     /// An ID that is unique among open connections.
     pub(crate) fn connection_id(&self) -> ConnectionId {
-        Arc::as_ptr(&self.responses).addr()
+        self.connection
     }
 
     /// The size limit for the response to a read.
