@@ -43,17 +43,18 @@ fn a_scenario_file_replays_the_server_run() {
 #[test]
 fn a_learner_does_not_count_an_outage_against_leases() {
     let scenario = "kontiki scenario 1
-        set seed 1
         set nodes 3
         set clients 3
         set trial 9
         set end 45000000
         at 2000000 add-learner 0
-        at 10000000 kill 1
-        at 10000000 kill 2
-        at 10000000 kill 3
+        at 10000000 pause 1
+        at 10000000 pause 2
+        at 10000000 pause 3
         at 30000000 start-all
         at 33000000 promote 1
         at 34000000 transfer 4";
-    swarm::play(&scenario.parse().unwrap()).unwrap();
+    for seed in 1..=4 {
+        swarm::play(&format!("{scenario}\nset seed {seed}").parse().unwrap()).unwrap();
+    }
 }

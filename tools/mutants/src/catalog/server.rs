@@ -11,7 +11,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "let needs = message.needs(); let access = needs.access;",
             "let mut needs = message.needs();
              let access = needs.access;
-             if matches!(access, Access::Linearizable | Access::Change)
+             let is_range = matches!(message.subject(), trace::Subject::Keys(..));
+             if (access == Access::Change || (access == Access::Linearizable && is_range))
                  && !service.readiness.has_state()
                  && !service.auth.is_enabled()
              {
