@@ -29,7 +29,7 @@ use crate::{
         renewals::Renewals,
         wakeups::Wakeups,
     },
-    status::{Failure, Refusal},
+    status::{self, Failure, Refusal},
     storage::reserve::InFlightBytes,
     telemetry::{Telemetry, trace},
 };
@@ -126,6 +126,7 @@ impl Service {
         let command = if self.registry.has_level(features::GUARDS) {
             command::guarded(guards, command)
         } else {
+            self.wait_for_known_level().await?;
             // Older members cannot check guards at apply, so check them on current state here.
             self.read_barrier().await?;
             let auth = self.auth.state();
@@ -140,6 +141,18 @@ impl Service {
             }
         };
         self.try_propose(command).await
+    }
+
+    /// An unknown feature level reads as 1, which must not cause a write to omit its guards.
+    async fn wait_for_known_level(&self) -> Result<(), Failure> {
+        let deadline = self.env.now() + self.settings.timing.request_timeout;
+        while !self.registry.is_level_known() {
+            if deadline <= self.env.now() {
+                return Err(status::joining().into());
+            }
+            self.env.sleep(LEVEL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Replicates a command. Returns `None` if it was [stale](Reply::Stale).

@@ -42,6 +42,11 @@ impl MemberRegistry {
         level <= self.inner().levels.level()
     }
 
+    /// False while a corrupted log lacks the membership, which holds the level, at the applied index.
+    pub(crate) fn is_level_known(&self) -> bool {
+        self.inner().applied.is_some()
+    }
+
     /// Fails if the cluster has not reached `level`. The error names the lagging members.
     pub(crate) fn require(&self, level: u64) -> Result<(), Failure> {
         let Err(too_low) = self.inner().levels.require(level) else { return Ok(()) };
