@@ -145,12 +145,16 @@ impl Client {
         self.credentials.replace((Principal::Root, None));
     }
 
+    pub(super) fn drop_credentials(&self) {
+        self.credentials.replace((Principal::Anonymous, None));
+    }
+
     /// Switches to random credentials. A failed login keeps the previous, possibly revoked, ones.
     pub(super) async fn change_identity(&self, root_percent: u64) {
         if self.percent(root_percent) {
             self.use_root_certificate();
         } else if self.percent(20) {
-            self.credentials.replace((Principal::Anonymous, None));
+            self.drop_credentials();
         } else if let Principal::User { name, password } = self.principal()
             && self.percent(20)
         {

@@ -98,7 +98,7 @@ impl Simulation {
         self.clients.borrow_mut().spawn(None, Box::pin(async move { task(client).await }));
     }
 
-    /// Starts an administrator and `count` clients of each other kind.
+    /// Starts the workload. `count` scales the number of clients.
     pub(super) fn start_clients(&self, count: u64) {
         self.spawn(workload::administer);
         self.spawn(workload::detect_outages);
@@ -108,6 +108,7 @@ impl Simulation {
             self.spawn(workload::contend);
             self.spawn(workload::hold_leases);
             self.spawn(workload::watch);
+            self.spawn(workload::scan_anonymously);
         }
     }
 

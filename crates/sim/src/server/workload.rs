@@ -11,7 +11,7 @@ mod watch;
 use kontiki::Bytes;
 
 pub(super) use auth::administer;
-pub(super) use kv::read_and_write;
+pub(super) use kv::{read_and_write, scan_anonymously};
 pub(super) use leases::{await_expiry, detect_outages, hold_leases};
 pub(super) use locks::{contend, observe};
 pub(super) use operator::{back_up, change_members};

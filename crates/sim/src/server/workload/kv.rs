@@ -24,6 +24,20 @@ pub(crate) async fn read_and_write(client: Client) {
     }
 }
 
+/// Has no credentials, and sends a request to each member as soon as it accepts connections.
+pub(crate) async fn scan_anonymously(client: Client) {
+    client.drop_credentials();
+    let mut known = Vec::new();
+    while client.is_active() {
+        let running = client.running_members();
+        for &member in running.iter().filter(|member| !known.contains(*member)) {
+            drop(operate(&client, member).await);
+        }
+        known = running;
+        client.pause(32).await;
+    }
+}
+
 pub(super) fn random_key(client: &Client) -> Bytes {
     format!("{}{}", client.pick(&PREFIXES[..2]), client.below(3)).into()
 }
