@@ -99,7 +99,7 @@ impl Target<'_> {
 
 fn with_switch(crate_root: &str) -> String {
     format!(
-        "#![allow(warnings)] {crate_root}
+        "#![expect(unused, reason = \"mutants leave dead code\")] {crate_root}
 pub(crate) fn is_mutant(name: &str) -> bool {{
     static ACTIVE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     ACTIVE.get_or_init(|| std::env::var({ACTIVE:?}).unwrap_or_default()) == name

@@ -47,7 +47,7 @@ fn flipped_bytes_in_the_store_are_found_and_its_data_fetched_anew() {
             (output.status.success() && output.stdout.is_empty()).then_some(())
         })
         .await;
-        assert!(servers.log(victim).contains("corrupt: false"), "it was raised before");
+        assert!(servers.log(victim).contains("clearing the CORRUPT alarm"), "it was raised before");
         // It has all of it, and takes part as before.
         servers.kill(other);
         pause(Duration::from_secs(1)).await;

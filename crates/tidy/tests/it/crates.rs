@@ -174,6 +174,7 @@ fn only_one_file_knows_etcds_error_texts() {
     let knowing: Vec<String> = files("crates", "rs")
         .into_iter()
         .filter(|file| file.path.contains("/src/") && !file.path.starts_with("crates/tidy/"))
+        .filter(|file| !file.path.ends_with("/tests.rs"))
         .filter(|file| file.without_tests().contains("\"etcdserver: "))
         .map(|file| file.path)
         .collect();
