@@ -10,7 +10,8 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Status,
+    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Rejection,
+    Status,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 
@@ -188,6 +189,10 @@ impl Member {
             }
             (Some(NodeRequest::Read(_, reply)), Outcome::Rejected(why)) => {
                 drop(reply.send(Err(ReadError::Rejected(why))));
+            }
+            // The store failed during the read, so the node is about to stop.
+            (Some(NodeRequest::Read(_, reply)), Outcome::Unknown) => {
+                drop(reply.send(Err(ReadError::Rejected(Rejection::Stopped))));
             }
             (_, other) => unreachable!("request #{number} cannot end with {other:?}"),
         }
