@@ -58,3 +58,14 @@ fn a_learner_does_not_count_an_outage_against_leases() {
         swarm::play(&format!("{scenario}\nset seed {seed}").parse().unwrap()).unwrap();
     }
 }
+
+/// Minimized scenarios that random runs have found.
+#[test]
+fn found_scenarios_pass() {
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found-server");
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let scenario = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+        swarm::play(&scenario).unwrap_or_else(|failure| panic!("{}: {failure}", path.display()));
+    }
+}
