@@ -201,7 +201,7 @@ fn waiting_for_compaction_ends_when_it_is_done() {
     assert!(store.wait_compacted(store.revision(), PATIENCE));
     assert_eq!(
         store.size_in_use_bytes(),
-        (0..100).map(|n| 53 + format!("k{n}").len() as u64).sum()
+        (0..100).map(|n| 53 + format!("k{n}").len() as u64).sum::<u64>()
     );
     let quiet = crate::support::store();
     apply_put(&quiet, "k", "1");

@@ -95,7 +95,7 @@ fn a_write_behind_a_revocation_in_the_log_is_rejected() {
                 (count <= metric(&servers, leader, "etcd_server_proposals_pending").await?)
                     .then_some(())
             })
-            .await
+            .await;
         };
         followers.iter().for_each(|disk| disk.stall());
         let put = async {
