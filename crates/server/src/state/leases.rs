@@ -4,6 +4,9 @@
 //! the previous one stopped. A member starts a lease's time when it applies the renewal, and its
 //! clock never runs faster than real time. No deadline is therefore earlier than promised.
 //!
+//! A follower cannot tell an idle log from a leader that sends heartbeats but cannot commit. The
+//! leader therefore writes a tick to an idle log, and longer silence counts as an outage.
+//!
 //! Deadlines are too late on a member that has restarted or was partitioned. That is safe, but
 //! the member asks the leader before it reports such a deadline to a client.
 
@@ -14,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Index, Role, Status};
+use kontiki::{Index, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, Store};
 use tokio::sync::Notify;
 
@@ -22,6 +25,9 @@ use crate::environment::Env;
 
 /// The shortest interruption that counts as an outage. It must span several samples.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
+
+/// While leases exist, the leader leaves the log idle for at most this many election timeouts.
+const TICK_TIMEOUTS: u32 = 2;
 
 /// A request for the leader's deadline of a lease, or the leader's report.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -67,6 +73,8 @@ struct State {
     /// keep abandoned leases alive forever.
     next_grace: Duration,
     applied: Index,
+    /// When an entry was last applied, or there was no lease.
+    applied_at: Duration,
     /// When the log was last seen fully applied, or advancing.
     progressed_at: Duration,
     /// Entries after this index were applied promptly. `None` until the member has caught up.
@@ -111,22 +119,32 @@ impl LeaseClock {
     }
 
     /// Starts or stops the clock. Call it every [`LeaseExpiry::INTERVAL`].
-    pub(crate) fn sample(&self, status: &Status, has_leader: bool) {
+    pub(crate) fn sample(&self, status: &Status) {
         let (mut state, elapsed) = self.lock();
         let now = self.env.now();
-        // A follower with a full disk is sent no entries, so its log looks idle during an outage.
-        let sees_backlog = !status.is_storage_full || status.soft_state.role == Role::Leader;
-        let is_idle = sees_backlog && status.last.index <= status.applied_index;
-        if state.applied < status.applied_index || is_idle {
-            (state.applied, state.progressed_at) = (status.applied_index, now);
+        if mem::replace(&mut state.applied, status.applied_index) < status.applied_index
+            || state.expiry.is_empty()
+        {
+            (state.applied_at, state.progressed_at) = (now, now);
+        } else if status.last.index <= status.applied_index {
+            state.progressed_at = now;
         }
-        let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at);
+        let has_leader = status.soft_state.leader.is_some();
+        let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at)
+            || (TICK_TIMEOUTS + 1) * self.outage_after < now.saturating_sub(state.applied_at);
         let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
         state.is_running = has_leader && !is_stalled;
         (state.elapsed, state.sampled_at) = (elapsed, now);
         if !state.is_running || was_suspended {
             state.note_outage();
         }
+    }
+
+    /// Whether the log has been idle for so long that the leader must write a tick.
+    pub(crate) fn needs_tick(&self) -> bool {
+        let (state, _) = self.lock();
+        let is_idle = state.progressed_at == state.sampled_at;
+        is_idle && TICK_TIMEOUTS * self.outage_after <= state.sampled_at - state.applied_at
     }
 
     /// The command that expires overdue leases, if this member is the leader and there are any.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kontiki::{Role, SoftState, Status};
+use kontiki::Role;
 use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{
@@ -20,48 +20,22 @@ use crate::{
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Keeps the lease clock informed of whether the cluster makes progress.
-///
-/// A leader may be elected and never commit. It counts only once an applied entry or a read barrier
-/// has confirmed it.
 pub(super) async fn track_availability(service: Arc<Service>) {
-    let timeout = service.settings.timing.election_timeout;
-    let mut confirmed: Option<(SoftState, Duration)> = None;
-    let mut applied = None;
     loop {
         if let Ok(status) = service.raft.status().await {
-            let (state, now) = (status.soft_state, service.env.now());
-            let has_applied = applied
-                .replace(status.applied_index)
-                .is_some_and(|before| before < status.applied_index);
-            confirmed = confirmed.filter(|&(known, at)| {
-                known == state && (notices_leader_loss(&status, timeout) || now < at + timeout)
-            });
-            let passes_barrier = || async {
-                matches!(
-                    service.env.timeout(timeout, service.raft.read_barrier()).await,
-                    Some(Ok(_))
-                )
-            };
-            if state.leader.is_some()
-                && (has_applied || (confirmed.is_none() && passes_barrier().await))
+            service.leases.sample(&status);
+            if status.soft_state.role == Role::Leader
+                && service.leases.needs_tick()
+                && service.registry.has_level(features::LEASES)
             {
-                confirmed = Some((state, now));
+                // An empty renewal, which every version with leases can apply.
+                let (raft, tick) =
+                    (Arc::clone(&service.raft), LeaseCommand::Renew { ids: Vec::new() }.encode());
+                service.env.spawn(Box::pin(async move { drop(raft.propose(tick.into()).await) }));
             }
-            service.leases.sample(&status, confirmed.is_some());
         }
         service.env.sleep(LeaseExpiry::INTERVAL).await;
     }
-}
-
-/// A follower forgets a silent leader only by campaigning. One that cannot campaign, such as a
-/// learner, keeps reporting that leader throughout an outage.
-fn notices_leader_loss(status: &Status, election_timeout: Duration) -> bool {
-    let is_stalled =
-        status.oldest_write.is_some_and(|since| since + election_timeout <= status.now);
-    let can_campaign = status.membership.voters().any(|id| id == status.identity.id)
-        && status.damaged.is_none()
-        && !is_stalled;
-    can_campaign || status.soft_state.role == Role::Leader
 }
 
 /// Expires overdue leases while this member is the leader.

@@ -77,6 +77,10 @@ impl LeaseDeadlines {
         self.leases.get(&id).map(|deadline| deadline.renewed_at)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
     /// Forgets all leases but these.
     pub(super) fn keep(&mut self, is_there: impl Fn(i64) -> bool) {
         self.leases.retain(|id, _| is_there(*id));

@@ -57,6 +57,12 @@ impl LeaseExpiry {
         self.deadlines.renewed_at(id)
     }
 
+    /// Whether there are no leases.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.deadlines.is_empty()
+    }
+
     /// The command to propose, if leases have ended and this server leads. Clients that could not
     /// renew while nobody led, or while this server stood still, have two election timeouts to do so.
     pub fn look(
