@@ -129,8 +129,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("renew", "BATCH_WAIT_MAX", "Duration::from_secs(3_600)")],
     },
     Mutant {
-        name: "count outages against leases on a learner (regression)",
+        name: "count outages against leases on a member that gets no entries (regression)",
         krate: "server",
-        patches: &[("notices_leader_loss", "can_campaign ||", "true ||")],
+        patches: &[(
+            "LeaseClock::sample",
+            "(TICK_TIMEOUTS + 1) * self.outage_after < now.saturating_sub(state.applied_at)",
+            "false",
+        )],
+    },
+    Mutant {
+        name: "never tick an idle log",
+        krate: "server",
+        patches: &[("track_availability", "service.leases.needs_tick()", "false")],
     },
 ];
