@@ -21,7 +21,7 @@ pub enum DiskError {
     },
 
     /// There is no room. What was durable is as it was.
-    #[error("no space left for {}: {source}", path.display())]
+    #[error("no space left to write {}: {source}", path.display())]
     NoSpace {
         /// The file that was being made or written.
         path: PathBuf,
@@ -30,7 +30,7 @@ pub enum DiskError {
     },
 
     /// Bytes that were durable are not what was written.
-    #[error("{} is damaged at byte {offset}: {what}", path.display())]
+    #[error("{} is corrupt at byte {offset}: {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -42,7 +42,7 @@ pub enum DiskError {
 
     /// Written by a program that is newer than this one.
     #[error(
-        "{} has format version {found}, this program knows versions up to {supported}",
+        "{} has unsupported format version {found}; this release supports up to {supported}",
         path.display()
     )]
     Version {

@@ -88,7 +88,7 @@ pub fn encode_frame(
     salt: u32,
     buf: &mut Vec<u8>,
 ) -> Encoded {
-    assert!(spec.kind != 0, "a frame of kind 0 could not be told from zeros");
+    assert!(spec.kind != 0, "frame kind 0 is reserved for unwritten space");
     let len = buf.len().next_multiple_of(FRAME_ALIGN);
     buf.resize(len, PADDING);
     let len_bytes = u32::try_from(len).expect("a frame is shorter than 4 GiB").to_le_bytes();
@@ -155,8 +155,8 @@ pub(crate) fn has_unwritten_sector(frame: &[u8], offset: u64) -> bool {
 
 /// The last word of each sector that the frame reaches the end of, and its own last word.
 fn tail_words(frame: &[u8], offset: u64) -> impl Iterator<Item = (usize, u64)> {
-    let into_sector = usize::try_from(offset % SECTOR).expect("a remainder is small");
-    let sector = usize::try_from(SECTOR).expect("a sector is small");
+    let into_sector = usize::try_from(offset % SECTOR).expect("a sector offset fits in usize");
+    let sector = usize::try_from(SECTOR).expect("the sector size fits in usize");
     (sector - into_sector..frame.len())
         .step_by(sector)
         .chain(std::iter::once(frame.len()))
@@ -164,7 +164,7 @@ fn tail_words(frame: &[u8], offset: u64) -> impl Iterator<Item = (usize, u64)> {
 }
 
 fn word_at(bytes: &[u8], at: usize) -> u64 {
-    ByteReader::new(&bytes[at..]).u64().expect("frames are made of whole words")
+    ByteReader::new(&bytes[at..]).u64().expect("the frame length is a multiple of 8")
 }
 
 fn header_crc(salt: u32, header: &[u8]) -> u32 {

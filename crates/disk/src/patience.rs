@@ -38,7 +38,7 @@ fn wait_out_by<T>(
                 if pauses.is_multiple_of(PAUSES_PER_WARNING) {
                     tracing::warn!(
                         %error,
-                        "cannot {what} now: waiting until the system has what it takes",
+                        "cannot {what}: system resources temporarily unavailable; retrying",
                     );
                 }
             }
@@ -47,7 +47,7 @@ fn wait_out_by<T>(
         sleep(pause);
         pause = PAUSE_MAX.min(pause * 2);
     }
-    unreachable!("nobody waits so long")
+    unreachable!("the retry counter cannot overflow")
 }
 
 /// Starts a thread. When the system refuses one, it is asked again until it does not.
@@ -59,7 +59,7 @@ pub fn spawn_thread<T: Send + 'static>(
     name: &str,
     run: impl Fn() -> T + Clone + Send + 'static,
 ) -> io::Result<thread::JoinHandle<T>> {
-    wait_out(format_args!("start the thread {name}"), || {
+    wait_out(format_args!("spawn thread {name}"), || {
         let spawned = thread::Builder::new().name(name.to_owned()).spawn(run.clone());
         spawned.map_err(|error| match error.kind() {
             // EAGAIN: too many threads.

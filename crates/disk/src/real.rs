@@ -139,7 +139,7 @@ impl DiskFile for RealFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        wait_out("change the length of a file", || self.file.set_len(len))
+        wait_out("resize a file", || self.file.set_len(len))
     }
 
     #[cfg(target_os = "linux")]

@@ -96,7 +96,7 @@ impl<'a> Scan<'a> {
             if has_unwritten_sector(frame, offset) {
                 return Ok(None);
             }
-            return Err(self.damaged("a record that was fully written has changed since"));
+            return Err(self.damaged("record checksum mismatch"));
         }
         self.offset += header.len as u64;
         self.seq = header.spec.seq;
@@ -115,11 +115,11 @@ impl<'a> Scan<'a> {
         }
         let (offset, salt) = (self.offset, self.salt);
         let bytes = self.read(offset, FRAME_ALIGN)?;
-        let bytes = bytes.first_chunk().expect("as many bytes as were asked for");
+        let bytes = bytes.first_chunk().expect("the read returned a full header");
         let header = match HeaderAt::read(bytes, salt) {
             HeaderAt::Nothing | HeaderAt::Unfinished => return Ok(None),
             HeaderAt::Changed => {
-                return Err(self.damaged("the header of a record has changed since it was written"));
+                return Err(self.damaged("record header checksum mismatch"));
             }
             HeaderAt::Intact(header) => header,
         };
@@ -132,10 +132,10 @@ impl<'a> Scan<'a> {
         }
         if header.spec.seq != self.seq + 1 {
             let (found, expected) = (header.spec.seq, self.seq + 1);
-            return Err(self.damaged(format!("record {found} stands where {expected} belongs")));
+            return Err(self.damaged(format!("expected record {expected}, found record {found}")));
         }
         if self.len - offset < header.len as u64 {
-            return Err(self.damaged("a record is longer than its file"));
+            return Err(self.damaged("record extends past the end of the file"));
         }
         Ok(Some(header))
     }
@@ -150,7 +150,10 @@ impl<'a> Scan<'a> {
     ///
     /// If [`next_frame`](Self::next_frame) has not answered `None` yet.
     pub fn finish(mut self) -> Result<Tail, DiskError> {
-        assert!(self.header()?.is_none() || self.next_frame()?.is_none(), "frames are left");
+        assert!(
+            self.header()?.is_none() || self.next_frame()?.is_none(),
+            "finish called before the last frame was read"
+        );
         let end = self.offset;
         let mut remains_end = end;
         let mut at = end;
@@ -167,8 +170,8 @@ impl<'a> Scan<'a> {
                     }
                     let (place, seq) = (at + found.0 as u64, found.1);
                     return Err(self.damaged(format!(
-                        "an acknowledged record is missing or has changed: record {seq} follows \
-                         at byte {place}"
+                        "an acknowledged record is missing or corrupt, but later record {seq} \
+                         exists at byte {place}"
                     )));
                 }
                 let used = window.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
@@ -214,7 +217,8 @@ impl<'a> Scan<'a> {
                     .map_err(DiskError::io("read", self.path))?;
             }
         }
-        let start = usize::try_from(offset - self.window_offset).expect("inside the window");
+        let start =
+            usize::try_from(offset - self.window_offset).expect("the offset is inside the window");
         Ok(&mut self.window[start..start + len])
     }
 

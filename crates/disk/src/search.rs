@@ -39,7 +39,7 @@ pub fn find_survivors(
     seq: u64,
     from: u64,
 ) -> Result<Survivors, DiskError> {
-    let len = file.len().map_err(DiskError::io("measure", path))?;
+    let len = file.len().map_err(DiskError::io("stat", path))?;
     let mut found = Survivors { frames: Vec::new(), frames_end: from, used_end: from };
     let mut at = from;
     let mut window = vec![0; WINDOW_BYTES];

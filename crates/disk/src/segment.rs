@@ -70,15 +70,15 @@ impl SegmentHeader {
     /// [`DiskError::Damaged`] if it is not what was written or the file has another length,
     /// [`DiskError::Version`] if it is of a newer format.
     pub fn read(file: &dyn DiskFile, path: &Path, magic: SegmentMagic) -> Result<Self, DiskError> {
-        let len = file.len().map_err(DiskError::io("measure", path))?;
+        let len = file.len().map_err(DiskError::io("stat", path))?;
         if len < SEGMENT_HEADER_BYTES {
-            return Err(DiskError::damaged(path, len, "the file ends inside its header"));
+            return Err(DiskError::damaged(path, len, "segment header is truncated"));
         }
         let mut bytes = [0; ENCODED_BYTES];
         file.read_at(0, &mut bytes).map_err(DiskError::io("read", path))?;
         let header = Self::decode(&bytes, path, magic)?;
         if header.bytes != len {
-            let what = format!("the file has {len} bytes, it was made with {}", header.bytes);
+            let what = format!("file length is {len} bytes, expected {}", header.bytes);
             return Err(DiskError::damaged(path, len.min(header.bytes), what));
         }
         Ok(header)
@@ -92,7 +92,7 @@ impl SegmentHeader {
         let bad = |what: &str| DiskError::damaged(path, 0, what);
         let (covered, crc) = bytes.split_at(ENCODED_BYTES - 4);
         if crc != crc32c::crc32c(covered).to_le_bytes() {
-            return Err(bad("the checksum of its header does not fit"));
+            return Err(bad("segment header checksum mismatch"));
         }
         let mut reader = ByteReader::new(covered);
         let mut parse = || {
@@ -112,12 +112,12 @@ impl SegmentHeader {
                 Self { magic, salt, seq, bytes, prev_frame_seq, prev_frame_crc, store, user },
             ))
         };
-        let (version, header) = parse().ok_or_else(|| bad("its header is too short"))?;
+        let (version, header) = parse().ok_or_else(|| bad("segment header is too short"))?;
         if SEQ_MAX < header.prev_frame_seq {
-            return Err(bad("it follows a frame that cannot be"));
+            return Err(bad("previous frame number is out of range"));
         }
         if header.magic != magic {
-            return Err(bad("it is not a segment of this log"));
+            return Err(bad("wrong magic number for a segment"));
         }
         if version != SEGMENT_VERSION {
             let (path, supported) = (path.to_owned(), SEGMENT_VERSION);

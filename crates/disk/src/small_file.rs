@@ -47,9 +47,9 @@ impl SmallFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result.map_err(DiskError::io("open", &self.path))?,
         };
-        let len = file.len().map_err(DiskError::io("measure", &self.path))?;
+        let len = file.len().map_err(DiskError::io("stat", &self.path))?;
         let len = usize::try_from(len).ok().filter(|&len| len <= BYTES_MAX);
-        let len = len.ok_or_else(|| self.damaged("it is too long"))?;
+        let len = len.ok_or_else(|| self.damaged("file is too large"))?;
         let mut bytes = vec![0; len];
         file.read_at(0, &mut bytes).map_err(DiskError::io("read", &self.path))?;
         self.decode(&bytes).map(Some)
@@ -57,24 +57,24 @@ impl SmallFile {
 
     fn decode(&self, bytes: &[u8]) -> Result<Vec<u8>, DiskError> {
         let Some((covered, crc)) = bytes.split_last_chunk::<4>() else {
-            return Err(self.damaged("it is too short"));
+            return Err(self.damaged("file is truncated"));
         };
         if u32::from_le_bytes(*crc) != crc32c::crc32c(covered) {
-            return Err(self.damaged("its checksum does not fit"));
+            return Err(self.damaged("checksum mismatch"));
         }
         let mut reader = ByteReader::new(covered);
         if reader.array() != Some(self.magic) {
-            return Err(self.damaged("it is a file of another kind"));
+            return Err(self.damaged("wrong magic number"));
         }
         let (Some(version), Some(len)) = (reader.u32(), reader.u32()) else {
-            return Err(self.damaged("it is too short"));
+            return Err(self.damaged("file is truncated"));
         };
         if version != VERSION {
             let path = self.path.clone();
             return Err(DiskError::Version { path, found: version, supported: VERSION });
         }
         if usize::try_from(len).ok() != Some(reader.rest().len()) {
-            return Err(self.damaged("its length does not fit"));
+            return Err(self.damaged("content length mismatch"));
         }
         Ok(reader.rest().to_vec())
     }
@@ -92,11 +92,11 @@ impl SmallFile {
     /// If the content is longer than 16 MiB less its frame, or the path has no directory.
     pub fn replace(&self, disk: &dyn Disk, content: &[u8]) -> Result<(), DiskError> {
         let len = HEADER_BYTES + content.len() + 4;
-        assert!(len <= BYTES_MAX, "a small file is small, not {len} bytes");
+        assert!(len <= BYTES_MAX, "small file of {len} bytes exceeds the 16 MiB limit");
         let mut bytes = Vec::with_capacity(len);
         bytes.extend_from_slice(&self.magic);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
-        let len = u32::try_from(content.len()).expect("a small file is small");
+        let len = u32::try_from(content.len()).expect("the length was checked above");
         bytes.extend_from_slice(&len.to_le_bytes());
         bytes.extend_from_slice(content);
         let crc = crc32c::crc32c(&bytes);
@@ -111,7 +111,7 @@ impl SmallFile {
         file.write_at(0, &bytes).map_err(DiskError::making("write", &temporary))?;
         file.sync_data().map_err(DiskError::making("sync", &temporary))?;
         disk.rename(&temporary, &self.path).map_err(DiskError::making("rename", &temporary))?;
-        let dir = self.path.parent().expect("a small file lies in a directory");
+        let dir = self.path.parent().expect("the path has a parent directory");
         disk.sync_dir(dir).map_err(DiskError::io("sync", dir))
     }
 

@@ -85,14 +85,14 @@ impl Spare {
         path: &Path,
         header: &SegmentHeader,
     ) -> Result<Arc<dyn DiskFile>, DiskError> {
-        assert_eq!(header.bytes, self.bytes(), "a header tells the length of its file");
+        assert_eq!(header.bytes, self.bytes(), "the header must match the file length");
         if let Err(error) = self.blank.get_name(disk, path, header) {
             if matches!(error, DiskError::NoSpace { .. }) {
                 self.pool.take_back(self.blank);
             }
             return Err(error);
         }
-        let dir = path.parent().expect("a segment lies in a directory");
+        let dir = path.parent().expect("the path has a parent directory");
         disk.sync_dir(dir).map_err(DiskError::io("sync", dir))?;
         Ok(self.blank.file)
     }
@@ -258,7 +258,7 @@ impl SparePool {
 /// Whether nothing but zeros was ever written to it. A spare that was being put into use has a
 /// header, and its first word is the first to be written.
 fn is_unused(file: &dyn DiskFile, path: &Path, bytes: u64) -> Result<bool, DiskError> {
-    if file.len().map_err(DiskError::io("measure", path))? != bytes {
+    if file.len().map_err(DiskError::io("stat", path))? != bytes {
         return Ok(false);
     }
     let mut head = [0; 8];

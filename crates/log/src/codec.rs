@@ -44,7 +44,7 @@ fn put_role(role: MemberRole, buf: &mut Vec<u8>) {
         MemberRole::Voter => return buf.push(VOTER),
         MemberRole::Leaving => return buf.push(LEAVING),
         MemberRole::Learner { promotion } => promotion,
-        role => unreachable!("the log format does not know the role {role:?}"),
+        role => unreachable!("the log format does not support the role {role:?}"),
     };
     match promotion {
         Promotion::ByHand => buf.push(LEARNER),
@@ -114,7 +114,7 @@ pub(crate) fn put_u64(buf: &mut Vec<u8>, value: u64) {
 }
 
 pub(crate) fn put_len(buf: &mut Vec<u8>, len: usize) {
-    put_u32(buf, u32::try_from(len).expect("shorter than 4 GiB"));
+    put_u32(buf, u32::try_from(len).expect("the length fits in u32"));
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl Patient<'_> {
         let file = marker_file(self.dir);
         let Some(content) = file.read(&**self.disk)? else { return Ok(None) };
         let mut marker = Marker::decode(&content)
-            .ok_or_else(|| LogError::damaged(file.path(), 0, "it does not tell of damage"))?;
+            .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid corruption marker"))?;
         if let Some(plan) = marker.plan.take() {
             self.carry_out(&plan)?;
             file.replace(&**self.disk, &marker.encode())?;

@@ -172,7 +172,7 @@ impl Entries {
     pub(crate) fn start_without(&self, segment: u32) -> Start {
         let gone = self.locations.partition_point(|location| location.segment < segment);
         let index = Index(self.start.index.get() + gone as u64);
-        let at = self.id(index).expect("an entry of this log, or its start");
+        let at = self.id(index).expect("the index is within the log");
         Start { at, membership: self.membership_at(index) }
     }
 }

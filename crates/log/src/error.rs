@@ -26,7 +26,10 @@ pub enum LogError {
 
     /// There is no room. The log is as it was, and what was asked can be asked again when there
     /// is some.
-    #[error("no space left for {}: {source}; free some, nothing is lost", path.display())]
+    #[error(
+        "no space left to write {}: {source}; no data was lost, free disk space to continue",
+        path.display()
+    )]
     NoSpace {
         /// The file that was being made or written.
         path: PathBuf,
@@ -37,11 +40,11 @@ pub enum LogError {
     /// Bytes that were acknowledged are not what was written. To cut or skip them would be to
     /// go back on a promise, so nothing was changed.
     #[error(
-        "{} is damaged at byte {offset}{}: {what}. Nothing was cut or changed. Check the disk; if \
-         the bytes cannot be brought back, replace this server by a new member with an empty \
+        "{} is corrupt at byte {offset}{}: {what}. The file was not modified. Check the disk; if \
+         the file cannot be recovered, replace this server with a new member that has an empty \
          data directory",
         path.display(),
-        index.map(|index| format!(", at log index {index}")).unwrap_or_default()
+        index.map(|index| format!(" (log index {index})")).unwrap_or_default()
     )]
     Damaged {
         /// The file.
@@ -56,8 +59,8 @@ pub enum LogError {
 
     /// Written by a program that is newer than this one.
     #[error(
-        "{} has format version {found}, this program knows versions up to {supported}: use the \
-         newer program",
+        "{} has unsupported format version {found}; this release supports up to {supported}. \
+         Upgrade to a newer release",
         path.display()
     )]
     Version {
@@ -72,18 +75,18 @@ pub enum LogError {
     /// An earlier write or `fdatasync` failed. The kernel may have dropped the bytes and will
     /// then report success, so to ask again proves nothing. Restart: recovery reads back what
     /// is really there.
-    #[error("the log takes no more writes since one failed; restart this server")]
+    #[error("the log rejects writes after an earlier write or sync failure; restart this server")]
     Poisoned,
 
     /// Another process uses this data directory.
-    #[error("{} is locked: another process uses this data directory", path.display())]
+    #[error("cannot lock {}: another process is using this data directory", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
 
     /// There is no data directory here.
-    #[error("{} is missing, so this is nobody's data directory", path.display())]
+    #[error("{} is missing; the directory is not an initialized data directory", path.display())]
     NoIdentity {
         /// The identity file.
         path: PathBuf,
@@ -91,8 +94,8 @@ pub enum LogError {
 
     /// The data directory belongs to another server or another cluster.
     #[error(
-        "{} is the data directory of {found}, this server was started as {asked}; give it its \
-         own directory",
+        "identity mismatch: {} belongs to {found}, but this server was started as {asked}; use a \
+         separate data directory for each server",
         path.display()
     )]
     WrongIdentity {
@@ -105,14 +108,17 @@ pub enum LogError {
     },
 
     /// A segment belongs to another data directory. It was put here by mistake: take it away.
-    #[error("{} belongs to another data directory; nothing was changed", path.display())]
+    #[error(
+        "segment {} belongs to another data directory; move it out of this one",
+        path.display()
+    )]
     Foreign {
         /// The segment.
         path: PathBuf,
     },
 
     /// The entry was purged: a snapshot stands for it.
-    #[error("entry {index} was purged, the log starts after {log_start}")]
+    #[error("entry {index} was purged; the log starts after {log_start}")]
     Purged {
         /// What was asked for.
         index: Index,
@@ -131,7 +137,7 @@ pub enum LogError {
 
     /// A chunk of a snapshot is not the next one, or not what its sender wrote. Nothing was
     /// written: it can be asked for again.
-    #[error("chunk {number} of the snapshot is refused: {what}")]
+    #[error("snapshot chunk {number} rejected: {what}")]
     BadChunk {
         /// Its number, as the sender says.
         number: u64,
@@ -140,18 +146,18 @@ pub enum LogError {
     },
 
     /// There is no such snapshot, or not any more.
-    #[error("there is no snapshot that ends at {last}")]
+    #[error("no snapshot found with last entry {last}")]
     NoSnapshot {
         /// What was asked for.
         last: EntryId,
     },
 
     /// Another snapshot is being received in the place of this one.
-    #[error("another snapshot is being received")]
+    #[error("snapshot transfer was superseded by a newer transfer")]
     Replaced,
 
     /// What was to be written at once is larger than a record can be. Nothing was written.
-    #[error("a record of {bytes} bytes is larger than {bytes_max}")]
+    #[error("record of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLarge {
         /// Its size.
         bytes: usize,
@@ -198,7 +204,7 @@ impl From<DiskError> for LogError {
             DiskError::Version { path, found, supported } => {
                 Self::Version { path, found, supported }
             }
-            error => unreachable!("an error of our own crate that nobody translates: {error}"),
+            error => unreachable!("unhandled DiskError variant: {error}"),
         }
     }
 }

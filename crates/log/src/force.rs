@@ -72,21 +72,22 @@ impl fmt::Display for ForceReport {
         let Self { node, old_cluster, new_cluster, last, commit, declared_committed, .. } = self;
         writeln!(
             f,
-            "{node} left cluster {old_cluster:016x} and is the only member of {new_cluster:016x}."
+            "{node} left cluster {old_cluster:016x} and is the only member of cluster \
+             {new_cluster:016x}."
         )?;
         writeln!(
             f,
-            "Its log ends at {last} and was known to be committed up to index {commit}: \
-             {declared_committed} entries count as committed now that may never have been \
-             acknowledged."
+            "Its log ends at {last} (index@term) and its commit index was {commit}. \
+             {declared_committed} later entries are now committed, although they may never have \
+             been acknowledged."
         )?;
-        write!(f, "What other servers acknowledged beyond {last} is lost.")?;
+        write!(f, "Any entries that other servers committed after {last} are lost.")?;
         if let Some(damaged) = &self.damaged {
             let (first, last) = (damaged.start(), damaged.end());
-            write!(f, "\nEntries {first} to {last} were damaged and are lost, too.")?;
+            write!(f, "\nEntries {first} to {last} were corrupt and are also lost.")?;
         }
         if let Some(at) = &self.begins_after {
-            write!(f, "\nThe state up to {at} is whole and is kept; the log begins after it.")?;
+            write!(f, "\nThe state up to {at} is intact and was kept; the log starts after it.")?;
         }
         Ok(())
     }
@@ -129,7 +130,7 @@ pub fn force_single_member_with(
     let (mut log, opened) = open(disk, dir, &identity, request)?;
     let recovered = &opened.recovered;
     if let Some(damaged) = recovered.damaged.as_ref().filter(|_| !request.accept_loss) {
-        let what = format!("entries {} to {} are damaged", damaged.start(), damaged.end());
+        let what = format!("entries {} to {} are corrupt", damaged.start(), damaged.end());
         return Err(LogError::damaged(&dir.join("damaged"), 0, what).at(*damaged.start()));
     }
     let old = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));

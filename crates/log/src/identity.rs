@@ -51,7 +51,7 @@ impl Identity {
         let file = file(dir);
         let Some(content) = file.read(disk)? else { return Ok(None) };
         let identity = decode(&content)
-            .ok_or_else(|| LogError::damaged(file.path(), 0, "it does not hold an identity"))?;
+            .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid identity file"))?;
         Ok(Some(identity))
     }
 }
@@ -108,7 +108,7 @@ pub(crate) fn remove_unfinished(
     let names = disk.list(segments_dir).map_err(LogError::io("list", segments_dir))?;
     let numbers = segment::numbers(&names);
     let lost = || {
-        let what = "it is missing, but there is a log";
+        let what = "the identity file is missing, but a log exists";
         LogError::damaged(file(dir).path(), 0, what)
     };
     let path: PathBuf = match numbers[..] {
@@ -118,7 +118,7 @@ pub(crate) fn remove_unfinished(
     };
     let segment = disk.open(&path).map_err(LogError::io("open", &path))?;
     let mut first_record = [0; 8];
-    if SEGMENT_HEADER_BYTES + 8 <= segment.len().map_err(LogError::io("measure", &path))? {
+    if SEGMENT_HEADER_BYTES + 8 <= segment.len().map_err(LogError::io("stat", &path))? {
         segment
             .read_at(SEGMENT_HEADER_BYTES, &mut first_record)
             .map_err(LogError::io("read", &path))?;

@@ -184,7 +184,7 @@ impl Log {
         let &LogOptions { segment_bytes, spares, seed, on_damage } = options;
         assert!(
             (5 << 10..=2 << 30).contains(&segment_bytes),
-            "segments of {segment_bytes} bytes are too short or too long"
+            "segment_bytes must be between 5 KiB and 2 GiB, got {segment_bytes}"
         );
         let segment_bytes = segment_bytes - segment_bytes % FRAME_ALIGN as u64;
         let segments_dir = dir.join("wal");
@@ -416,7 +416,7 @@ impl Log {
         let (start, kept) = {
             let entries = self.entries();
             if let Some(known) = entries.id(upto.index) {
-                assert_eq!(known, upto, "what is purged is committed, so it is the same anywhere");
+                assert_eq!(known, upto, "the purge point must match the entry in the log");
             }
             let kept = entries.first_segment_after(upto.index, self.current.number);
             let start = entries.start_without(kept);
@@ -537,7 +537,7 @@ impl Log {
     /// On a full disk the last spare is kept for what must not wait for space: terms and votes,
     /// and the purges and resets that make room.
     fn roll(&mut self, record_bytes: u64, may_take_reserve: bool) -> Result<(), LogError> {
-        let number = self.current.number.checked_add(1).expect("segments enough for 10^17 bytes");
+        let number = self.current.number.checked_add(1).expect("the segment number fits in u32");
         let last = self.entries().last();
         let seal = Seal::new(&self.tail, self.current.salt, self.hard_state, last.index.next());
         let start = SegmentStart { last, hard_state: self.hard_state };
@@ -593,11 +593,11 @@ impl Log {
         let (start, last) = (entries.start(), entries.last());
         if let Some(meta) = merged.reset_to {
             let after = meta.last;
-            assert!(start.index <= after.index, "a reset to {after} of a log after {start}");
+            assert!(start.index <= after.index, "reset to {after} precedes log start {start}");
             let follows = merged.entries.first().is_none_or(|first| {
                 first.id.index == after.index.next() && after.term <= first.id.term
             });
-            assert!(follows, "entries that follow a reset to {after}");
+            assert!(follows, "entries must directly follow the reset to {after}");
             return;
         }
         let Some(first) = merged.entries.first() else { return };

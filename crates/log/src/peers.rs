@@ -23,8 +23,8 @@ pub struct KnownPeers {
 /// A peer has another data directory than before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{node} came back with another data directory (store {found:x}, was {known:x}): it was wiped \
-     and has forgotten its votes. Bring the old directory back, or replace it by a new member",
+    "{node} reconnected with a different data directory (store {found:x}, expected {known:x}) and \
+     may have lost its votes; restore its original directory or replace it with a new member",
     found = found.get(),
     known = known.get()
 )]
@@ -45,7 +45,7 @@ pub enum PeerError {
     #[error(transparent)]
     StoreChanged(#[from] StoreChanged),
     /// It is new and cannot be remembered.
-    #[error("a peer's data directory cannot be remembered: {0}")]
+    #[error("cannot record the peer's store ID: {0}")]
     NotRemembered(#[from] LogError),
 }
 
@@ -60,7 +60,7 @@ impl KnownPeers {
         let stores = match file.read(&*disk)? {
             None => BTreeMap::new(),
             Some(content) => decode(&content)
-                .ok_or_else(|| LogError::damaged(file.path(), 0, "it does not hold peers"))?,
+                .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid peers file"))?,
         };
         // What is seen here may be lost by the next crash, if an earlier life died in time.
         disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;

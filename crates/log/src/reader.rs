@@ -134,7 +134,7 @@ impl Span {
 
     fn read(&self, read: &mut Vec<Entry>) -> Result<(), LogError> {
         let start = self.start();
-        let len = usize::try_from(self.end() - start).expect("a segment fits into memory");
+        let len = usize::try_from(self.end() - start).expect("a segment fits in memory");
         let mut bytes = vec![0; len];
         let path = &self.segment.path;
         self.segment.file.read_at(start, &mut bytes).map_err(LogError::io("read", path))?;
@@ -146,7 +146,7 @@ impl Span {
         let mut index = self.first;
         for (location, place) in self.locations.iter().zip(places) {
             let entry = entry(index, location, &bytes.slice(place)).ok_or_else(|| {
-                let what = "the entry has changed since it was written";
+                let what = "entry failed checksum or header validation";
                 LogError::damaged(path, location.offset.into(), what).at(index)
             })?;
             read.push(entry);
@@ -158,8 +158,8 @@ impl Span {
 
 /// Where the bytes of an entry stand in what was read from `start` on.
 fn place(location: &Location, start: u64) -> std::ops::Range<usize> {
-    let at = usize::try_from(u64::from(location.offset) - start).expect("inside a segment");
-    let len = usize::try_from(location.stored_bytes()).expect("inside a segment");
+    let at = usize::try_from(u64::from(location.offset) - start).expect("the offset fits in usize");
+    let len = usize::try_from(location.stored_bytes()).expect("the length fits in usize");
     at..at + len
 }
 

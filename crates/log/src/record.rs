@@ -53,7 +53,7 @@ impl Head {
         put_hard_state(&mut user, self.hard_state);
         put_u32(&mut user, self.count);
         put_u32(&mut user, 0); // the group, when there are several
-        user.try_into().expect("as long as its parts")
+        user.try_into().expect("the fields fill the user bytes")
     }
 
     pub(crate) fn decode(user: &[u8; FRAME_USER_BYTES]) -> Option<Self> {
@@ -124,7 +124,7 @@ impl<'a> Merged<'a> {
             if let Some(last) = self.entries.last() {
                 assert!(
                     entry.id.index == last.id.index.next() && last.id.term <= entry.id.term,
-                    "entries follow each other: {} then {}",
+                    "entries must be consecutive: {} then {}",
                     last.id,
                     entry.id,
                 );
@@ -142,7 +142,7 @@ impl<'a> Merged<'a> {
         let head = Head {
             first_index: self.entries.first().map_or(next_index, |entry| entry.id.index),
             hard_state: self.hard_state.unwrap_or(hard_state),
-            count: u32::try_from(self.entries.len()).expect("each takes 24 bytes of 1 GiB"),
+            count: u32::try_from(self.entries.len()).expect("the entry count fits in u32"),
         };
         FrameSpec {
             kind: match (self.reset_to, self.entries.is_empty()) {

@@ -109,7 +109,7 @@ pub(crate) fn recover(
     let numbers = segment::numbers(&disk.list(dir).map_err(LogError::io("list", dir))?);
     let Some(&first) = numbers.first() else {
         // Not one of several copies is gone but the log: a directory that is not mounted, say.
-        return Err(LogError::damaged(dir, 0, "all segments of the log are missing").into());
+        return Err(LogError::damaged(dir, 0, "all log segments are missing").into());
     };
     let mut replay = Replay::new(genesis, first == 1);
     replay.report.segments = numbers.len();
@@ -145,7 +145,7 @@ fn read(
             && end.segment.number + 1 != number
         {
             let missing = segment::path(dir, end.segment.number + 1);
-            return Err(LogError::damaged(&missing, 0, "the segment is missing"));
+            return Err(LogError::damaged(&missing, 0, "segment is missing"));
         }
         let (segment, header) = open_segment(disk, dir, number, store)?;
         match ends.last() {
@@ -153,7 +153,7 @@ fn read(
             Some(end) => {
                 end.check_is_followed_by(&header, is_last)?;
                 if !end.is_sealed && is_in_use(&segment, &header) {
-                    let what = "a later segment is in use, but the end of this one is not there";
+                    let what = "segment has no seal, but a later segment is in use";
                     return Err(LogError::damaged(&end.segment.path, end.tail.offset, what));
                 }
             }
@@ -163,10 +163,10 @@ fn read(
     let last = ends.last().expect("there is a segment");
     if !replay.is_start_known {
         let path = &ends.first().unwrap_or(last).segment.path;
-        return Err(LogError::damaged(path, 0, "the segments before this one are missing"));
+        return Err(LogError::damaged(path, 0, "earlier segments are missing"));
     }
     if last.is_sealed {
-        let what = "it is sealed, so another segment followed, which is missing";
+        let what = "segment is sealed, but the next segment is missing";
         let next = replay.entries.last().index.next();
         return Err(LogError::damaged(&last.segment.path, last.tail.offset, what).at(next));
     }
@@ -205,7 +205,7 @@ fn complete(mut replay: Replay, mut ends: Vec<SegmentEnd>) -> Result<Recovery, L
     let last = ends.pop().expect("there is a segment");
     if let Some(end) = ends.last().filter(|end| !end.is_sealed) {
         wipe(&end.segment, &end.tail)?;
-        let seal = end.seal.as_ref().expect("made for a segment without one");
+        let seal = end.seal.as_ref().expect("an unsealed segment has a computed seal");
         write_durably(&end.segment, end.tail.offset, &seal.bytes)?;
         replay.report.completed_roll = true;
     } else {
@@ -242,7 +242,7 @@ fn open_segment(
     let header = SegmentHeader::read(&*file, &path, MAGIC)?;
     segment::check_place(&header, &path, number, store)?;
     if u32::try_from(header.bytes).is_err() {
-        return Err(LogError::damaged(&path, 0, "it is longer than a segment can be"));
+        return Err(LogError::damaged(&path, 0, "segment exceeds the maximum size"));
     }
     Ok((Arc::new(Segment { number, path, file, salt: header.salt }), header))
 }
@@ -288,13 +288,13 @@ impl SegmentEnd {
             None => (self.tail.seq, self.tail.crc),
             Some(seal) if is_last => (seal.seq, seal.crc),
             Some(_) => {
-                let what = "a later segment follows, but the end of this one is not there";
+                let what = "segment has no seal, but later segments exist";
                 return Err(LogError::damaged(&self.segment.path, self.tail.offset, what));
             }
         };
         if (next.prev_frame_seq, next.prev_frame_crc) != (seq, crc) {
             let what = format!(
-                "the next segment follows record {}, this one ends with record {seq}",
+                "the next segment expects to follow record {}, but this one ends with record {seq}",
                 next.prev_frame_seq
             );
             return Err(LogError::damaged(&self.segment.path, self.tail.offset, what));
@@ -311,7 +311,7 @@ impl SegmentEnd {
     /// All frames before it are durable, since they had to be before it was written.
     fn make_last_frame_durable(&self) -> Result<(), LogError> {
         let Some(offset) = self.last_frame else { return Ok(()) };
-        let len = usize::try_from(self.tail.offset - offset).expect("a frame fits into memory");
+        let len = usize::try_from(self.tail.offset - offset).expect("a frame fits in memory");
         let mut bytes = vec![0; len];
         let path = &self.segment.path;
         self.segment.file.read_at(offset, &mut bytes).map_err(LogError::io("read", path))?;
@@ -327,7 +327,7 @@ pub(crate) fn wipe(segment: &Segment, tail: &Tail) -> Result<(), LogError> {
     let header_end = tail.remains_end.min(tail.offset + FRAME_ALIGN as u64);
     for (from, to) in [(tail.offset, header_end), (header_end, tail.remains_end)] {
         if from < to {
-            let len = usize::try_from(to - from).expect("a segment fits into memory");
+            let len = usize::try_from(to - from).expect("a segment fits in memory");
             write_durably(segment, from, &vec![0; len])?;
         }
     }

@@ -62,7 +62,8 @@ impl Replay {
         header: &SegmentHeader,
     ) -> Result<(), LogError> {
         let start = SegmentStart::decode(&header.user);
-        let start = start.ok_or_else(|| LogError::damaged(&segment.path, 0, "bad header"))?;
+        let start =
+            start.ok_or_else(|| LogError::damaged(&segment.path, 0, "invalid segment header"))?;
         let genesis = self.entries.membership_at(Index::ZERO);
         self.entries.start_at(start.last, genesis);
         self.hard_state = start.hard_state;
@@ -91,7 +92,11 @@ impl Replay {
         while let Some(frame) = scan.next_frame().map_err(|error| at_end(self, error))? {
             last_frame = Some(frame.offset);
             if is_sealed {
-                return Err(LogError::damaged(path, frame.offset, "a record follows the seal"));
+                return Err(LogError::damaged(
+                    path,
+                    frame.offset,
+                    "unexpected record after the seal",
+                ));
             }
             is_sealed = frame.spec.kind == record::SEAL;
             let next = self.entries.last().index.next();
@@ -118,8 +123,8 @@ impl Replay {
 
     /// Carries out what one record says. The error says what is wrong with it.
     fn record(&mut self, frame: &Frame<'_>, segment: u32) -> Result<(), String> {
-        let (record, hard_state) = record::decode(frame)
-            .ok_or("an intact record holds what no version of this program writes")?;
+        let (record, hard_state) =
+            record::decode(frame).ok_or("record has a valid checksum but invalid contents")?;
         match record {
             Record::Entries { head, entries } => self.entries(frame, segment, &head, entries)?,
             Record::HardState | Record::Seal => {}
@@ -127,10 +132,13 @@ impl Replay {
             Record::Reset { start, head, entries } => {
                 let known = self.entries.start();
                 if self.is_start_known && start.at.index < known.index {
-                    return Err(format!("a reset to {}, but {known} was purged", start.at));
+                    return Err(format!("reset to {} precedes the log start {known}", start.at));
                 }
                 if head.first_index != start.at.index.next() {
-                    return Err(format!("{} does not follow {}", head.first_index, start.at));
+                    return Err(format!(
+                        "first index {} does not follow the reset to {}",
+                        head.first_index, start.at
+                    ));
                 }
                 // Not known before all of it was carried out: what there was is gone already.
                 self.is_start_known = false;
@@ -154,7 +162,9 @@ impl Replay {
         let start = self.entries.start();
         if first <= start.index {
             if self.is_start_known || first == Index::ZERO {
-                return Err(format!("entry {first} is replaced after {start} was purged"));
+                return Err(format!(
+                    "record overwrites entry {first}, but the log starts after {start}"
+                ));
             }
             self.entries.restart_at(first);
         }
@@ -181,16 +191,19 @@ impl Replay {
             let index = last.index.next();
             let offset = PAYLOAD_AT + payload_len - reader.rest().len();
             let (entry, membership) = decode_entry(index, &mut reader)
-                .ok_or_else(|| format!("entry {index} is not what its record says"))?;
+                .ok_or_else(|| format!("cannot decode entry {index}"))?;
             if entry.id.term < last.term {
-                return Err(format!("entry {} follows {last}", entry.id));
+                return Err(format!(
+                    "entry {} has a lower term than its predecessor {last}",
+                    entry.id
+                ));
             }
             let location = Location {
                 term: entry.id.term,
                 segment,
                 offset: u32::try_from(frame.offset + offset as u64)
-                    .map_err(|_| "a segment of 4 GiB or more")?,
-                len: u32::try_from(entry.data.len()).map_err(|_| "an entry of 4 GiB or more")?,
+                    .map_err(|_| "segment size is 4 GiB or more")?,
+                len: u32::try_from(entry.data.len()).map_err(|_| "entry size is 4 GiB or more")?,
                 kind: entry.kind,
                 mask: frame.mask,
             };
@@ -203,7 +216,7 @@ impl Replay {
         let known = self.entries.start();
         if start.at.index < known.index {
             if self.is_start_known {
-                return Err(format!("the log starts after {}, but {known} was purged", start.at));
+                return Err(format!("start record {} precedes the log start {known}", start.at));
             }
             // An older one: what it left in the segments before has been replaced since, or is
             // missing. The newest one tells.
@@ -214,7 +227,7 @@ impl Replay {
             && found != start.at
             && !is_placeholder
         {
-            return Err(format!("the log starts after {}, but holds {found} there", start.at));
+            return Err(format!("start record {} conflicts with log entry {found}", start.at));
         }
         self.entries.start_at(start.at, start.membership);
         self.is_start_known = true;
@@ -322,6 +335,6 @@ mod tests {
     fn an_entry_is_bound_to_its_place() {
         let (mut spec, payload) = records()[0].clone();
         spec.user[0] = 2; // one lower
-        assert!(replayed(spec, &payload).unwrap_err().contains("entry 2 is not"));
+        assert!(replayed(spec, &payload).unwrap_err().contains("cannot decode entry 2"));
     }
 }

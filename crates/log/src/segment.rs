@@ -42,7 +42,7 @@ impl SegmentStart {
         put_u64(&mut user, self.last.index.get());
         put_u64(&mut user, self.last.term.get());
         put_hard_state(&mut user, self.hard_state);
-        user.try_into().expect("as long as its parts")
+        user.try_into().expect("the fields fill the user bytes")
     }
 
     pub(crate) fn decode(user: &[u8; SEGMENT_USER_BYTES]) -> Option<Self> {
@@ -77,7 +77,8 @@ pub(crate) fn check_place(
     store: StoreId,
 ) -> Result<(), LogError> {
     if header.seq != u64::from(number) {
-        let what = format!("its name says segment {number}, its header {}", header.seq);
+        let what =
+            format!("segment number is {number} in the file name but {} in the header", header.seq);
         return Err(LogError::damaged(path, 0, what));
     }
     if header.store != store.get() {
@@ -96,5 +97,5 @@ pub(crate) fn salt(seed: u64, store: StoreId, number: u32) -> u32 {
     let low = crc32c::crc32c(&bytes);
     // CRC alone is linear: one multiplication keeps the salts of neighbours unrelated.
     let mixed = u64::from(low).wrapping_add(seed ^ store.get()).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    u32::try_from(mixed >> 32).expect("half of a word")
+    u32::try_from(mixed >> 32).expect("the upper half fits in u32")
 }

@@ -132,7 +132,10 @@ impl Snapshots {
         dir: &Path,
         chunk_bytes: usize,
     ) -> Result<Self, LogError> {
-        assert!((1..=format::CHUNK_BYTES).contains(&chunk_bytes), "chunks of {chunk_bytes} bytes");
+        assert!(
+            (1..=format::CHUNK_BYTES).contains(&chunk_bytes),
+            "invalid chunk size {chunk_bytes}"
+        );
         let dir = dir.join("snapshot");
         disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
         let names = disk.list(&dir).map_err(LogError::io("list", &dir))?;
@@ -162,7 +165,9 @@ impl Snapshots {
                 self.state().files.insert(key(info.meta.last), info);
                 Ok(())
             }
-            Ok(_) => self.set_aside(path, "it is not the snapshot that its name says".to_owned()),
+            Ok(_) => {
+                self.set_aside(path, "snapshot header does not match the file name".to_owned())
+            }
             Err(error) if error.is_damage() => self.set_aside(path, error.to_string()),
             Err(error) => Err(error),
         }
@@ -329,7 +334,11 @@ impl Snapshots {
     ) -> Result<(), LogError> {
         let source = SnapshotSource::of_file(Arc::clone(file), path.to_owned())?;
         if source.info() != info {
-            return Err(LogError::damaged(path, 0, "it reads back as another snapshot"));
+            return Err(LogError::damaged(
+                path,
+                0,
+                "snapshot read back from disk differs from the one written",
+            ));
         }
         source.verify()?;
         let dir = &self.shared.dir;

@@ -145,7 +145,7 @@ impl LeaseCommand {
                 let leases = input.list(|input| Ok((input.number()?, input.varint()?)))?;
                 Self::Expire { leases }
             }
-            _ => return Err(DecodeError::Malformed("tag of a command")),
+            _ => return Err(DecodeError::Malformed("unknown command tag")),
         };
         input.finish(command)
     }
@@ -208,7 +208,7 @@ impl Request {
                 let [physical, ..] = input.flags(1)?;
                 Self::Compact(CompactRequest { revision: input.number()?, physical })
             }
-            _ => return Err(DecodeError::Malformed("tag of a request")),
+            _ => return Err(DecodeError::Malformed("unknown request tag")),
         };
         input.finish(request)
     }
@@ -393,8 +393,9 @@ impl Input<'_> {
     }
 
     fn txn(&mut self, depth_left: usize) -> Result<TxnRequest, DecodeError> {
-        let depth_left =
-            depth_left.checked_sub(1).ok_or(DecodeError::Malformed("nested too deep"))?;
+        let depth_left = depth_left
+            .checked_sub(1)
+            .ok_or(DecodeError::Malformed("transaction is nested too deeply"))?;
         Ok(TxnRequest {
             compare: self.list(Self::compare)?,
             success: self.list(|input| input.op(depth_left))?,
@@ -409,7 +410,7 @@ impl Input<'_> {
             TXN => RequestOp::Txn(self.txn(depth_left)?),
             RANGE => RequestOp::Range(self.range()?),
             EMPTY => RequestOp::Empty,
-            _ => return Err(DecodeError::Malformed("tag of an operation")),
+            _ => return Err(DecodeError::Malformed("unknown operation tag")),
         })
     }
 
@@ -420,7 +421,7 @@ impl Input<'_> {
             2 => CompareResult::Less,
             3 => CompareResult::NotEqual,
             4 => CompareResult::Unknown,
-            _ => return Err(DecodeError::Malformed("relation of a guard")),
+            _ => return Err(DecodeError::Malformed("unknown comparison operator")),
         };
         let target = match self.byte()? {
             0 => CompareTarget::Version(self.number()?),
@@ -429,7 +430,7 @@ impl Input<'_> {
             3 => CompareTarget::Value(self.bytes()?),
             4 => CompareTarget::Lease(self.number()?),
             5 if self.number()? == 0 => CompareTarget::Unknown,
-            _ => return Err(DecodeError::Malformed("target of a guard")),
+            _ => return Err(DecodeError::Malformed("unknown comparison target")),
         };
         Ok(Compare { result, target, key: self.bytes()?, range_end: self.bytes()? })
     }
@@ -442,7 +443,7 @@ impl Input<'_> {
             1 => SortOrder::Ascend,
             2 => SortOrder::Descend,
             3 => SortOrder::Unknown,
-            _ => return Err(DecodeError::Malformed("sort order")),
+            _ => return Err(DecodeError::Malformed("unknown sort order")),
         };
         let sort_target = match self.byte()? {
             0 => SortTarget::Key,
@@ -451,7 +452,7 @@ impl Input<'_> {
             3 => SortTarget::Mod,
             4 => SortTarget::Value,
             5 => SortTarget::Unknown,
-            _ => return Err(DecodeError::Malformed("sort target")),
+            _ => return Err(DecodeError::Malformed("unknown sort target")),
         };
         Ok(RangeRequest {
             key,

@@ -63,20 +63,20 @@ pub enum StoreError {
     #[error("lease already exists")]
     LeaseExists,
     /// The ranges of one write would return more than any server should hold in memory.
-    #[error("the answer to this request would be too large")]
+    #[error("the response would be too large")]
     TooLarge,
     /// A bounded transaction would copy more than 32 MiB through `ignore_value`, or a command
     /// would write more than the 4 GiB that a frame holds.
     #[error("request would write too much data; split it into smaller requests")]
     WriteTooLarge,
     /// The answer to a read takes more memory than it was given; nothing is held of it.
-    #[error("the answer to this request takes {bytes} bytes")]
+    #[error("the response needs about {bytes} bytes, which exceeds its memory budget")]
     NeedsRoom {
         /// What it takes, about.
         bytes: usize,
     },
     /// Whoever wanted the answer to a read has gone.
-    #[error("the answer to this request is not wanted any more")]
+    #[error("the request was canceled")]
     Unwanted,
     /// The disk failed under a read.
     #[error(transparent)]
@@ -88,7 +88,7 @@ impl StoreError {
     pub(crate) fn only_fatal(self) -> Fatal {
         match self {
             Self::Fatal(fatal) => fatal,
-            refusal => unreachable!("only a disk stops this: {refusal}"),
+            refusal => unreachable!("expected only a fatal error: {refusal}"),
         }
     }
 }
@@ -110,7 +110,7 @@ pub enum Fatal {
     },
     /// What was written is damaged or missing. It must not be skipped: that would invent
     /// history. The data has to be fetched anew, from peers.
-    #[error("{} is damaged at byte {offset}: {what}", file.display())]
+    #[error("{} is corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
         /// The file.
         file: PathBuf,
@@ -138,13 +138,16 @@ impl Fatal {
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process has it open.
-    #[error("store {} is open in another process", path.display())]
+    #[error("store {} is locked by another process", path.display())]
     Locked {
         /// The file.
         path: PathBuf,
     },
     /// The file is of a format that this build does not know.
-    #[error("store {} has format {found}, this build knows {known}", path.display())]
+    #[error(
+        "store {} has unsupported format version {found}; this release supports version {known}",
+        path.display()
+    )]
     Version {
         /// The file.
         path: PathBuf,
@@ -154,7 +157,7 @@ pub enum OpenError {
         known: u32,
     },
     /// The content is damaged. Its data has to be fetched anew, from peers.
-    #[error("{} is damaged at byte {offset}: {what}", path.display())]
+    #[error("{} is corrupt at byte {offset}: {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -180,7 +183,7 @@ impl OpenError {
 
     /// Bytes that the disk does not give back are as damaged as any.
     pub(crate) fn unreadable(path: &Path, offset: u64, error: &io::Error) -> Self {
-        Self::damaged(path, offset, format!("the disk does not give it back: {error}"))
+        Self::damaged(path, offset, format!("read failed: {error}"))
     }
 
     /// What went wrong while the store at `path` was opened.
@@ -197,10 +200,10 @@ impl OpenError {
 #[non_exhaustive]
 pub enum DecodeError {
     /// The bytes end in the middle.
-    #[error("command is cut short")]
+    #[error("command is truncated")]
     Truncated,
     /// A version of the encoding that this build does not know.
-    #[error("unknown version {0} of the command encoding")]
+    #[error("unsupported command encoding version {0}")]
     Version(u8),
     /// A tag, flag or number that stands for nothing.
     #[error("malformed command: {0}")]

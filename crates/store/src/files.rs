@@ -110,7 +110,7 @@ impl Files {
                 (state.mark, state.has_metadata)
             }
             None if names.iter().any(|name| has_extension(name, SEGMENT)) => {
-                let what = "there are events, and nothing says which of them count";
+                let what = "the STATE file is missing, but segments exist";
                 return Err(OpenError::damaged(&dir.join(STATE), 0, what));
             }
             None => {
@@ -219,7 +219,7 @@ impl Files {
         match self.state().replace(&*self.disk, &state.encode()) {
             Ok(()) => Ok(true),
             Err(DiskError::NoSpace { .. }) => Ok(false),
-            Err(error) => Err(Fatal::io("write the state of", error)),
+            Err(error) => Err(Fatal::io("write the STATE file of", error)),
         }
     }
 
@@ -308,6 +308,6 @@ impl State {
                 },
             })
         };
-        parse().ok_or_else(|| OpenError::damaged(&dir.join(STATE), 0, "it is too short"))
+        parse().ok_or_else(|| OpenError::damaged(&dir.join(STATE), 0, "file is truncated"))
     }
 }

@@ -260,7 +260,7 @@ impl Part {
             let mut rest = &chunk.bytes[..];
             while !rest.is_empty() {
                 let HeaderAt::Intact(header) = FrameHeader::read(rest, self.header.salt) else {
-                    unreachable!("frames in memory are those that were made")
+                    unreachable!("in-memory frames are valid")
                 };
                 let (frame, after) = rest.split_at(header.frame_len());
                 if each(&header, frame)?.is_break() {

@@ -67,7 +67,7 @@ pub(crate) struct KeyEntry {
     more: Option<Box<More>>,
 }
 
-const _: () = assert!(size_of::<KeyEntry>() == 64, "memory per key is a promise");
+const _: () = assert!(size_of::<KeyEntry>() == 64, "a key entry must stay 64 bytes");
 
 /// The newest version, and where it lies. Its lease is in [`More`].
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub(crate) struct Older {
     len: u32,
 }
 
-const _: () = assert!(size_of::<Older>() == 24, "memory per version is a promise");
+const _: () = assert!(size_of::<Older>() == 24, "a version must stay 24 bytes");
 
 const TOMBSTONE: u32 = 1 << 31;
 

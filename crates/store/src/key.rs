@@ -19,7 +19,7 @@ enum Repr {
     Heap(Box<[u8]>),
 }
 
-const _: () = assert!(size_of::<Key>() == 32, "a node of the tree holds eleven of them");
+const _: () = assert!(size_of::<Key>() == 32, "a key must stay 32 bytes");
 
 impl From<&[u8]> for Key {
     fn from(key: &[u8]) -> Self {

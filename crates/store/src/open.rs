@@ -84,7 +84,7 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
         Some(built) => Some(built),
         None => chain.read(mark, &files, None, threads)?.open(&files, &options, None),
     };
-    let (state, flushed, torn) = built.expect("every event that was read has its place");
+    let (state, flushed, torn) = built.expect("every loaded event has a location");
     let flushed = Flushed { has_metadata, ..flushed };
     if let Some(unfinished) = &chain.unfinished {
         remove(&files, &unfinished.path)?;
@@ -135,14 +135,14 @@ impl Chain {
                     chain.unfinished = Some(Unfinished { path: path.clone(), salt });
                 }
                 None => {
-                    return Err(OpenError::damaged(path, 0, "its header is not what was written"));
+                    return Err(OpenError::damaged(path, 0, "segment header is invalid"));
                 }
             }
         }
         // Copies are made of segments that others follow.
         if let Some(copy) = chain.segments.last().filter(|last| 0 < last.header.generation) {
             let missing = files.segment_path(&files.header(copy.header.last_seq + 1, 0));
-            return Err(OpenError::damaged(&missing, 0, "the file is missing"));
+            return Err(OpenError::damaged(&missing, 0, "segment is missing"));
         }
         for path in former {
             remove(files, path)?;
@@ -156,10 +156,10 @@ impl Chain {
         let before = self.segments.last().map_or(0, |before| before.header.last_seq);
         let refuse = |what: &str| Err(OpenError::damaged(&segment.path, 0, what));
         if header.epoch != epoch || header.seq != seq {
-            return refuse("it is another segment than its name says");
+            return refuse("segment header does not match the file name");
         }
         if header.seq != before + 1 {
-            return refuse("the segment before it is missing");
+            return refuse("the previous segment is missing");
         }
         self.segments.push(Arc::new(segment));
         Ok(())
@@ -186,7 +186,7 @@ impl Chain {
         let end = self.segments.last().map_or(0, |last| last.header.last_seq);
         if end < mark.segment_seq {
             let missing = files.segment_path(&files.header(end + 1, 0));
-            return Err(OpenError::damaged(&missing, 0, "the file is missing"));
+            return Err(OpenError::damaged(&missing, 0, "segment is missing"));
         }
         let jobs: Vec<Job<'_>> = (0..self.segments.len()).map(|at| self.job(at, loaded)).collect();
         let scanned = scan_all(&jobs, threads);
@@ -198,7 +198,11 @@ impl Chain {
         for (at, (job, scanned)) in jobs.into_iter().zip(scanned).enumerate() {
             let segment = job.segment;
             if before.is_some_and(|before| before != segment.header.prev_frame_seq) {
-                return Err(OpenError::damaged(&segment.path, 0, "frames before it are missing"));
+                return Err(OpenError::damaged(
+                    &segment.path,
+                    0,
+                    "frames before this segment are missing",
+                ));
             }
             let scanned = scanned.map_err(|e| OpenError::from_fatal(&segment.path, e))?;
             before = scanned.last.map(|(seq, _)| seq).or(job.after_seq);
@@ -207,7 +211,7 @@ impl Chain {
         }
         if read.frame_seq < mark.frame_seq {
             let path = read.segments.last().map_or_else(PathBuf::new, |last| last.0.path.clone());
-            return Err(OpenError::damaged(&path, 0, "frames that were durable are missing"));
+            return Err(OpenError::damaged(&path, 0, "durable frames are missing"));
         }
         if let Some(unfinished) = &self.unfinished {
             unfinished.judge(files, read.frame_seq)?;
@@ -241,7 +245,7 @@ impl Chain {
 }
 
 fn number_of(at: usize) -> u32 {
-    u32::try_from(at).expect("fewer files than that") + 1
+    u32::try_from(at).expect("the segment count fits in u32") + 1
 }
 
 /// A segment that is to be read.
@@ -295,7 +299,7 @@ impl Job<'_> {
             match scan.step()? {
                 Step::Frame(offset, header, frame) => {
                     if header.seq <= last {
-                        return Err(segment.damaged(offset, "a frame is out of order"));
+                        return Err(segment.damaged(offset, "frame is out of order"));
                     }
                     last = header.seq;
                     scanned.last = Some((last, header.position));
@@ -323,7 +327,8 @@ impl Scanned {
         for item in header.records(frame) {
             let (event, record) = item.map_err(|what| segment.damaged(at, what))?;
             let place = place_of(number, at, record.len());
-            let place = place.ok_or_else(|| segment.damaged(at, "it lies too far away"))?;
+            let place =
+                place.ok_or_else(|| segment.damaged(at, "record offset is out of range"))?;
             self.versions.push((event.key.into(), event.version, place));
             at += record.len() as u64;
         }
@@ -380,7 +385,7 @@ impl Read {
         } else if header.generation == 0 && header.last_seq == mark.segment_seq && len < mark.offset
         {
             // A checkpoint may stand for what is gone; whoever takes over the state needs it.
-            return Err(fatal(segment.damaged(len, "it ends before what was durable")));
+            return Err(fatal(segment.damaged(len, "segment ends before its durable offset")));
         }
         if is_last && (end < len || durable_end < end) {
             settle(segment, durable_end.min(end), end, files).map_err(fatal)?;
@@ -400,7 +405,7 @@ impl Read {
         let proof = later_proof(&*segment.file, salt, (offset, len), self.frame_seq, is_unreadable);
         let proof = proof.map_err(|at| OpenError::damaged(&segment.path, at, UNREADABLE))?;
         proof.map_or(Ok(()), |later| {
-            let what = format!("{what}, though it was durable when frame {} came", later.seq);
+            let what = format!("{what}, but frame {} shows that it was durable", later.seq);
             Err(OpenError::damaged(&segment.path, offset, what))
         })
     }
@@ -481,8 +486,12 @@ impl Unfinished {
         let proof = later_proof(&*file, self.salt, (from, len), frame_seq, false);
         let proof = proof.map_err(|at| OpenError::damaged(&self.path, at, UNREADABLE))?;
         proof.map_or(Ok(()), |later| {
-            let what = "its header is not what was written, though it was durable when frame";
-            Err(OpenError::damaged(&self.path, 0, format!("{what} {} came", later.seq)))
+            let what = "segment header is invalid, but frame";
+            Err(OpenError::damaged(
+                &self.path,
+                0,
+                format!("{what} {} shows that it was durable", later.seq),
+            ))
         })
     }
 }
@@ -504,9 +513,9 @@ fn later_proof(
     let mut torn_end = None;
     loop {
         let step = (end - at).min(SEARCH_BYTES);
-        buf.resize(usize::try_from(step).expect("a few megabytes"), 0);
+        buf.resize(usize::try_from(step).expect("the step fits in usize"), 0);
         for bad in read_around(file, at, &mut buf) {
-            let before = usize::try_from(bad.start - at).expect("it lies in the buffer");
+            let before = usize::try_from(bad.start - at).expect("the offset is inside the buffer");
             let is_torn = is_unreadable || (at == from && is_unwritten(at, &buf[..before]));
             if !is_torn || torn_end.is_some_and(|end| end < bad.start) {
                 return Err(bad.start);
@@ -526,7 +535,8 @@ fn later_proof(
 /// Whether a sector of these bytes, or what they have of the first, holds nothing but zeros.
 fn is_unwritten(offset: u64, bytes: &[u8]) -> bool {
     const SECTOR: usize = 512;
-    let first = SECTOR - usize::try_from(offset % SECTOR as u64).expect("less than a sector");
+    let first =
+        SECTOR - usize::try_from(offset % SECTOR as u64).expect("a sector offset fits in usize");
     let (first, rest) = bytes.split_at(first.min(bytes.len()));
     let is_zero = |sector: &[u8]| !sector.is_empty() && sector.iter().all(|&byte| byte == 0);
     is_zero(first) || rest.chunks_exact(SECTOR).any(is_zero)
@@ -569,12 +579,12 @@ pub(crate) fn place_of(segment: u32, offset: u64, len: usize) -> Option<Place> {
 /// Cuts what is behind `end`, and makes sure that what is before it is on the disk and not in
 /// the memory of the kernel alone, where a failed sync of an earlier life may have left it.
 fn settle(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), Fatal> {
-    let io = |error| Fatal::io("mend the end of", error);
+    let io = |error| Fatal::io("repair the tail of", error);
     segment.file.set_len(end).map_err(io)?;
     let (mut at, mut buf) = (from, Vec::new());
     while at < end {
         let step = (end - at).min(SEARCH_BYTES);
-        buf.resize(usize::try_from(step).expect("a few megabytes"), 0);
+        buf.resize(usize::try_from(step).expect("the step fits in usize"), 0);
         segment.file.read_at(at, &mut buf).map_err(|error| segment.unreadable(at, &error))?;
         segment.file.write_at(at, &buf).map_err(io)?;
         at += step;

@@ -212,7 +212,7 @@ impl<'a> Selection<'a> {
         let is_first_step = self.cursor.is_none() && self.picked == 0;
         if is_first_step && let Some(count) = state.index.count_live((first, end)) {
             if self.is_plain() {
-                self.count = i64::try_from(count).expect("memory holds fewer keys");
+                self.count = i64::try_from(count).expect("the key count fits in i64");
                 self.is_counted = true;
                 if self.request.count_only {
                     return Ok(true);
@@ -472,11 +472,14 @@ impl<'a> Selection<'a> {
             if !(self.bounds.is_wanted)() {
                 return Err(StoreError::Unwanted);
             }
-            let segment = self.sources.get(&cold.place.segment).expect("noted with the record");
+            let segment = self
+                .sources
+                .get(&cold.place.segment)
+                .expect("the segment was saved with the record");
             let event = segment.read(cold.place, &mut buf)?;
             let row = &mut self.rows[cold.position];
             if event.key != self.bytes.get(row.key) || event.version.at != cold.at {
-                let what = "a record is of another key or revision";
+                let what = "record key or revision does not match the index";
                 return Err(segment.damaged(cold.place.offset.into(), what).into());
             }
             row.version = event.version;

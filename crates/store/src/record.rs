@@ -105,7 +105,7 @@ impl Event<'_> {
 /// What is wrong with a record.
 pub(crate) type Flaw = &'static str;
 
-const SHORT: Flaw = "a record is cut short";
+const SHORT: Flaw = "record is truncated";
 
 /// The records of a frame whose checksum fits, in order. Ends after the first flaw.
 #[derive(Clone, Debug)]
@@ -125,7 +125,7 @@ impl<'a> Records<'a> {
         let len = u32_at(self.rest, 4).ok_or(SHORT)?;
         let len = usize::try_from(len).map_err(|_| SHORT)?;
         if len < HEADER_BYTES {
-            return Err("a record is too short");
+            return Err("record is too short");
         }
         let (record, rest) = self.rest.split_at_checked(len).ok_or(SHORT)?;
         self.rest = rest;
@@ -163,10 +163,10 @@ fn revision_of(record: &[u8]) -> Option<Revision> {
 pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, Flaw> {
     let covered = record.get(4..).ok_or(SHORT)?;
     if u32_at(record, 4).and_then(|len| usize::try_from(len).ok()) != Some(record.len()) {
-        return Err("a record is not as long as it should be");
+        return Err("record length mismatch");
     }
     if u32_at(record, 0) != Some(crc32c::crc32c(covered)) {
-        return Err("a record fails its checksum");
+        return Err("record checksum mismatch");
     }
     parse(record)
 }
@@ -181,11 +181,11 @@ fn parse(record: &[u8]) -> Result<Event<'_>, Flaw> {
     };
     let kind = record.get(8).ok_or(SHORT)?;
     if *kind != if version.is_tombstone() { DELETE } else { PUT } {
-        return Err("a record is of an unknown kind");
+        return Err("unknown record kind");
     }
     let key_len = usize::try_from(u32_at(record, 48).ok_or(SHORT)?).map_err(|_| SHORT)?;
     let content = record.get(HEADER_BYTES..).ok_or(SHORT)?;
     let (key, value) =
-        content.split_at_checked(key_len).ok_or("a key is longer than its record")?;
+        content.split_at_checked(key_len).ok_or("key length exceeds record length")?;
     Ok(Event { version, key, value })
 }

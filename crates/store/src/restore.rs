@@ -63,16 +63,16 @@ pub enum RestoreError {
     #[error("cannot read the snapshot")]
     Read(#[source] io::Error),
     /// The bytes end in the middle.
-    #[error("the snapshot is cut short")]
+    #[error("the snapshot is truncated")]
     Truncated,
     /// It is of a version of this software that this one does not know.
-    #[error("the snapshot has format {found}, this build knows {VERSION}")]
+    #[error("unsupported snapshot format version {found}; this release supports version {VERSION}")]
     Version {
         /// The format that it says it has.
         found: u32,
     },
     /// The bytes are no snapshot, or damaged.
-    #[error("the snapshot is damaged: {0}")]
+    #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
     /// The disk failed. If it did so before the last step, the store goes on; its
     /// [`check`](Store::check) says whether.
@@ -119,7 +119,7 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
     let mut input = Input { from, crc: 0 };
     let (position, count) = input.header()?;
     if at < (position.applied_index, position.applied_term) {
-        return Err(RestoreError::Damaged("it is later than it should be"));
+        return Err(RestoreError::Damaged("applied position is later than expected"));
     }
     let files = old.files.next_epoch();
     files.remove_all().map_err(failed)?;
@@ -175,9 +175,9 @@ impl Input<'_> {
     fn header(&mut self) -> Result<(Position, u32), RestoreError> {
         let header: [u8; HEADER_BYTES] = self.array()?;
         let mut fields = Fields(&header);
-        let what = "its header fails its checksum";
+        let what = "header checksum mismatch";
         if fields.take::<8>()? != MAGIC {
-            return Err(RestoreError::Damaged("it is no snapshot of a store"));
+            return Err(RestoreError::Damaged("wrong magic number"));
         }
         let version = u32::from_le_bytes(fields.take()?);
         if version != VERSION {
@@ -197,10 +197,10 @@ impl Input<'_> {
         let is_sound = (1..=REVISION_MAX).contains(&position.revision)
             && (-1..=position.revision).contains(&position.compact_revision);
         if !is_sound {
-            return Err(RestoreError::Damaged("its revisions make no sense"));
+            return Err(RestoreError::Damaged("invalid revisions in the header"));
         }
         if SEGMENTS_MAX < segments {
-            return Err(RestoreError::Damaged("it says that it has too many parts"));
+            return Err(RestoreError::Damaged("too many segments"));
         }
         Ok((position, segments))
     }
@@ -216,10 +216,10 @@ impl Input<'_> {
         let header = match FrameHeader::read(&head, salt) {
             HeaderAt::Intact(header) => header,
             HeaderAt::Version(found) => return Err(RestoreError::Version { found: found.into() }),
-            HeaderAt::Broken => return Err(RestoreError::Damaged("a frame fails its checksum")),
+            HeaderAt::Broken => return Err(RestoreError::Damaged("frame checksum mismatch")),
         };
         if left < u64::from(header.len) {
-            return Err(RestoreError::Damaged("a frame of it is too long"));
+            return Err(RestoreError::Damaged("frame is too large"));
         }
         frame.clear();
         frame.extend_from_slice(&head);
@@ -232,7 +232,7 @@ impl Input<'_> {
         }
         self.crc = crc32c::crc32c_append(self.crc, &frame[FRAME_HEADER_BYTES..]);
         if !header.covers(frame, salt) {
-            return Err(RestoreError::Damaged("a frame fails its checksum"));
+            return Err(RestoreError::Damaged("frame checksum mismatch"));
         }
         Ok(header)
     }
@@ -242,7 +242,7 @@ impl Input<'_> {
         match self.fill(&mut [0]) {
             Err(RestoreError::Truncated) => Ok(()),
             Err(error) => Err(error),
-            Ok(()) => Err(RestoreError::Damaged("bytes follow its end")),
+            Ok(()) => Err(RestoreError::Damaged("unexpected trailing bytes")),
         }
     }
 }
@@ -279,20 +279,20 @@ impl Builder {
         for number in 1..=count {
             let [kind] = input.array()?;
             if kind != SEGMENT {
-                return Err(RestoreError::Damaged("a part of it is of an unknown kind"));
+                return Err(RestoreError::Damaged("unknown section kind"));
             }
             self.segment(input, number)?;
         }
         let [kind] = input.array()?;
         if kind != END {
-            return Err(RestoreError::Damaged("it goes on where it should end"));
+            return Err(RestoreError::Damaged("end marker is missing"));
         }
         if u64::from_le_bytes(input.array()?) != self.frames || self.position != self.upto {
             return Err(RestoreError::Damaged("frames are missing"));
         }
         let crc = input.crc;
         if u32::from_le_bytes(input.array()?) != crc {
-            return Err(RestoreError::Damaged("it fails its checksum"));
+            return Err(RestoreError::Damaged("checksum mismatch"));
         }
         input.end()
     }
@@ -302,13 +302,13 @@ impl Builder {
         let header: [u8; SEGMENT_HEADER_BYTES] = input.array()?;
         let header = SegmentHeader::decode(&header).map_err(|version| match version {
             Some(found) => RestoreError::Version { found },
-            None => RestoreError::Damaged("the header of a segment fails its checksum"),
+            None => RestoreError::Damaged("segment header checksum mismatch"),
         })?;
         if header.seq != self.last_seq + 1 || header.prev_frame_seq != self.frame_seq {
             return Err(RestoreError::Damaged("a segment is missing"));
         }
         if NUMBER_MAX < header.last_seq || GENERATION_MAX < header.generation {
-            return Err(RestoreError::Damaged("the numbers of a segment make no sense"));
+            return Err(RestoreError::Damaged("segment number or generation is out of range"));
         }
         let header = SegmentHeader { epoch: self.files.epoch, ..header };
         let mut left = u64::from_le_bytes(input.array()?);
@@ -355,7 +355,7 @@ impl Builder {
             && before.revision <= header.position.revision
             && before.compact_revision <= header.position.compact_revision;
         if !is_later {
-            return Err(RestoreError::Damaged("a frame is out of order"));
+            return Err(RestoreError::Damaged("frame is out of order"));
         }
         let mut at = offset + FRAME_HEADER_BYTES as u64;
         for item in header.records(frame) {
@@ -366,7 +366,7 @@ impl Builder {
             self.check(&event, header.position.revision)?;
             self.last = event.version.at;
             let place = place_of(number, at, record.len());
-            let place = place.ok_or(RestoreError::Damaged("a segment of it is too long"))?;
+            let place = place.ok_or(RestoreError::Damaged("segment is too large"))?;
             self.index.replay(event.key, &event.version, place);
             at += record.len() as u64;
         }
@@ -381,7 +381,7 @@ impl Builder {
     fn check(&self, event: &Event<'_>, upto: i64) -> Result<(), RestoreError> {
         let version = event.version;
         if version.at <= self.last || upto < version.at.main || self.upto.revision < upto {
-            return Err(RestoreError::Damaged("an event is out of order"));
+            return Err(RestoreError::Damaged("event is out of order"));
         }
         let is_sound = if version.is_tombstone() {
             version.create_revision == 0 && event.value.is_empty()
@@ -390,7 +390,7 @@ impl Builder {
                 && (1..=version.at.main).contains(&version.version)
         };
         if !is_sound {
-            return Err(RestoreError::Damaged("an event makes no sense"));
+            return Err(RestoreError::Damaged("invalid event"));
         }
         Ok(())
     }

@@ -256,7 +256,7 @@ impl Rewrite {
     /// Copies what is live of the next frames. False if the disk is full.
     fn copy(&mut self, shared: &Shared) -> Result<bool, Fatal> {
         let (number, source) = self.sources[self.reading].clone();
-        let segment = source.segment.expect("what is complete is on disk");
+        let segment = source.segment.expect("complete segments are on disk");
         let until = source.end.min(self.offset + STEP_BYTES);
         let mut scan = segment.scan(self.offset, source.end);
         while self.offset < until {
@@ -266,7 +266,7 @@ impl Rewrite {
             let state = shared.read_state()?;
             for item in header.records(frame) {
                 let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
-                let too_long = |_| segment.damaged(offset, "a record lies too far away");
+                let too_long = |_| segment.damaged(offset, "record offset is out of range");
                 place.offset = u32::try_from(at).map_err(too_long)?;
                 place.len = u32::try_from(record.len()).map_err(too_long)?;
                 at += record.len() as u64;

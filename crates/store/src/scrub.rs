@@ -70,7 +70,7 @@ impl Segment {
             let mut header = [0; SEGMENT_HEADER_BYTES];
             self.file.read_at(0, &mut header).map_err(|error| self.unreadable(0, &error))?;
             if header != self.header.encode() {
-                return Err(self.damaged(0, "its header is not what was written"));
+                return Err(self.damaged(0, "segment header is invalid"));
             }
         }
         // What the system has in memory proves nothing about the disk.

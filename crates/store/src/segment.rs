@@ -206,7 +206,7 @@ impl Segment {
 
     /// The error for bytes that the disk does not give back: as damaged as any.
     pub(crate) fn unreadable(&self, offset: u64, error: &io::Error) -> Fatal {
-        self.damaged(offset, format!("the disk does not give it back: {error}"))
+        self.damaged(offset, format!("read failed: {error}"))
     }
 
     /// Walks its frames from `offset` to `end`, where it ends or is to be read to.
@@ -231,7 +231,7 @@ pub(crate) struct Scan<'a> {
 
 /// As broken as any frame. At the end it may be one in which the power failed: some drives do not
 /// give such a sector back before it is written again.
-pub(crate) const UNREADABLE: &str = "the disk does not give it back";
+pub(crate) const UNREADABLE: &str = "read failed";
 
 /// What stands at one place of a segment.
 #[derive(Debug)]
@@ -256,7 +256,7 @@ impl Scan<'_> {
             return Ok(Step::End);
         }
         if left < FRAME_HEADER_BYTES as u64 {
-            return Ok(Step::Broken(offset, "the file ends inside a frame"));
+            return Ok(Step::Broken(offset, "frame is truncated"));
         }
         let salt = self.segment.header.salt;
         let Ok(header) = self.read(offset, FRAME_HEADER_BYTES) else {
@@ -264,20 +264,20 @@ impl Scan<'_> {
         };
         let header = match FrameHeader::read(header, salt) {
             HeaderAt::Intact(header) => header,
-            HeaderAt::Broken => return Ok(Step::Broken(offset, "a frame fails its checksum")),
+            HeaderAt::Broken => return Ok(Step::Broken(offset, "frame checksum mismatch")),
             HeaderAt::Version(found) => {
-                let what = format!("a frame has version {found}, this build knows {FRAME_VERSION}");
+                let what = format!("unsupported frame version {found}; expected {FRAME_VERSION}");
                 return Err(self.segment.damaged(offset, what));
             }
         };
         if left < u64::from(header.len) {
-            return Ok(Step::Broken(offset, "the file ends inside a frame"));
+            return Ok(Step::Broken(offset, "frame is truncated"));
         }
         let Ok(frame) = self.read(offset, header.frame_len()) else {
             return Ok(Step::Broken(offset, UNREADABLE));
         };
         if !header.covers(frame, salt) {
-            return Ok(Step::Broken(offset, "a frame fails its checksum"));
+            return Ok(Step::Broken(offset, "frame checksum mismatch"));
         }
         self.offset += u64::from(header.len);
         let frame = self.read(offset, header.frame_len())?;
@@ -307,7 +307,8 @@ impl Scan<'_> {
                 again.map_err(|_| self.segment.unreadable(offset, &error))?;
             }
         }
-        let start = usize::try_from(offset - self.window_offset).expect("inside the window");
+        let start =
+            usize::try_from(offset - self.window_offset).expect("the offset is inside the window");
         Ok(&self.window[start..start + len])
     }
 }

@@ -85,16 +85,16 @@ impl Segments {
     pub(crate) fn insert(&mut self, number: u32, held: Held) {
         self.live_bytes += held.live_bytes;
         let former = self.held.insert(number, held);
-        assert!(former.is_none(), "segment {number} is there already");
+        assert!(former.is_none(), "segment {number} already exists");
     }
 
     /// Lets the copy `number` count in the place of `sources`, to which the index points no more.
     pub(crate) fn replace(&mut self, sources: impl IntoIterator<Item = u32>, number: u32) {
         for source in sources {
-            let held = self.held.remove(&source).expect("what was copied is there");
+            let held = self.held.remove(&source).expect("the source segment exists");
             assert_eq!(held.live_bytes, 0, "the index points to a segment that was rewritten");
         }
-        self.held.get_mut(&number).expect("a copy is there").is_copy = false;
+        self.held.get_mut(&number).expect("the copy exists").is_copy = false;
     }
 
     /// Notes what is on disk of a segment.
@@ -113,14 +113,14 @@ impl Segments {
 
     /// Counts a record that the index points to, in a segment that is there.
     pub(crate) fn revive(&mut self, place: Place) {
-        let held = self.held.get_mut(&place.segment).expect("the index points to what is there");
+        let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
         held.live_bytes += u64::from(place.len);
         self.live_bytes += u64::from(place.len);
     }
 
     /// Counts a record that nothing points to any more.
     pub(crate) fn bury(&mut self, place: Place) {
-        let held = self.held.get_mut(&place.segment).expect("the index points to what is there");
+        let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
         held.live_bytes -= u64::from(place.len);
         self.live_bytes -= u64::from(place.len);
     }

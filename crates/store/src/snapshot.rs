@@ -137,7 +137,7 @@ impl Writer<'_> {
 
     fn keep(&mut self, error: io::Error) -> Fatal {
         self.failure = Some(error);
-        Fatal::io("write a snapshot of", io::Error::other("see the error that is kept"))
+        Fatal::io("write a snapshot of", io::Error::other("the snapshot writer failed"))
     }
 
     fn finish(mut self) -> io::Result<()> {

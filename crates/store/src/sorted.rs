@@ -92,7 +92,7 @@ impl<'a, V, const N: usize> Vacant<'a, V, N> {
 }
 
 impl<V, const N: usize> SortedMap<V, N> {
-    const _SPLITS: () = assert!(4 <= N, "both halves of what is split must have a child");
+    const _SPLITS: () = assert!(4 <= N, "both halves of a split node need a child");
 
     pub(crate) fn new() -> Self {
         const { Self::_SPLITS };
@@ -297,7 +297,7 @@ const fn split_last(fanout: usize) -> usize {
 /// The shortest key that separates two leaves: all of the first are before it.
 fn separator<V, const N: usize>(left: &Leaf<V, N>, right: &Leaf<V, N>) -> Key {
     let (Some(left), Some(right)) = (left.keys().last(), right.keys().first()) else {
-        unreachable!("neither of two leaves side by side is empty");
+        unreachable!("adjacent leaves are never empty");
     };
     assert!(left < right, "keys must ascend strictly: {left:?}, {right:?}");
     let common = left.iter().zip(&**right).take_while(|(left, right)| left == right).count();

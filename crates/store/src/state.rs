@@ -354,10 +354,10 @@ pub(crate) fn file_of(segments: &Segments, place: Place) -> Result<&Arc<Segment>
     segments.file(place).ok_or_else(|| Fatal::Corrupt {
         file: PathBuf::new(),
         offset: u64::from(place.offset),
-        what: format!("the index points to segment {}, which is not there", place.segment),
+        what: format!("the index refers to missing segment {}", place.segment),
     })
 }
 
 fn next_sub(sub: u32) -> u32 {
-    sub.checked_add(1).expect("memory holds fewer keys than one command could write")
+    sub.checked_add(1).expect("the sub revision cannot overflow")
 }

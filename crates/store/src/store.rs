@@ -298,7 +298,7 @@ impl Store {
         let disk = Arc::new(MemoryDisk::volatile());
         Self::open_on(disk, Path::new("/"), options).map_err(|error| match error {
             OpenError::Io { source, .. } => std::io::Error::other(source),
-            other => unreachable!("memory is what it is: {other}"),
+            other => unreachable!("cannot open an empty in-memory store: {other}"),
         })
     }
 
@@ -584,14 +584,16 @@ impl Store {
         txn: &TxnRequest,
         bounds: ReadBounds<'_>,
     ) -> Result<TxnResponse, StoreError> {
-        assert!(txn.is_read_only(), "a transaction that could write was sent to a read");
+        assert!(txn.is_read_only(), "the transaction must be read-only");
         self.attempt(|shared, is_last| {
             let steps = Steps::begin(shared, is_last, bounds)?;
             let position = steps.state.position;
             let plan = shared.note(steps.state.plan(txn))?;
             let mut selections = Vec::new();
             for op in plan.branch(txn) {
-                let RequestOp::Range(range) = op else { unreachable!("read-only: see above") };
+                let RequestOp::Range(range) = op else {
+                    unreachable!("the transaction is read-only")
+                };
                 let at = readable_in_txn(range.revision, &position)?;
                 selections.push(Selection::new(range, at, position.revision));
             }
@@ -1046,12 +1048,12 @@ impl Shared {
 impl State {
     fn assert_next(&self, index: u64) {
         let last = self.position.applied_index;
-        assert!(last < index, "command {index} after {last} has been applied");
+        assert!(last < index, "command {index} is not after applied index {last}");
     }
 
     fn assert_upto(&self, index: u64) {
         let last = self.position.applied_index;
-        assert!(last <= index, "a batch up to {index} holds command {last}");
+        assert!(last <= index, "batch ending at {index} contains command {last}");
     }
 
     /// Ends the frame of a batch, and counts what it holds.

@@ -98,7 +98,7 @@ impl Tail {
         segment_bytes: u64,
     ) -> Self {
         let header = files.header(last_seq + 1, last_frame);
-        let end = u32::try_from(SEGMENT_HEADER_BYTES).expect("it is 64");
+        let end = u32::try_from(SEGMENT_HEADER_BYTES).expect("the header size fits in u32");
         Self::new(files, (next_segment, header, end), (last_frame, position), segment_bytes)
     }
 
@@ -131,7 +131,7 @@ impl Tail {
     /// A number for a segment that nobody has yet.
     pub(crate) fn allocate(&mut self) -> u32 {
         let number = self.next_segment;
-        self.next_segment = number.checked_add(1).expect("no process makes that many files");
+        self.next_segment = number.checked_add(1).expect("the segment number cannot overflow");
         number
     }
 
@@ -236,7 +236,7 @@ impl Tail {
         self.open.segment = self.allocate();
         self.complete_at = self.segment_bytes;
         self.open.header = self.files.header(self.open.header.last_seq + 1, self.open.last_frame);
-        self.open.start = u32::try_from(SEGMENT_HEADER_BYTES).expect("it is 64");
+        self.open.start = u32::try_from(SEGMENT_HEADER_BYTES).expect("the header size fits in u32");
     }
 
     /// All frames, sealed. They stay until [`forget`](Self::forget).
@@ -266,13 +266,13 @@ impl Tail {
                 _ => return Ok(None),
             }
         };
-        let from = usize::try_from(place.offset - chunk.start).expect("an offset in memory");
+        let from = usize::try_from(place.offset - chunk.start).expect("the offset fits in usize");
         let record = chunk.bytes.get(from..from + place.record_len());
-        let event = record.map(decode).unwrap_or(Err("a record lies behind the end"));
+        let event = record.map(decode).unwrap_or(Err("record offset is past the end"));
         event.map(Some).map_err(|what| Fatal::Corrupt {
             file: self.files.segment_path(&chunk.header),
             offset: u64::from(place.offset),
-            what: format!("{what}, before it was written"),
+            what: format!("{what} in the write buffer"),
         })
     }
 }

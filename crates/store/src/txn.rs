@@ -96,7 +96,7 @@ impl State {
 
     fn holds_for(&self, guard: &Compare, key: &[u8], entry: &KeyEntry) -> Result<bool, Fatal> {
         let Some(hit) = entry.at(self.position.revision) else { return Ok(true) };
-        let version = hit.newest.expect("at the current revision it is the newest");
+        let version = hit.newest.expect("a current read returns the newest version");
         let order = match &guard.target {
             CompareTarget::Version(operand) => version.version.cmp(operand),
             CompareTarget::Create(operand) => version.create_revision.cmp(operand),
@@ -188,7 +188,7 @@ impl Write<'_> {
                 }
                 (RequestOp::Txn(txn), Some(plan)) => ResponseOp::Txn(self.txn(txn, plan)?),
                 (RequestOp::Txn(_) | RequestOp::Empty, _) => {
-                    unreachable!("refused, or planned: see State::plan")
+                    unreachable!("State::plan rejects or resolves this case")
                 }
             });
         }

@@ -37,14 +37,14 @@ pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<u64, DecodeError> {
             break;
         }
         if byte == 0 && shift != 0 {
-            return Err(DecodeError::Malformed("padded number"));
+            return Err(DecodeError::Malformed("non-canonical varint"));
         }
         number |= bits << shift;
         if byte & 0x80 == 0 {
             return Ok(number);
         }
     }
-    Err(DecodeError::Malformed("number over 64 bits"))
+    Err(DecodeError::Malformed("varint exceeds 64 bits"))
 }
 
 /// Like [`decode`], for callers that do not report the cause of an error.

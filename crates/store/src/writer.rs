@@ -57,7 +57,10 @@ pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
     spawn_thread("store-writer", move || {
         // The error is kept in `shared`.
         if run(&shared).is_err() {
-            debug_assert!(shared.check().is_err(), "an error that nobody would hear of");
+            debug_assert!(
+                shared.check().is_err(),
+                "the writer error must be recorded in the store"
+            );
         }
     })
 }
@@ -189,7 +192,10 @@ impl Shared {
                 // The one before is complete now, and damage in it is damage from here on.
                 self.tell(flushed)?;
                 let path = self.files.segment_path(&first.header);
-                match full(Segment::create(&*self.files.disk, path, first.header), "make")? {
+                match full(
+                    Segment::create(&*self.files.disk, path, first.header),
+                    "create a segment in",
+                )? {
                     Some(segment) => Arc::new(segment),
                     None => return Ok(Written::NoSpace),
                 }
@@ -197,7 +203,7 @@ impl Shared {
         };
         for chunk in chunks {
             let written = segment.file.write_at(chunk.start.into(), &chunk.bytes);
-            if full(written, "write")?.is_none() {
+            if full(written, "write to")?.is_none() {
                 return Ok(Written::NoSpace);
             }
         }

@@ -64,16 +64,16 @@ impl Header {
 
     pub(crate) fn read(file: &dyn DiskFile, path: &Path) -> Result<Self, LogError> {
         let bad = |what: &str| LogError::damaged(path, 0, what);
-        let len = file.len().map_err(LogError::io("measure", path))?;
+        let len = file.len().map_err(LogError::io("stat", path))?;
         let mut buf = vec![0; FIXED_HEADER_BYTES];
         if len < buf.len() as u64 {
-            return Err(bad("the snapshot ends inside its header"));
+            return Err(bad("snapshot header is truncated"));
         }
         file.read_at(0, &mut buf).map_err(LogError::io("read", path))?;
-        let too_short = || bad("the header of the snapshot is too short");
+        let too_short = || bad("snapshot header is too short");
         let mut reader = ByteReader::new(&buf);
         if reader.array() != Some(MAGIC) {
-            return Err(bad("it is not a snapshot"));
+            return Err(bad("wrong magic number for a snapshot"));
         }
         let version = reader.u32().ok_or_else(too_short)?;
         let chunk_bytes = reader.u32().and_then(|bytes| usize::try_from(bytes).ok());
@@ -81,19 +81,19 @@ impl Header {
         let membership_len = reader.u32().and_then(|len| usize::try_from(len).ok());
         let membership_len = membership_len
             .filter(|&bytes| bytes <= MEMBERSHIP_BYTES_MAX && bytes as u64 <= len)
-            .ok_or_else(|| bad("the membership of the snapshot is too long"))?;
+            .ok_or_else(|| bad("snapshot membership length is out of range"))?;
 
         let rest_at = buf.len();
         buf.resize(rest_at + membership_len + 4, 0);
         if len < buf.len() as u64 {
-            return Err(bad("the snapshot ends inside its header"));
+            return Err(bad("snapshot header is truncated"));
         }
         let rest = &mut buf[rest_at..];
         file.read_at(rest_at as u64, rest).map_err(LogError::io("read", path))?;
         let (covered, crc) = buf.split_last_chunk::<4>().ok_or_else(too_short)?;
         let crc = u32::from_le_bytes(*crc);
         if crc != crc32c::crc32c(covered) {
-            return Err(bad("the checksum of the snapshot's header does not fit"));
+            return Err(bad("snapshot header checksum mismatch"));
         }
         if version != VERSION {
             let path = path.to_owned();
@@ -103,7 +103,7 @@ impl Header {
         let chunk_bytes = chunk_bytes.filter(|bytes| (1..=CHUNK_BYTES).contains(bytes));
         let (Some(last), Some(membership), Some(chunk_bytes)) = (last, membership, chunk_bytes)
         else {
-            return Err(bad("the header of the snapshot makes no sense"));
+            return Err(bad("invalid snapshot header"));
         };
         let meta = SnapshotMeta { last, membership: Arc::new(membership) };
         Ok(Self { meta, chunk_bytes, len: buf.len() as u64, crc })
@@ -123,7 +123,7 @@ impl Header {
     pub(crate) fn chunk_len(&self, number: u64, info: &SnapshotInfo) -> usize {
         let before = number.saturating_mul(self.stored_chunk_bytes());
         let len = info.bytes.saturating_sub(before).min(self.stored_chunk_bytes());
-        usize::try_from(len).expect("a chunk fits into memory")
+        usize::try_from(len).expect("a chunk fits in memory")
     }
 
     /// Whether so many chunks of this length can have so many bytes.
@@ -153,29 +153,29 @@ impl Header {
         file: &dyn DiskFile,
         path: &Path,
     ) -> Result<SnapshotInfo, LogError> {
-        let len = file.len().map_err(LogError::io("measure", path))?;
+        let len = file.len().map_err(LogError::io("stat", path))?;
         let Some(at) = len.checked_sub(TRAILER_BYTES as u64).filter(|&at| self.len <= at) else {
-            return Err(LogError::damaged(path, len, "the snapshot has no trailer"));
+            return Err(LogError::damaged(path, len, "snapshot trailer is missing"));
         };
         let bad = |what: &str| LogError::damaged(path, at, what);
         let mut buf = [0; TRAILER_BYTES];
         file.read_at(at, &mut buf).map_err(LogError::io("read", path))?;
         let (covered, crc) = buf.split_at(TRAILER_BYTES - 4);
         if crc != crc32c::crc32c_append(self.crc, covered).to_le_bytes() {
-            return Err(bad("the checksum of the snapshot's trailer does not fit"));
+            return Err(bad("snapshot trailer checksum mismatch"));
         }
         let mut reader = ByteReader::new(covered);
         let magic = reader.array();
         let (Some(chunk_count), Some(bytes), Some(checksum)) =
             (reader.u64(), reader.u64(), reader.u32())
         else {
-            return Err(bad("the trailer of the snapshot is too short"));
+            return Err(bad("snapshot trailer is too short"));
         };
         let is_sane = magic == Some(END_MAGIC)
             && self.len.checked_add(bytes) == Some(at)
             && self.is_possible(chunk_count, bytes);
         if !is_sane {
-            return Err(bad("the trailer of the snapshot makes no sense"));
+            return Err(bad("invalid snapshot trailer"));
         }
         Ok(SnapshotInfo { meta: self.meta.clone(), bytes, chunk_count, checksum })
     }
@@ -183,7 +183,7 @@ impl Header {
 
 /// Fills in the head of a chunk, whose data follow in `buf`. Returns its checksum.
 pub(crate) fn finish_chunk(last: EntryId, number: u64, buf: &mut [u8]) -> u32 {
-    let len = u32::try_from(buf.len() - CHUNK_HEAD_BYTES).expect("a chunk is 1 MiB at most");
+    let len = u32::try_from(buf.len() - CHUNK_HEAD_BYTES).expect("a chunk is at most 1 MiB");
     buf[..4].copy_from_slice(&len.to_le_bytes());
     let crc = chunk_crc(last, number, buf);
     buf[4..CHUNK_HEAD_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -194,13 +194,13 @@ pub(crate) fn finish_chunk(last: EntryId, number: u64, buf: &mut [u8]) -> u32 {
 pub(crate) fn check_chunk(last: EntryId, number: u64, chunk: &[u8]) -> Result<u32, &'static str> {
     let mut reader = ByteReader::new(chunk);
     let (Some(len), Some(crc)) = (reader.u32(), reader.u32()) else {
-        return Err("it is too short");
+        return Err("chunk is truncated");
     };
     if usize::try_from(len).ok() != Some(reader.rest().len()) || CHUNK_BYTES < reader.rest().len() {
-        return Err("its length does not fit");
+        return Err("length mismatch");
     }
     if crc != chunk_crc(last, number, chunk) {
-        return Err("its checksum does not fit");
+        return Err("checksum mismatch");
     }
     Ok(crc)
 }

@@ -58,7 +58,7 @@ impl SnapshotSource {
         let at = self.header.chunk_at(number);
         let bad = |what: &str| LogError::damaged(&self.path, at, format!("chunk {number}: {what}"));
         if self.info.chunk_count <= number {
-            return Err(bad("there is no such chunk"));
+            return Err(bad("chunk number is out of range"));
         }
         let mut chunk = vec![0; self.header.chunk_len(number, &self.info)];
         self.file.read_at(at, &mut chunk).map_err(LogError::io("read", &self.path))?;
@@ -108,7 +108,7 @@ impl SnapshotReader {
         self.checksum = add_to_checksum(self.checksum, crc);
         self.next += 1;
         if self.next == info.chunk_count && self.checksum != info.checksum {
-            let what = "the checksum of the whole snapshot does not fit";
+            let what = "snapshot checksum mismatch";
             return Err(LogError::damaged(&self.source.path, 0, what));
         }
         Ok(Some(chunk.slice(CHUNK_HEAD_BYTES..)))

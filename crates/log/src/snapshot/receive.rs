@@ -134,7 +134,7 @@ impl SnapshotReceiver {
         chunk: &[u8],
     ) -> Result<u32, &'static str> {
         if number != self.next || self.offer.chunk_count <= number {
-            return Err("it is not the next one");
+            return Err("chunk is out of order");
         }
         let is_last = number + 1 == self.offer.chunk_count;
         let bytes = self.bytes + chunk.len() as u64;
@@ -143,7 +143,7 @@ impl SnapshotReceiver {
             None => is_last || CHUNK_HEAD_BYTES < chunk.len(),
         };
         if !fits || self.offer.bytes < bytes || is_last != (self.offer.bytes == bytes) {
-            return Err("it has another length than was offered");
+            return Err("chunk length does not match the offered snapshot");
         }
         check_chunk(self.offer.meta.last, number, chunk)
     }
@@ -180,7 +180,7 @@ impl SnapshotReceiver {
     fn complete(&self) -> Result<(), LogError> {
         let is_whole = self.next == self.offer.chunk_count && self.checksum == self.offer.checksum;
         let Some(header) = self.header.as_ref().filter(|_| is_whole) else {
-            let what = "the snapshot that was received is not the one that was offered";
+            let what = "received snapshot is incomplete or does not match the offered checksum";
             return Err(LogError::damaged(&self.path, 0, what));
         };
         let trailer = header.encode_trailer(&self.offer);
@@ -189,7 +189,7 @@ impl SnapshotReceiver {
         // An attempt of another length may have left more than that.
         self.file
             .set_len(at + trailer.len() as u64)
-            .map_err(DiskError::making("cut", &self.path))?;
+            .map_err(DiskError::making("truncate", &self.path))?;
         self.file.sync_data().map_err(|error| self.lose(error))?;
         self.snapshots.publish(&self.file, &self.path, &self.offer, Origin::Received)
     }

@@ -147,7 +147,7 @@ fn the_second_process_is_refused() {
     let (log, _) = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
     assert!(matches!(error, LogError::Locked { .. }));
-    assert!(error.to_string().contains("another process uses this data directory"));
+    assert!(error.to_string().contains("another process is using this data directory"));
     drop(log);
     open(dir.path()).unwrap();
 }
@@ -161,8 +161,9 @@ fn the_directory_of_another_server_is_refused() {
     assert_eq!(
         error.to_string(),
         format!(
-            "{} is the data directory of n1 of cluster 00000000000000c1, this server was started \
-             as n2 of cluster 00000000000000c1; give it its own directory",
+            "identity mismatch: {} belongs to n1 of cluster 00000000000000c1, but this server was \
+             started as n2 of cluster 00000000000000c1; use a separate data directory for each \
+             server",
             dir.path().join("identity").display()
         )
     );

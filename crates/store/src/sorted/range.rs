@@ -81,7 +81,7 @@ impl<V, const N: usize> SortedMap<V, N> {
                 back: [].iter(),
             },
         };
-        let first = leaves.next().expect("the leaf of a spot exists");
+        let first = leaves.next().expect("the position refers to an existing leaf");
         let (front, back) = match leaves.next_back() {
             Some(last) => (first.part(start.at..first.len()), last.part(0..end.at)),
             None => (first.part(start.at..end.at), first.part(0..0)),
@@ -107,7 +107,7 @@ impl<V, const N: usize> SortedMap<V, N> {
                 back: [].iter_mut(),
             },
         };
-        let first = leaves.next().expect("the leaf of a spot exists");
+        let first = leaves.next().expect("the position refers to an existing leaf");
         let (front, back) = match leaves.next_back() {
             Some(last) => {
                 let len = first.len();

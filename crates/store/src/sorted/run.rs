@@ -37,7 +37,7 @@ impl<T> Run<T> {
     }
 
     pub(super) fn last_mut(&mut self) -> &mut T {
-        self.children.last_mut().expect("a run has one child at least")
+        self.children.last_mut().expect("a run has at least one child")
     }
 
     pub(super) fn push(&mut self, separator: Key, child: T) {

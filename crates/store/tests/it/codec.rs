@@ -112,13 +112,16 @@ fn claims_of_size_cost_nothing() {
     // One that nests deeper than the stack could bear.
     let mut deep = vec![1];
     deep.extend([3, 0, 1].repeat(1_000_000));
-    assert_eq!(Request::decode(&deep), Err(DecodeError::Malformed("nested too deep")));
+    assert_eq!(
+        Request::decode(&deep),
+        Err(DecodeError::Malformed("transaction is nested too deeply"))
+    );
 }
 
 #[test]
 fn another_version_is_told_from_nonsense() {
     assert_eq!(Request::decode(&[2, 1]), Err(DecodeError::Version(2)));
-    assert_eq!(Request::decode(&[1, 5]), Err(DecodeError::Malformed("tag of a request")));
+    assert_eq!(Request::decode(&[1, 5]), Err(DecodeError::Malformed("unknown request tag")));
     let mut trailing = Request::Put(put("k", "v")).encode();
     trailing.push(0);
     assert_eq!(Request::decode(&trailing), Err(DecodeError::Malformed("trailing bytes")));

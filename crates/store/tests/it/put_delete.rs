@@ -94,7 +94,7 @@ fn a_deletion_takes_one_revision_for_all_its_keys() {
 
 /// Applying twice would corrupt the data: the caller has lost its place in the log.
 #[test]
-#[should_panic(expected = "command 1 after 1 has been applied")]
+#[should_panic(expected = "command 1 is not after applied index 1")]
 fn a_command_is_not_applied_twice() {
     let store = store();
     let batch = [(1, 1, request(put("k", "v")))];

@@ -199,7 +199,7 @@ fn a_later_format_is_named() {
     let mut unknown = written(&store);
     unknown[52] = 7;
     let refused = store.restore((9, 9), &mut &unknown[..]).unwrap_err();
-    assert_eq!(refused.to_string(), "the snapshot is damaged: a part of it is of an unknown kind");
+    assert_eq!(refused.to_string(), "the snapshot is corrupt: unknown section kind");
 }
 
 /// Numbers that nothing could be counted on from are refused, whatever their checksum says.
@@ -216,7 +216,7 @@ fn the_end_of_the_numbers_is_not_believed() {
         let crc = crc32c::crc32c(&header[..60]);
         header[60..].copy_from_slice(&crc.to_le_bytes());
         let refused = store.restore(source.applied(), &mut &bytes[..]).unwrap_err();
-        let what = "the snapshot is damaged: the numbers of a segment make no sense";
+        let what = "the snapshot is corrupt: segment number or generation is out of range";
         assert_eq!(refused.to_string(), what, "at {offset}");
     }
 }
