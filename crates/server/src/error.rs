@@ -9,77 +9,78 @@ use crate::config::{ConfigError, features::Outgrown};
 /// The period over which repeated repairs of the store are counted.
 pub(crate) const REPAIRS_SPAN: Duration = Duration::from_secs(600);
 
-/// Why a server did not start.
+/// An error that prevents a server from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The data directory cannot be made or used.
+    /// The data directory cannot be created or used.
     #[error("cannot use --data-dir {path}", path = path.display())]
     DataDir {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The address of a `--listen-client-urls` cannot be listened on.
+    /// An address in `--listen-client-urls` cannot be bound.
     #[error("--listen-client-urls: cannot listen on {address}")]
     Listen {
         /// The address.
         address: String,
-        /// Why; most often it is in use.
+        /// The underlying I/O error, usually because the address is in use.
         source: io::Error,
     },
-    /// The address of a `--listen-metrics-urls` cannot be listened on.
+    /// An address in `--listen-metrics-urls` cannot be bound.
     #[error("--listen-metrics-urls: cannot listen on {address}")]
     ListenMetrics {
         /// The address.
         address: String,
-        /// Why; most often it is in use.
+        /// The underlying I/O error, usually because the address is in use.
         source: io::Error,
     },
-    /// The address of a `--listen-client-http-urls` cannot be listened on.
+    /// An address in `--listen-client-http-urls` cannot be bound.
     #[error("--listen-client-http-urls: cannot listen on {address}")]
     ListenHttp {
         /// The address.
         address: String,
-        /// Why; most often it is in use.
+        /// The underlying I/O error, usually because the address is in use.
         source: io::Error,
     },
-    /// The certificates for clients cannot be used.
-    #[error("TLS for clients")]
+    /// The client TLS configuration is invalid.
+    #[error("cannot configure client TLS")]
     ClientTls(#[source] kontiki_tls::TlsError),
-    /// The certificates for the other servers cannot be used.
-    #[error("TLS between the servers")]
+    /// The peer TLS configuration is invalid.
+    #[error("cannot configure peer TLS")]
     PeerTls(#[source] kontiki_tls::TlsError),
-    /// The data directory has the files of another program.
+    /// The directory is not a usable Kontiki data directory. For example, it belongs to etcd or
+    /// contains an incomplete restore.
     #[error("--data-dir {dir} is {whose}", dir = dir.display())]
     Foreign {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is, and what to do.
+        /// A description of the directory's contents, and the remedy.
         whose: &'static str,
     },
-    /// The data directory is that of another server of the cluster.
+    /// The data directory belongs to another member.
     #[error(
-        "--data-dir {dir} is the data directory of {owner:?}, and --name is {name:?}: start each \
-         server with the directory that it had. Only if that of {name:?} is lost, replace it: \
-         kontiki members replace {name}", dir = dir.display()
+        "--data-dir {dir} belongs to member {owner:?}, but --name is {name:?}; start each member \
+         with its own data directory. Only if the directory of {name:?} is lost, run: kontiki \
+         members replace {name}", dir = dir.display()
     )]
     OtherServer {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The name of the member that owns the directory.
         owner: String,
-        /// Who was to be started with it.
+        /// The name that this server was started with.
         name: String,
     },
-    /// The file system cannot do what a server needs.
+    /// The file system does not support a required system call.
     #[error(
-        "the file system of {path} has no {call}, without which two servers could write to one \
-         directory: use another file system for --data-dir, a local one at best",
+        "the file system of {path} does not support {call}, which is required to lock the data \
+         directory; move --data-dir to another file system, preferably a local one",
         path = path.display()
     )]
     FileSystem {
@@ -87,32 +88,33 @@ pub enum StartError {
         call: &'static str,
         /// The directory.
         path: PathBuf,
-        /// What it answered.
+        /// The error that the system call returned.
         source: io::Error,
     },
-    /// The server is new, and the cluster does not take it in.
-    #[error("this server has no data, and cannot join the cluster{advice}")]
+    /// A server without data failed to join the cluster.
+    #[error("this server has no data and cannot join the cluster{advice}")]
     Join {
-        /// Why.
+        /// The discovery error.
         source: kontiki::DiscoverError,
-        /// What else may be the reason.
+        /// A troubleshooting hint, appended to the message. May be empty.
         advice: &'static str,
     },
     /// The store cannot be opened.
     #[error("cannot open the store")]
     Store(#[source] OpenError),
-    /// The replication cannot be started.
-    #[error("{}cannot start the replication{}", crate::config::flag_at_fault(.0), advice(.0))]
+    /// The Raft node failed to start.
+    #[error("{}cannot start the Raft node{}", crate::config::flag_at_fault(.0), advice(.0))]
     Raft(#[source] kontiki::StartError),
-    /// The store is damaged, and cannot be fetched anew.
+    /// The store is corrupt and cannot be repaired.
+    #[doc(alias = "corrupt")]
     #[error("{damage}")]
     Damaged {
-        /// What is damaged.
+        /// A description of the corruption.
         damage: String,
-        /// Why it cannot.
+        /// The reason that the repair failed.
         source: RepairError,
     },
-    /// The cluster uses what this server does not know.
+    /// The cluster's feature level is higher than this server supports.
     #[error(transparent)]
     Outgrown(Outgrown),
 }
@@ -126,115 +128,121 @@ fn advice(error: &kontiki::StartError) -> &'static str {
         kontiki::StartError::Log(why)
             if why.downcast_ref().is_some_and(kontiki::LogError::is_damage) =>
         {
-            return " (is the disk under it mounted? If not, mount it. If it is lost and others have its \
-                    data, replace this server; if no other has, kontiki rebuild goes on with what the \
-                    store has)";
+            return " (check that the log's disk is mounted. If the log is lost, replace this \
+                    member; if no other member has the data, run kontiki rebuild to recover from \
+                    the store)";
         }
         _ => return "",
     };
     match why {
         DamagedAlone { .. } | AppliedBeyondLog { .. } | CommitBeyondLog { .. } => {
-            " (if no other server has what is missing, kontiki rebuild goes on without it and keeps \
-             what the store has; if others do, add this server anew with an empty data directory)"
+            " (if other members have the missing entries, replace this member, starting with an \
+             empty data directory; otherwise run kontiki rebuild to keep the store's data and \
+             discard the missing entries)"
         }
         _ => "",
     }
 }
 
-/// Why a server has stopped working by itself.
+/// The reason that a running server stopped serving.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerFault {
-    /// Its replication failed.
+    /// The Raft node failed.
     #[error(transparent)]
     Raft(kontiki::Fault),
-    /// Its store failed: most often a disk that did not write out what it was given.
-    #[error("the store has failed; check the disk and start this server anew")]
+    /// The store failed, usually because of a disk write error.
+    #[error("the store failed; check the disk and restart the server")]
     Store(#[source] kontiki_store::Fatal),
-    /// It was removed from the cluster.
+    /// The member was removed from the cluster.
     #[error(
-        "this server was removed from its cluster and serves no more; its data directory is of \
-         no use to any other server"
+        "this member was removed from the cluster and has stopped serving; its data directory \
+         cannot be reused"
     )]
     Removed,
 }
 
-/// Why a server that has failed does not come up again.
+/// An error returned by [`RunningServer::recover`](crate::RunningServer::recover).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// What it failed of cannot be helped while it runs.
+    /// The fault cannot be repaired automatically.
     #[error(transparent)]
     Fault(ServerFault),
-    /// It could not be started anew.
+    /// The server failed to restart.
     #[error(transparent)]
     Start(StartError),
 }
 
-/// What a server that is being stopped had suffered before.
+/// A failure reported during shutdown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShutdownError {
-    /// Its replication had failed.
-    #[error("the replication had failed")]
+    /// The Raft node had already failed.
+    #[error("the Raft node failed before shutdown")]
     Raft(#[source] kontiki::Fault),
-    /// Its store cannot be written out. Nothing is lost: the log has it.
-    #[error("the store cannot be written out")]
+    /// The store cannot be flushed. No data is lost, because it is also in the Raft log.
+    #[error("cannot flush the store")]
     Store(#[source] kontiki_store::Fatal),
 }
 
-/// Why a damaged store is not fetched anew. It is where it was, if nothing else is said.
+/// The reason that a corrupt store cannot be repaired automatically.
+///
+/// The store is left in place, unless the variant states otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RepairError {
-    /// It was damaged again and again.
+    /// The store was corrupted repeatedly within a short period.
     #[error(
-        "the store was damaged {count} times within {} minutes: the disk under {dir} is dying; copy \
-         the data directory to another disk, then replace this server", REPAIRS_SPAN.as_secs() / 60,
-        dir = dir.display()
+        "the store was corrupted {count} times within {} minutes; the disk holding {dir} is \
+         probably failing. Copy the data directory to another disk, then replace this member",
+        REPAIRS_SPAN.as_secs() / 60, dir = dir.display()
     )]
     TooOften {
-        /// How often.
+        /// The number of occurrences.
         count: usize,
-        /// The store.
+        /// The store directory.
         dir: PathBuf,
     },
-    /// Its state was made anew of its log, and differed from that of the others again and again.
+    /// The state repeatedly diverged from the peers, even after it was rebuilt from the log.
+    #[doc(alias = "divergence")]
     #[error(
-        "{count} times within {} minutes this server has made another state of its log than the \
-         others: its memory is bad, or they have lost writes that only this one has. Leave it stopped, \
-         and copy {dir} before anything else. Were older copies of their data put back? Then `kontiki \
-         rebuild` keeps what this server has, and gives up what the others have written since (compare \
-         raftIndex in `kontiki status -w json`); to replace this server gives up what only it has",
+        "this member's state diverged from its peers {count} times within {} minutes. Either its \
+         RAM is faulty, or the peers lost writes that only this member has. Keep it stopped and \
+         back up {dir} first. If the peers were rolled back to older copies of their data, \
+         `kontiki rebuild` keeps this member's data and discards their later writes (compare \
+         raftIndex in `kontiki status -w json`). Replacing this member discards the writes that \
+         only it has",
         REPAIRS_SPAN.as_secs() / 60, dir = dir.display()
     )]
     Differs {
-        /// How often.
+        /// The number of occurrences.
         count: usize,
-        /// Its data directory.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// There is no other server, and the log does not reach back to its beginning.
+    /// The cluster has no other member, and the log has been compacted.
     #[error(
-        "the store is damaged, and there is nobody to fetch its data from: this server is alone, \
-         and its log begins after index {log_start}; restore a backup, or look after {dir}",
+        "cannot repair the corrupt store: there are no other members, and the log is compacted \
+         through index {log_start}; restore a backup, or recover {dir} manually",
         dir = dir.display()
     )]
     Alone {
-        /// Where the log begins.
+        /// The index of the last compacted entry.
         log_start: u64,
-        /// The store.
+        /// The store directory.
         dir: PathBuf,
     },
-    /// The log cannot be read, so it is not known whether there is anybody else.
-    #[error("the store is damaged, and so the log is needed, which cannot be read")]
+    /// The log cannot be read, so the membership is unknown.
+    #[error("cannot repair the corrupt store: failed to read the Raft log")]
     Log(#[source] kontiki::LogFailure),
-    /// It cannot be moved. A part of it may have been.
-    #[error("the damaged store {dir} cannot be moved aside", dir = dir.display())]
+    /// The store cannot be quarantined. Some of its files may have been moved.
+    #[doc(alias = "quarantine")]
+    #[error("cannot quarantine the corrupt store {dir}", dir = dir.display())]
     Move {
-        /// The store.
+        /// The store directory.
         dir: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

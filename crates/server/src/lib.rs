@@ -1,8 +1,8 @@
-//! etcd's gRPC services on top of a replicated store.
+//! An etcd v3 compatible server on top of a replicated store.
 //!
-//! [`Server::start`] takes the settings of one server, named as etcd's flags are, and serves
-//! etcd's clients until [`RunningServer::shutdown`]. Three of them in three processes are a
-//! cluster; one is enough to try it:
+//! [`Server::start`] takes a [`ServerConfig`], whose fields are named after etcd's flags, and
+//! serves etcd clients until [`RunningServer::shutdown`]. A fault-tolerant cluster needs at least
+//! three servers. This example starts a single-member cluster:
 //!
 //! ```
 //! use kontiki_server::{Server, ServerConfig};
@@ -25,8 +25,8 @@
 //!     let endpoint = server.client_addresses()[0].to_string();
 //!     let mut client = etcd_client::Client::connect([endpoint], None).await?;
 //!     client.put("hello", "world", None).await?;
-//!     let answer = client.get("hello", None).await?;
-//!     assert_eq!(answer.kvs()[0].value(), b"world");
+//!     let response = client.get("hello", None).await?;
+//!     assert_eq!(response.kvs()[0].value(), b"world");
 //!
 //!     server.shutdown().await?;
 //!     Ok(())

@@ -9,7 +9,8 @@ use tonic::{Code, Status};
 
 macro_rules! refusals {
     ($($name:ident = $code:ident $message:literal;)*) => {
-        /// A refusal that etcd has a text for. The name says what the text says.
+        /// An error defined by etcd. [`message`](Self::message) returns its exact text.
+        #[doc(alias("rpctypes", "rejection"))]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         #[expect(missing_docs, reason = "the message of each is its documentation")]
@@ -18,10 +19,10 @@ macro_rules! refusals {
         }
 
         impl Refusal {
-            /// All there are.
+            /// All variants.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The status code of gRPC.
+            /// Returns the gRPC status code.
             #[must_use]
             pub const fn code(self) -> Code {
                 match self {
@@ -29,7 +30,7 @@ macro_rules! refusals {
                 }
             }
 
-            /// The message, as clients compare it.
+            /// Returns the message that clients match against.
             #[must_use]
             pub const fn message(self) -> &'static str {
                 match self {
@@ -250,22 +251,22 @@ pub(crate) fn of_transfer(error: &TransferError) -> Failure {
 /// The target of a leadership transfer is out of space.
 pub(crate) fn transferee_is_full(id: u64) -> Status {
     Status::failed_precondition(format!(
-        "{}: {id:x} has a full disk; make room there, or choose another member",
+        "{}: the disk of member {id:x} is full; free space on it, or choose another member",
         Refusal::BadLeaderTransferee.message()
     ))
 }
 
 /// Unlike in etcd, a member can have only one peer URL.
 pub(crate) fn one_peer_url() -> Status {
-    let text = "more than one for a member is not supported yet";
+    let text = "multiple peer URLs per member are not supported";
     Status::invalid_argument(format!("{}: {text}", Refusal::InvalidMemberUrls.message()))
 }
 
 /// The member already has a pending replacement.
 pub(crate) fn replaced_already(id: u64, by: u64, peer_urls: &[String]) -> Status {
     Status::failed_precondition(format!(
-        "etcdserver: {id:x} is being replaced by {by:x} at {}, which has not caught up yet: start that \
-         one, or remove it first",
+        "etcdserver: member {id:x} is already being replaced by {by:x} at {}, which has not \
+         caught up yet; start the replacement, or remove it first",
         peer_urls.join(",")
     ))
 }
@@ -273,12 +274,13 @@ pub(crate) fn replaced_already(id: u64, by: u64, peer_urls: &[String]) -> Status
 /// The request needs a feature level that the cluster has not reached.
 pub(crate) fn level_too_low(needed: u64, level: u64, lagging: &[String]) -> Status {
     Status::failed_precondition(format!(
-        "{}: it needs feature level {needed}, and the cluster has {level} until {}",
+        "{}: the request requires feature level {needed}, but the cluster stays at level {level} \
+         until {}",
         Refusal::NotCapable.message(),
         match lagging {
             // All members support the level, but it is not confirmed yet.
-            [] =>
-                "all members have confirmed what they know, or a downgrade is cancelled".to_owned(),
+            [] => "all members have confirmed their supported level, or the downgrade is cancelled"
+                .to_owned(),
             lagging => format!("all members are upgraded: {}", lagging.join(", ")),
         }
     ))
@@ -287,9 +289,8 @@ pub(crate) fn level_too_low(needed: u64, level: u64, lagging: &[String]) -> Stat
 /// The previous version does not support the cluster's feature level, so a downgrade is impossible.
 pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
     Status::failed_precondition(format!(
-        "{}: the cluster uses feature level {level}, and servers of the version before know {known}: \
-         there is no way back. A backup can be restored into a new cluster of any version of etcd or \
-         Kontiki",
+        "{}: cannot downgrade: the cluster is at feature level {level}, but the previous release \
+         supports only level {known}; restore a backup into a new etcd or Kontiki cluster instead",
         Refusal::NotCapable.message()
     ))
 }
@@ -297,16 +298,16 @@ pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
 /// Alarms cannot be raised manually.
 pub(crate) fn no_alarm_by_hand() -> Status {
     Status::unimplemented(
-        "etcdserver: an alarm cannot be raised by hand: it says what is wrong with a member",
+        "etcdserver: alarms cannot be activated manually; members raise them automatically",
     )
 }
 
 /// Enabling authentication would lock root out.
 pub(crate) fn root_cannot_log_in() -> Status {
     Status::failed_precondition(
-        "etcdserver: root has no password, and this server asks clients for no certificate, so nobody \
-         could log in as root: delete the user root and add it with a password, or start the servers \
-         with --trusted-ca-file",
+        "etcdserver: cannot enable authentication: root has no password and client certificate \
+         authentication is off, so root would be locked out; delete root and add it again with a \
+         password, or start the servers with --trusted-ca-file",
     )
 }
 
@@ -317,18 +318,19 @@ pub(crate) fn only_checks_tokens() -> Status {
 
 /// The password is too long for bcrypt, which would truncate it.
 pub(crate) fn password_too_long() -> Status {
-    Status::invalid_argument("etcdserver: a password has 72 bytes at most")
+    Status::invalid_argument("etcdserver: password exceeds the maximum of 72 bytes")
 }
 
 /// Writing the backup failed.
 pub(crate) fn no_backup(error: &std::io::Error) -> Status {
-    Status::unknown(format!("etcdserver: cannot make a backup: {error}"))
+    Status::unknown(format!("etcdserver: cannot create a backup: {error}"))
 }
 
 /// The store is being repaired and has no valid state to serve.
 pub(crate) fn refetching() -> Status {
     Status::unavailable(
-        "etcdserver: the store of this server was damaged and is being fetched from the others",
+        "etcdserver: this member's store was corrupt and is being resynchronized from peers; use \
+         another endpoint",
     )
 }
 

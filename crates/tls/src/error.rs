@@ -1,4 +1,4 @@
-//! What can be wrong, in words that help.
+//! Configuration errors and descriptions of handshake failures.
 
 use std::{error::Error, io, path::PathBuf};
 
@@ -6,7 +6,7 @@ use rustls::{AlertDescription, CertificateError, InvalidMessage, OtherError, Pee
 
 use crate::TlsOptions;
 
-/// What is wrong with a setting or its file.
+/// An invalid TLS setting or file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -15,7 +15,7 @@ pub enum TlsError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A file cannot be written.
@@ -23,49 +23,50 @@ pub enum TlsError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file holds something else.
-    #[error("{} holds no {wanted}{found}", path.display())]
+    /// A file does not contain the expected PEM item.
+    #[error("{} contains no valid {wanted}{found}", path.display())]
     Content {
         /// The file.
         path: PathBuf,
-        /// What should be in it.
+        /// The expected item.
         wanted: &'static str,
-        /// What seems to be in it.
+        /// A description of the actual contents.
         found: &'static str,
     },
-    /// A certificate was given without its key, or the other way round.
-    #[error("a certificate and its private key belong together: {missing} is missing")]
+    /// A certificate was configured without a private key, or vice versa.
+    #[error("both a certificate and a private key are required, but {missing} is missing")]
     Half {
-        /// What is not there.
+        /// The missing item.
         missing: &'static str,
     },
-    /// The key is that of another certificate.
-    #[error("the private key {} is not that of the certificate {}", key.display(), cert.display())]
+    /// The private key does not match the certificate.
+    #[error("private key {} does not match certificate {}", key.display(), cert.display())]
     Mismatch {
         /// The certificate.
         cert: PathBuf,
         /// The key.
         key: PathBuf,
     },
-    /// A cipher suite that there is not.
-    #[error("there is no cipher suite {name}; there are {known}")]
+    /// A cipher suite is unknown.
+    #[error("unknown cipher suite {name}; supported suites: {known}")]
     CipherSuite {
-        /// What was asked for.
+        /// The requested suite.
         name: String,
-        /// What can be had.
+        /// The supported suites.
         known: String,
     },
-    /// The oldest version is newer than the newest, or has none of the cipher suites.
-    #[error("no version of TLS is left by these settings")]
+    /// The minimum version exceeds the maximum, or no allowed version supports the cipher suites.
+    #[error("no TLS version satisfies the configured version range and cipher suites")]
     NoVersion,
-    /// The machine trusts no authority.
-    #[error("this machine trusts no certificate authority: name a file of those that count")]
+    /// The system trust store has no root certificates.
+    #[doc(alias = "NoRootCertificates")]
+    #[error("no system root certificates found; specify a CA file")]
     NoAuthority,
-    /// The library refuses the settings.
-    #[error("the certificates cannot be used")]
+    /// The TLS library rejected the configuration.
+    #[error("invalid TLS configuration")]
     Refused(#[source] Box<dyn Error + Send + Sync>),
 }
 
@@ -118,27 +119,26 @@ fn meaning_of(alert: AlertDescription) -> String {
         AlertDescription::BadCertificate => "",
         // The second is of an authority that has only the name of one that it trusts.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            ": no authority that it trusts has signed it"
+            ": it is not signed by a trusted CA"
         }
-        AlertDescription::CertificateExpired => ": it has expired, or is not valid yet",
-        AlertDescription::CertificateRevoked => ": it is revoked",
+        AlertDescription::CertificateExpired => ": it has expired or is not yet valid",
+        AlertDescription::CertificateRevoked => ": it has been revoked",
         AlertDescription::UnsupportedCertificate => {
-            ": it is not for this purpose; who connects needs clientAuth in its extended key usage, who is \
-             connected to serverAuth"
+            ": wrong extended key usage; clients need clientAuth and servers need serverAuth"
         }
         // What servers say for whom they have no other word.
         AlertDescription::AccessDenied | AlertDescription::CertificateUnknown => {
-            ": only some names may be allowed there"
+            ": its name may not be on the allowlist"
         }
         AlertDescription::CertificateRequired => {
-            return "it wants to see a certificate of ours".to_owned();
+            return "the remote host requires a client certificate".to_owned();
         }
         AlertDescription::ProtocolVersion => {
-            return "it speaks no version of TLS that is allowed here".to_owned();
+            return "no TLS version in common with the remote host".to_owned();
         }
         other => return rustls::Error::AlertReceived(other).to_string(),
     };
-    format!("it refuses our certificate ({alert:?}){why}")
+    format!("the remote host rejected our certificate ({alert:?}){why}")
 }
 
 /// Says what went wrong with a handshake, and what to look at.
@@ -149,37 +149,42 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
     };
     let Some(why) = of_rustls(&error) else { return error };
     let text = match why {
-        Invalid(InvalidMessage::InvalidContentType) => "it speaks no TLS".to_owned(),
-        NoCertificatesPresented => "it shows no certificate, and must have one".to_owned(),
+        Invalid(InvalidMessage::InvalidContentType) => {
+            "the remote host is not using TLS".to_owned()
+        }
+        NoCertificatesPresented => "the client did not present the required certificate".to_owned(),
         InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             match &options.trusted_ca_file {
                 Some(path) => {
-                    format!("no authority in {} has signed its certificate", path.display())
+                    format!("the remote certificate is not signed by a CA in {}", path.display())
                 }
-                None => {
-                    "no authority that this machine trusts has signed its certificate".to_owned()
-                }
+                None => "the remote certificate is not signed by a CA in the system trust store"
+                    .to_owned(),
             }
         }
-        InvalidCertificate(CertificateError::Revoked) => "its certificate is revoked".to_owned(),
+        InvalidCertificate(CertificateError::Revoked) => {
+            "the remote certificate has been revoked".to_owned()
+        }
         InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "its certificate has expired".to_owned()
+            "the remote certificate has expired".to_owned()
         }
         InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => "its certificate is not valid yet: is a clock wrong?".to_owned(),
+        ) => "the remote certificate is not yet valid; check the clocks".to_owned(),
         InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
-        ) => "its certificate is not for this purpose: who connects needs clientAuth in its \
-              extended key usage, who is connected to serverAuth"
-            .to_owned(),
+        ) => {
+            "the remote certificate has the wrong extended key usage; clients need clientAuth and \
+             servers need serverAuth"
+                .to_owned()
+        }
         InvalidCertificate(CertificateError::Other(OtherError(why))) => why.to_string(),
         AlertReceived(alert) => meaning_of(*alert),
         Incompatible(
             PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls13RequiredForQuic,
-        ) => "it speaks no version of TLS that is allowed here".to_owned(),
+        ) => "no TLS version in common with the remote host".to_owned(),
         other => other.to_string(),
     };
     io::Error::new(error.kind(), text)

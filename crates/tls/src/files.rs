@@ -106,13 +106,13 @@ impl Loaded {
             tracing::error!(
                 %cert_file,
                 seconds,
-                "the certificate is not valid yet, so nobody will connect: is the clock right?"
+                "certificate is not yet valid, so TLS handshakes will fail; check the system clock"
             );
         } else if end <= now.as_secs() {
-            tracing::error!(%cert_file, "the certificate has expired: nobody will connect");
+            tracing::error!(%cert_file, "certificate has expired, so TLS handshakes will fail");
         } else if end < now.as_secs() + EXPIRY_SECONDS {
             let days = (end - now.as_secs()) / (24 * 60 * 60);
-            tracing::warn!(%cert_file, days, "the certificate expires soon: put a new one there");
+            tracing::warn!(%cert_file, days, "certificate expires soon; renew it");
         }
     }
 }
@@ -267,20 +267,20 @@ fn read_all<T: rustls::pki_types::pem::PemObject>(
 fn found(bytes: &[u8], wanted: &str) -> &'static str {
     let has = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
     if bytes.is_empty() {
-        ": it is empty"
+        ": the file is empty"
     } else if has(b"ENCRYPTED") {
-        ": the key in it is encrypted, and there is nobody to ask for its password; store it without \
-         one (openssl pkey -in OLD -out NEW)"
+        ": encrypted private keys are not supported; decrypt the key with: openssl pkey -in OLD \
+         -out NEW"
     } else if has(format!("BEGIN {}-----", wanted.to_uppercase()).as_bytes()) {
-        " that is whole: it is cut short or damaged"
+        ": the PEM data is truncated or corrupt"
     } else if has(b"PRIVATE KEY-----") {
-        ", but a private key"
+        ": found a private key instead"
     } else if has(b"BEGIN CERTIFICATE-----") {
-        ", but a certificate"
+        ": found a certificate instead"
     } else if has(b"-----BEGIN") {
-        ", but something else in PEM"
+        ": found another type of PEM data instead"
     } else {
-        ": it is no PEM file (openssl x509 -inform der makes one of a certificate in DER)"
+        ": the file is not in PEM format (convert a DER certificate with: openssl x509 -inform der)"
     }
 }
 

@@ -1,9 +1,8 @@
-//! TLS from certificate files, as etcd's flags describe it.
+//! TLS configured from certificate files, following etcd's flags.
 //!
-//! [`Tls`] is one end: it accepts connections, makes them, or both. Its files are looked at again
-//! while it runs, so certificates, authorities and revocation lists are renewed without a restart.
-//! What can be wrong with a file is a [`TlsError`] that names it, and what can be wrong with the other
-//! end is said in words that help.
+//! A [`Tls`] endpoint accepts connections, opens them, or both. It reloads changed files, so
+//! certificates, CAs and revocation lists can be rotated without a restart. A [`TlsError`] names
+//! the invalid file. Handshake errors describe the likely cause.
 
 mod error;
 mod files;
@@ -36,7 +35,7 @@ use error::explain;
 use files::{Loaded, Stamp};
 use verify::PeerVerifier;
 
-/// A connection, with TLS or without.
+/// A plaintext or TLS connection.
 pub type Stream = Either<TcpStream, Box<Protected>>;
 
 /// The files are looked at again after so long, when somebody connects.
@@ -45,46 +44,46 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An end that is not let in has so long to take the reason.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How connections are protected. Files are PEM. Start from the default and change what you must.
+/// The TLS configuration. All files are in PEM format. Start from the default and override fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsOptions {
-    /// The certificate of this end, and after it those that lead to its authority. Who accepts
-    /// connections needs one.
+    /// The certificate of this endpoint, followed by any intermediate certificates. Required to
+    /// accept connections.
     pub cert_file: Option<PathBuf>,
-    /// The private key of the certificate. It may stand in the same file.
+    /// The private key of the certificate. If `None`, it is read from the certificate file.
     pub key_file: Option<PathBuf>,
-    /// The authorities that sign the certificates of others; a certificate that signed itself is its
-    /// own. With it, whoever connects must show a certificate. Without it, whom we connect to must
-    /// have one of an authority that this machine trusts.
+    /// The trusted CA certificates, which may include self-signed certificates. If set, clients
+    /// must present a certificate. If `None`, servers are verified against the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Certificates that their authorities have revoked.
+    /// The certificate revocation list (CRL).
     pub crl_file: Option<PathBuf>,
-    /// Another certificate for the connections that this end makes, with its key.
+    /// A separate certificate for outgoing connections.
     pub client_cert_file: Option<PathBuf>,
-    /// See [`client_cert_file`](Self::client_cert_file).
+    /// The private key of [`client_cert_file`](Self::client_cert_file).
     pub client_key_file: Option<PathBuf>,
-    /// Who connects must have one of these common names in its certificate. Empty: any.
+    /// The common names allowed in client certificates. An empty list allows all.
     pub allowed_common_names: Vec<String>,
-    /// Who connects must have a certificate for one of these hosts. Empty: any.
+    /// A client certificate must be valid for one of these hosts. An empty list allows all.
     pub allowed_hosts: Vec<String>,
-    /// The oldest version of TLS that is spoken. `None`: 1.2.
+    /// The minimum TLS version. Defaults to 1.2.
     pub min_version: Option<TlsVersion>,
-    /// The newest one. `None`: 1.3.
+    /// The maximum TLS version. Defaults to 1.3.
     pub max_version: Option<TlsVersion>,
-    /// The cipher suites that are used, by their names as the standards have them. Empty: all that are
-    /// safe.
+    /// The enabled cipher suites, by IANA name. An empty list enables all supported suites.
     pub cipher_suites: Vec<String>,
-    /// What is spoken over it (ALPN), such as `h2`. Empty: that is not said.
+    /// The ALPN protocols, such as `h2`. An empty list disables ALPN.
+    #[doc(alias = "alpn")]
     pub protocols: Vec<String>,
-    /// Connections are encrypted, and whom we connect to may be anybody.
+    /// Whether to skip verification of server certificates. Connections are still encrypted.
+    #[doc(alias = "insecure_skip_verify")]
     pub skips_verification: bool,
-    /// Connections without TLS are taken, too, and made to those who speak none: for the time in which
-    /// the members of a cluster move to TLS one after the other.
+    /// Whether to accept plaintext connections, and to fall back to plaintext if a server does not
+    /// support TLS. Use this while enabling TLS in a cluster one member at a time.
     pub allows_plain_text: bool,
 }
 
-/// A version of TLS.
+/// A TLS protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(clippy::exhaustive_enums, reason = "older ones are broken, and a newer one is far away")]
 pub enum TlsVersion {
@@ -94,7 +93,8 @@ pub enum TlsVersion {
     Tls13,
 }
 
-/// One end of connections with TLS. Clones share what was read from the files.
+/// A TLS acceptor and connector. Clones share the loaded certificates.
+#[doc(alias("TlsAcceptor", "TlsConnector"))]
 #[derive(Clone, Debug)]
 pub struct Tls(Arc<Inner>);
 
@@ -112,11 +112,11 @@ struct State {
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the files named in `options`.
     ///
     /// # Errors
     ///
-    /// The first thing that is wrong, with the file that it is in.
+    /// Returns the first invalid setting or file.
     pub fn new(options: TlsOptions) -> Result<Self, TlsError> {
         let stamps = files::stamps(&options);
         let loaded = Arc::new(Loaded::read(&options)?);
@@ -125,30 +125,30 @@ impl Tls {
         Ok(Self(Arc::new(Inner { options, state })))
     }
 
-    /// Whether the certificate of this end is for `host`, a name or an address: who connects to that
-    /// will refuse another one.
+    /// Returns whether this endpoint's certificate is valid for `host`, a DNS name or IP address.
+    #[doc(alias = "subjectAltName")]
     #[must_use]
     pub fn names(&self, host: &str) -> bool {
         self.state().loaded.names(bare(host))
     }
 
-    /// Whether connections without TLS are taken and made, too.
+    /// Returns whether plaintext connections are also allowed.
     #[must_use]
     pub fn allows_plain_text(&self) -> bool {
         self.0.options.allows_plain_text
     }
 
-    /// Greets whoever has connected.
+    /// Performs the server side of the handshake.
     ///
     /// # Errors
     ///
-    /// When it speaks no TLS, or is not let in.
+    /// Fails if the client does not use TLS or its certificate is rejected.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         if self.allows_plain_text() && !speaks_tls(&stream).await? {
             return Ok(Either::Left(stream));
         }
         let loaded = self.loaded().await;
-        let missing = || io::Error::other("there is no certificate to answer with");
+        let missing = || io::Error::other("no server certificate is configured");
         let config = Arc::clone(loaded.acceptor.as_ref().ok_or_else(missing)?);
         match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => {
@@ -156,7 +156,7 @@ impl Tls {
                 let TlsOptions { allowed_common_names, allowed_hosts, .. } = &self.0.options;
                 let is_for_all = allowed_common_names.is_empty() && allowed_hosts.is_empty();
                 if !is_for_all && stream.peer_certificates().is_none() {
-                    let why = "it shows no certificate, and only some names are allowed";
+                    let why = "the client must present a certificate with an allowed name";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
                 Ok(Either::Right(Box::new(stream)))
@@ -170,12 +170,12 @@ impl Tls {
         }
     }
 
-    /// Greets whom we have connected to. It may have any of `hosts`, names or addresses, in its
-    /// certificate.
+    /// Performs the client side of the handshake. The server's certificate must be valid for at
+    /// least one of `hosts`, which are DNS names or IP addresses.
     ///
     /// # Errors
     ///
-    /// When it speaks no TLS, or is not who it should be.
+    /// Fails if the server does not use TLS or its certificate fails verification.
     pub async fn connect(&self, stream: TcpStream, hosts: &[String]) -> io::Result<Stream> {
         let address = stream.peer_addr()?;
         match self.connect_with_tls(stream, hosts).await {
@@ -243,20 +243,17 @@ impl Tls {
                 let cert_file = &options.cert_file;
                 tracing::warn!(
                     ?cert_file,
-                    "the renewed certificate has expired, and the old one stays in use"
+                    "the new certificate has expired; keeping the previous one"
                 );
             }
             Ok(loaded) => {
                 loaded.warn_of_expiry(options);
                 state.loaded = Arc::new(loaded);
-                tracing::info!(cert_file = ?options.cert_file, "renewed certificates are in use");
+                tracing::info!(cert_file = ?options.cert_file, "reloaded TLS certificates");
             }
             Err(error) => {
                 let error = error.with_causes();
-                tracing::warn!(
-                    error,
-                    "renewed certificates are wrong, and the old ones stay in use"
-                );
+                tracing::warn!(error, "cannot reload TLS certificates; keeping the previous ones");
             }
         }
     }
@@ -267,7 +264,7 @@ impl Tls {
     }
 }
 
-/// The common name in the certificate that the other end has shown, if it has shown one.
+/// Returns the common name of the remote certificate, if one was presented.
 #[must_use]
 pub fn common_name(stream: &Stream) -> Option<String> {
     let Stream::Right(stream) = stream else { return None };

@@ -18,7 +18,9 @@ use tokio_rustls::TlsStream;
 
 use crate::error::explain_alert;
 
-/// A connection with TLS. When the other end refuses this one, reads and writes fail with its reason.
+/// An established TLS connection. If the remote host rejects the local certificate, reads and
+/// writes fail with the reason.
+#[doc(alias("TlsStream", "encrypted"))]
 #[derive(Debug)]
 pub struct Protected(TlsStream<TcpStream>);
 

@@ -15,23 +15,26 @@ use rcgen::{
 
 use crate::TlsError;
 
-/// Where certificates of one's own are.
+/// The paths of a generated CA certificate, leaf certificate and private key.
+#[doc(alias("SelfSigned", "auto_tls"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SelfMade {
-    /// The authority, for those who connect.
+    /// The CA certificate that clients must trust.
     pub ca_file: PathBuf,
-    /// The certificate that it has signed, for clients and servers.
+    /// The leaf certificate, valid for both client and server authentication.
     pub cert_file: PathBuf,
-    /// The key of that certificate.
+    /// The private key of the leaf certificate.
     pub key_file: PathBuf,
 }
 
-/// Makes certificates for these names and addresses in a directory, unless it has some.
+/// Generates a self-signed CA and a certificate for `names` (DNS names or IP addresses) in `dir`.
+/// Reuses the files if they already exist.
 ///
 /// # Errors
 ///
-/// When the files cannot be written, or a name is none.
+/// Fails if a name is invalid or the files cannot be written.
+#[doc(alias = "generate_certificates")]
 pub fn make_certificates(dir: &Path, names: Vec<String>) -> Result<SelfMade, TlsError> {
     let at = |name| dir.join(name);
     let made =
@@ -61,7 +64,7 @@ fn make(names: Vec<String>) -> Result<[String; 3], rcgen::Error> {
     let ca_key = KeyPair::generate()?;
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca.distinguished_name.push(DnType::CommonName, "Kontiki, made by itself");
+    ca.distinguished_name.push(DnType::CommonName, "Kontiki self-signed CA");
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let ca_text = ca.self_signed(&ca_key)?.pem();
     let key = KeyPair::generate()?;

@@ -49,10 +49,10 @@ impl CallerVerifier {
         };
         let name = common_name(shown).unwrap_or_default();
         if !self.common_names.is_empty() && !self.common_names.contains(&name) {
-            return refused(format!("the common name {name:?} of its certificate is not allowed"));
+            return refused(format!("certificate common name {name:?} is not allowed"));
         }
         if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_for_host(shown, host)) {
-            return refused("its certificate is for none of the hosts that are allowed".to_owned());
+            return refused("certificate is not valid for any allowed hostname".to_owned());
         }
         Ok(())
     }

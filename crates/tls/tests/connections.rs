@@ -87,12 +87,12 @@ async fn members_of_one_authority_meet_and_others_hear_why_not() {
 
     let [caller, _] = meet(&tls(&self::member(&theirs)), &tls(&member), "localhost").await;
     let file = theirs.ca_file.display();
-    assert_eq!(told(&caller), format!("no authority in {file} has signed its certificate"));
+    assert_eq!(told(&caller), format!("the remote certificate is not signed by a CA in {file}"));
 
     let mut bare = TlsOptions::default();
     bare.trusted_ca_file = Some(ours.ca_file.clone());
     let [_, called] = meet(&tls(&bare), &tls(&member), "localhost").await;
-    assert_eq!(told(&called), "it shows no certificate, and must have one");
+    assert_eq!(told(&called), "the client did not present the required certificate");
 
     let mut anybody = member.clone();
     anybody.trusted_ca_file = None;
@@ -196,16 +196,16 @@ async fn who_is_refused_hears_why() {
         it.distinguished_name.push(DnType::CommonName, "other");
     };
     for (caller, why) in [
-        (stranger, "no authority that it trusts has signed it"),
-        (ours.end(3, |_| {}), "(CertificateRevoked): it is revoked"),
+        (stranger, "it is not signed by a trusted CA"),
+        (ours.end(3, |_| {}), "(CertificateRevoked): it has been revoked"),
         (
             ours.end(4, |it| it.not_after = date_time_ymd(2001, 1, 1)),
             "(CertificateExpired): it has",
         ),
-        (ours.end(5, |it| it.not_before = date_time_ymd(4000, 1, 1)), "or is not valid yet"),
-        (ours.end(6, |it| it.extended_key_usages.truncate(1)), "needs clientAuth"),
-        (ours.end(7, named), "(CertificateUnknown): only some names may be allowed there"),
-        (nobody, "it wants to see a certificate of ours"),
+        (ours.end(5, |it| it.not_before = date_time_ymd(4000, 1, 1)), "or is not yet valid"),
+        (ours.end(6, |it| it.extended_key_usages.truncate(1)), "need clientAuth"),
+        (ours.end(7, named), "(CertificateUnknown): its name may not be on the allowlist"),
+        (nobody, "requires a client certificate"),
     ] {
         for version in [TlsVersion::Tls12, TlsVersion::Tls13] {
             let mut caller = caller.clone();
@@ -240,8 +240,8 @@ async fn a_reason_is_heard_by_who_writes_first() {
     let accepts = async { called.accept(listener.accept().await?.0).await };
     let (written, accepted): (io::Result<()>, _) = tokio::join!(writes, accepts);
     let (written, accepted) = (written.unwrap_err().to_string(), accepted.unwrap_err().to_string());
-    assert!(accepted.contains("has signed its certificate"), "{accepted}");
-    assert!(written.contains("it refuses our certificate (DecryptError)"), "{written}");
+    assert!(accepted.contains("is not signed by a CA"), "{accepted}");
+    assert!(written.contains("rejected our certificate (DecryptError)"), "{written}");
 }
 
 #[tokio::test]
@@ -252,16 +252,16 @@ async fn versions_are_kept_to() {
     old.max_version = Some(TlsVersion::Tls12);
     new.min_version = Some(TlsVersion::Tls13);
     let [caller, _] = meet(&tls(&old), &tls(&new), "localhost").await;
-    assert_eq!(told(&caller), "it speaks no version of TLS that is allowed here");
+    assert_eq!(told(&caller), "no TLS version in common with the remote host");
     new.max_version = Some(TlsVersion::Tls12);
     assert_eq!(
         Tls::new(new).unwrap_err().to_string(),
-        "no version of TLS is left by these settings"
+        "no TLS version satisfies the configured version range and cipher suites"
     );
     old.cipher_suites = vec!["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".to_owned()];
     assert!(meet(&tls(&old), &tls(&old), "localhost").await.iter().all(Result::is_ok));
     old.cipher_suites = vec!["TLS_RSA_WITH_RC4_128_SHA".to_owned()];
-    assert!(Tls::new(old).unwrap_err().to_string().contains("there are TLS_AES_256_GCM_SHA384,"));
+    assert!(Tls::new(old).unwrap_err().to_string().contains("suites: TLS_AES_256_GCM_SHA384,"));
 }
 
 /// While a cluster moves to TLS there are all four pairs.
@@ -356,21 +356,21 @@ fn a_wrong_file_is_named_with_what_is_in_it() {
     let (key, cert) = (Some(made.key_file.clone()), Some(made.cert_file.clone()));
     assert_eq!(
         refused(&|it| it.cert_file = file("no", "")),
-        "no holds no certificate: it is empty"
+        "no contains no valid certificate: the file is empty"
     );
     assert_eq!(
         refused(&|it| it.cert_file.clone_from(&key)),
-        "server.key holds no certificate, but a private key"
+        "server.key contains no valid certificate: found a private key instead"
     );
     assert_eq!(
         refused(&|it| it.key_file.clone_from(&cert)),
-        "server.crt holds no private key, but a certificate"
+        "server.crt contains no valid private key: found a certificate instead"
     );
     let locked =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    assert!(refused(&|it| it.key_file = file("locked", locked)).contains("is encrypted"));
+    assert!(refused(&|it| it.key_file = file("locked", locked)).contains("decrypt the key"));
     assert!(
-        refused(&|it| it.trusted_ca_file = file("der", "0\u{82}")).contains("it is no PEM file")
+        refused(&|it| it.trusted_ca_file = file("der", "0\u{82}")).contains("not in PEM format")
     );
     assert!(refused(&|it| it.key_file = None).ends_with("the key is missing"));
     assert!(refused(&|it| it.cert_file = None).ends_with("the certificate is missing"));
@@ -378,6 +378,6 @@ fn a_wrong_file_is_named_with_what_is_in_it() {
     let other = make_certificates(&dir.path().join("other"), vec!["localhost".into()]).unwrap();
     assert_eq!(
         refused(&|it| it.key_file = Some(other.key_file.clone())),
-        "the private key other/server.key is not that of the certificate server.crt"
+        "private key other/server.key does not match certificate server.crt"
     );
 }

@@ -55,7 +55,7 @@ pub(crate) async fn member_add(
     })
     .await?;
     tracing::info!(id = %format_args!("{:x}", newcomer.id), peer_urls = ?newcomer.peer_urls,
-        "added a member, as a learner");
+        "added member as a learner");
     Ok(added(service, &newcomer, &members))
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn member_replace(
     })
     .await?;
     tracing::info!(id = %format_args!("{:x}", newcomer.id), old = %format_args!("{id:x}"),
-        "added a member that replaces another");
+        "added replacement member");
     Ok(added(service, &newcomer, &members))
 }
 
@@ -108,7 +108,7 @@ pub(crate) async fn member_remove(
     let members =
         change(service, &call.permit, |members| Ok(Change::Remove(find_member(members, id)?.node)))
             .await?;
-    tracing::info!(id = %format_args!("{id:x}"), "removed a member");
+    tracing::info!(id = %format_args!("{id:x}"), "removed member");
     let header = Some(service.header(0));
     Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
 }

@@ -29,7 +29,7 @@ pub(crate) async fn downgrade(
             if is_under_way { Ok(String::new()) } else { Err(Refusal::NoDowngrade.into()) }
         })
         .await?;
-        tracing::info!("a downgrade was cancelled: the feature level may rise again");
+        tracing::info!("downgrade cancelled; the feature level can increase again");
         return Ok(answer(service));
     }
     let target = target(&call.message.version)?;
@@ -47,7 +47,7 @@ pub(crate) async fn downgrade(
     };
     if action == DowngradeAction::Enable {
         change(service, check).await?;
-        tracing::info!(target, "a downgrade was enabled: the feature level stays as it is");
+        tracing::info!(target, "downgrade enabled; the feature level is pinned");
     } else {
         check(&service.registry.members())?;
     }

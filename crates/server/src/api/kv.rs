@@ -63,7 +63,7 @@ pub(crate) async fn put(
             let header = service.header(answer.revision);
             Ok(to_wire::put(answer, header))
         }
-        other => unreachable!("a put was answered by {other:?}"),
+        other => unreachable!("unexpected response to a put: {other:?}"),
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn delete_range(
             let header = service.header(answer.revision);
             Ok(to_wire::delete_range(answer, header))
         }
-        other => unreachable!("a deletion was answered by {other:?}"),
+        other => unreachable!("unexpected response to a delete: {other:?}"),
     }
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn txn(
             let header = service.header(answer.revision);
             Ok(grpc::reply_within(&to_wire::txn(answer, header), &call.share))
         }
-        other => unreachable!("a transaction was answered by {other:?}"),
+        other => unreachable!("unexpected response to a transaction: {other:?}"),
     }
 }
 
@@ -119,7 +119,7 @@ pub(crate) async fn compact(
     let Response::Compact(answer) =
         write(service, Some(&call.permit), Request::Compact(request), call.bytes).await?
     else {
-        unreachable!("a compaction is answered by a compaction")
+        unreachable!("unexpected response to a compaction")
     };
     if is_physical {
         until_compacted(service, revision).await?;
@@ -178,6 +178,6 @@ pub(crate) async fn write(
             };
             service.run_blocking(read).await
         }
-        other => unreachable!("a request was answered by {other:?}"),
+        other => unreachable!("unexpected response to a request: {other:?}"),
     }
 }

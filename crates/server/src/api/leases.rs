@@ -31,7 +31,7 @@ async fn change(service: &Service, permit: &Permit, command: LeaseCommand) -> Re
     service.wait_for_level(features::LEASES).await?;
     match permit.propose(service, &command.encode()).await? {
         Outcome::Lease(LeaseResponse::Done { revision }) => Ok(revision),
-        other => unreachable!("a change of a lease was answered by {other:?}"),
+        other => unreachable!("unexpected response to a lease command: {other:?}"),
     }
 }
 

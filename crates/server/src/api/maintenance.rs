@@ -27,21 +27,19 @@ pub(crate) async fn status(
         errors.push(Refusal::NoLeader.message().to_owned());
     }
     if let Some(damaged) = &status.damaged {
+        // `kontiki status`, including older releases, matches "of the log are damaged".
         errors.push(format!(
-            "kontiki: entries {} to {} of the log are damaged; they come back from the other \
-             servers, and until then this one does not vote",
+            "kontiki: entries {} to {} of the log are damaged; this member cannot vote until it \
+             has recovered them from its peers",
             damaged.start(),
             damaged.end()
         ));
     }
     if status.needs_snapshot.is_some() {
-        errors.push(
-            "kontiki: the store was lost, and is being fetched from another server".to_owned(),
-        );
+        errors.push("kontiki: the store was lost; waiting for a snapshot from a peer".to_owned());
     }
     if status.is_storage_full {
-        let what =
-            "the disk is full, or the quota is reached; delete keys and compact, or make space";
+        let what = "disk full or quota exceeded; delete keys and compact, or free disk space";
         errors.push(format!("kontiki: {what}"));
     }
     errors.extend(service.registry.alarms().iter().map(alarms::text));

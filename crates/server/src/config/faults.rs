@@ -7,7 +7,7 @@ use std::sync::{
 
 use kontiki::Isolation;
 
-/// Switches for the troubles of one server. Clones are the same switches.
+/// Fault injection controls for one server. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     isolation: Isolation,
@@ -15,12 +15,13 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Cuts the server off from the others, or connects it again. Clients still reach it.
+    /// Partitions the server from its peers, or heals the partition. Clients can still reach it.
+    #[doc(alias("partition", "isolate"))]
     pub fn cut_off(&self, is_on: bool) {
         self.isolation.set(is_on);
     }
 
-    /// Has the server take its disk for full, or not any more. Nothing is written for it.
+    /// Enables or disables a simulated full disk. This does not write any data.
     pub fn fill_disk(&self, is_on: bool) {
         self.is_disk_full.store(is_on, Ordering::Relaxed);
     }

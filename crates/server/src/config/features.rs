@@ -49,11 +49,12 @@ pub(crate) const LOCK_TAKEOVER: u64 = 4;
 /// The state hash covers leases and metadata.
 pub(crate) const TABLE_HASHES: u64 = 4;
 
-/// The cluster uses what this server does not know.
+/// The cluster's feature level is higher than this server supports.
+#[doc(alias = "UnsupportedFeatureLevel")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster has reached feature level {level}, and this server stays below it with {known}: \
-     there is no way back. Start kontiki {version} or a newer one here, without a lower \
+    "the cluster is at feature level {level}, but this server is limited to level {known}, and \
+     the level cannot be lowered; run kontiki {version} or newer, without a lower \
      --feature-level-max"
 )]
 pub struct Outgrown {

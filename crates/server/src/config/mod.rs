@@ -19,57 +19,62 @@ const REQUEST_BYTES_MAX: usize = 32 * MIB;
 /// settings. A 0.1.0 leader rejects entries over 8 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 2 * MIB;
 
-/// The settings of one server. Start from [`ServerConfig::default`] and change what you must.
+/// The configuration of one server. Start from [`ServerConfig::default`] and override fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
-    /// `--name`: which member of the initial cluster this server is.
+    /// `--name`: the name of this member in the initial cluster.
     pub name: String,
-    /// `--data-dir`: where everything durable lives.
+    /// `--data-dir`: the directory for all persistent state.
     pub data_dir: PathBuf,
-    /// `--listen-client-urls`: where clients are listened for. Port 0 lets the system choose.
+    /// `--listen-client-urls`: the URLs to listen on for clients. Port 0 selects a free port.
     pub listen_client_urls: Vec<String>,
-    /// `--advertise-client-urls`: where clients are told to go. Empty: as listened.
+    /// `--advertise-client-urls`: the URLs advertised to clients. If empty, the listen URLs are
+    /// used.
     pub advertise_client_urls: Vec<String>,
-    /// `--listen-peer-urls`: where the other members are listened for.
+    /// `--listen-peer-urls`: the URL to listen on for peers.
     pub listen_peer_urls: Vec<String>,
-    /// `--initial-advertise-peer-urls`: where the others find this member. When this changes, a
-    /// server that has run before tells the cluster. Empty: as listened, at the first start.
+    /// `--initial-advertise-peer-urls`: the URL advertised to peers. If it changes, an existing
+    /// member announces the new URL to the cluster. If empty on the first start, the listen URL is
+    /// used.
     pub initial_advertise_peer_urls: Vec<String>,
-    /// `--initial-cluster`: all members as `name=URL,…`. Empty: this server alone.
+    /// `--initial-cluster`: all members as `name=URL,…`. If empty, this is the only member.
     pub initial_cluster: String,
-    /// `--initial-cluster-state`: `new`, or `existing` for a server that joins a cluster to which
-    /// it was added.
+    /// `--initial-cluster-state`: `new` to bootstrap a cluster, or `existing` to join a cluster
+    /// that this member was added to.
     pub initial_cluster_state: String,
-    /// `--initial-cluster-token`: tells clusters apart that were made with the same URLs.
+    /// `--initial-cluster-token`: distinguishes clusters that were created with the same URLs.
     pub initial_cluster_token: String,
-    /// `--heartbeat-interval`: how often a leader shows that it is alive.
+    /// `--heartbeat-interval`: the interval between the leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// `--election-timeout`: for how long a silent leader is still believed in.
+    /// `--election-timeout`: how long a follower waits for the leader before it can campaign.
     pub election_timeout: Duration,
-    /// `--max-request-bytes`: a larger write is refused.
+    /// `--max-request-bytes`: the maximum size of a write request.
     pub max_request_bytes: usize,
-    /// `--max-txn-ops`: a transaction with more guards, or operations in one branch, is refused.
+    /// `--max-txn-ops`: the maximum number of comparisons, or operations per branch, in a
+    /// transaction.
     pub max_txn_ops: usize,
-    /// `--max-concurrent-streams`: calls in flight on one connection.
+    /// `--max-concurrent-streams`: the maximum number of in-flight requests per connection.
     pub max_concurrent_streams: u32,
-    /// `--log-segment-bytes`: the length of a file of the Raft log. Two more are kept ready, and
-    /// space is given back by whole files. Not a flag of etcd, which has 64 MB as a constant.
+    /// `--log-segment-bytes`: the size of a Raft log segment. Two spare segments are preallocated,
+    /// and space is reclaimed a segment at a time. etcd uses a fixed size of 64 MB.
     pub log_segment_bytes: u64,
-    /// `--log-keep-bytes`: so much of the log is kept though every server has it, so that one
-    /// that was away needs no snapshot. etcd counts entries: `--snapshot-catchup-entries`.
+    /// `--log-keep-bytes`: the amount of log to retain after all members have replicated it, so
+    /// that a returning member needs no snapshot. Comparable to etcd's
+    /// `--snapshot-catchup-entries`.
     pub log_keep_bytes: u64,
-    /// `--log-bytes-max`: beyond this the log is given up though a server still needs it; that
-    /// one gets a snapshot. On a small disk that is a quarter of it, if that is less. etcd counts
-    /// entries: `--snapshot-count`.
+    /// `--log-bytes-max`: the size at which the log is compacted even if a member still needs the
+    /// entries. That member then receives a snapshot. The limit is capped at a quarter of the disk.
+    /// Comparable to etcd's `--snapshot-count`.
     pub log_bytes_max: u64,
-    /// `--cache-bytes`: the newest values are kept in so much memory. `None`: a quarter of the
-    /// memory of this machine or control group, at most 1 GiB. Not a flag of etcd.
+    /// `--cache-bytes`: the size of the cache of recent values. Defaults to a quarter of the
+    /// machine's or cgroup's memory, up to 1 GiB. etcd has no such flag.
     pub cache_bytes: Option<usize>,
-    /// `--priority`: who should lead if all else is equal. Not a flag of etcd.
+    /// `--priority`: the election priority. Members with a higher value are preferred as leader.
+    /// etcd has no such flag.
     pub priority: u8,
-    /// `--experimental-lease-reads-drift-ppm`: reads are served under a lease of the leader, which
-    /// is safe as long as the clocks of the servers drift apart by less than so many millionths.
-    /// 0, the default, is off.
+    /// `--experimental-lease-reads-drift-ppm`: enables reads under a leader lease. They are safe
+    /// while the clock drift between members stays below this many parts per million. The default,
+    /// 0, disables lease reads.
     pub lease_reads_drift_ppm: u32,
 }
 
@@ -102,7 +107,7 @@ impl Default for ServerConfig {
     }
 }
 
-/// A setting that cannot be right: which flag, and why.
+/// An invalid setting. The message names the flag and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("--{flag}: {why}")]
 pub struct ConfigError {
@@ -122,11 +127,11 @@ impl ConfigError {
         let theirs = listed.map(|(_, urls)| urls.join(",")).unwrap_or_default();
         let ours = config.advertised_urls().join(",");
         let flag = "initial-advertise-peer-urls";
-        let why = format!("has {theirs} for {:?}, but --{flag} is {ours}", config.name);
+        let why = format!("lists {theirs} for {:?}, but --{flag} is {ours}", config.name);
         Self::new("initial-cluster", why)
     }
 
-    /// The flag that is to be changed, without its dashes.
+    /// Returns the name of the invalid flag, without leading dashes.
     #[must_use]
     pub fn flag(&self) -> &'static str {
         self.flag
@@ -163,8 +168,8 @@ pub(crate) enum Birth {
 }
 
 impl ServerConfig {
-    /// How long a request may take: etcd's rule, five seconds for the queue and the disk, and
-    /// two election timeouts for a change of the leader.
+    /// Returns the request timeout. As in etcd, it is five seconds for queueing and disk I/O, plus
+    /// two election timeouts for a leader change.
     #[must_use]
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
@@ -185,7 +190,7 @@ impl ServerConfig {
         let is_any_free_port = listen_peers.ends_with(":0");
         let mut taken = listen_clients.iter().chain(&listen_clients_tls);
         if taken.any(|taken| *taken == listen_peers) && !is_any_free_port {
-            let why = format!("{listen_peers} is taken by --listen-client-urls");
+            let why = format!("{listen_peers} is already used by --listen-client-urls");
             return Err(ConfigError::new("listen-peer-urls", why));
         }
         let advertised = match &*self.initial_advertise_peer_urls {
@@ -220,7 +225,7 @@ impl ServerConfig {
 
     fn birth(&self, members: &[(String, Vec<String>)]) -> Result<Birth, ConfigError> {
         if 7 < members.len() && self.initial_cluster_state == "new" {
-            let why = format!("{} members are more than 7", members.len());
+            let why = format!("lists {} members, but the maximum is 7", members.len());
             return Err(ConfigError::new("initial-cluster", why));
         }
         let mut addresses = Vec::new();
@@ -231,7 +236,7 @@ impl ServerConfig {
             let others = addresses.into_iter().filter(|(name, _)| **name != self.name);
             let others: Vec<String> = others.map(|(_, address)| address).collect();
             if others.is_empty() {
-                let why = "names no other server; one that joins must know whom to ask";
+                let why = "must list at least one other member to join an existing cluster";
                 return Err(ConfigError::new("initial-cluster", why));
             }
             return Ok(Birth::Joiner { others });
@@ -239,7 +244,7 @@ impl ServerConfig {
         let voters = (1..).zip(addresses);
         let voters: Vec<_> = voters.map(|(number, (name, at))| (number, name, at)).collect();
         let Some(&(me, ..)) = voters.iter().find(|(_, name, _)| **name == self.name) else {
-            let why = format!("has no member {:?}, which is the --name of this server", self.name);
+            let why = format!("does not include this server's --name {:?}", self.name);
             return Err(ConfigError::new("initial-cluster", why));
         };
         let voters = voters.into_iter().map(|(number, _, at)| (number, at)).collect();
@@ -262,7 +267,7 @@ impl ServerConfig {
         }
         // etcd has the same limit.
         if Duration::from_secs(50) < election {
-            let why = format!("{} ms is more than 50000 ms", election.as_millis());
+            let why = format!("{} ms exceeds the maximum of 50000 ms", election.as_millis());
             return Err(ConfigError::new("election-timeout", why));
         }
         Ok(())
@@ -282,7 +287,7 @@ impl ServerConfig {
             return Err(ConfigError::new("log-segment-bytes", "must be from 8192 to 2147483648"));
         }
         if self.log_bytes_max < self.log_keep_bytes {
-            let why = format!("must not be more than --log-bytes-max ({})", self.log_bytes_max);
+            let why = format!("must not exceed --log-bytes-max ({})", self.log_bytes_max);
             return Err(ConfigError::new("log-keep-bytes", why));
         }
         if 500_000 < self.lease_reads_drift_ppm {
@@ -322,7 +327,7 @@ impl ServerConfig {
                 return wrong(format!("{part:?} is not of the form name=URL"));
             };
             if members.iter().any(|(_, urls)| urls.iter().any(|known| known == url)) {
-                return wrong(format!("{url} is given twice"));
+                return wrong(format!("{url} is listed more than once"));
             }
             match members.iter_mut().find(|(known, _)| known == name) {
                 Some((_, urls)) => urls.push(url.to_owned()),
@@ -347,7 +352,7 @@ fn single(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
     let mut addresses = addresses(flag, urls)?;
     match (addresses.pop(), addresses.is_empty()) {
         (Some(address), true) => Ok(address),
-        _ => Err(ConfigError::new(flag, "more than one URL for a member is not supported yet")),
+        _ => Err(ConfigError::new(flag, "multiple peer URLs per member are not supported")),
     }
 }
 
@@ -385,22 +390,22 @@ pub(crate) fn is_https(url: &str) -> bool {
 /// The `host:port` of a URL without a path.
 pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
     let Some((scheme, rest)) = url.trim().split_once("://") else {
-        return Err("is not a URL: it lacks http://");
+        return Err("is missing the http:// or https:// scheme");
     };
     match scheme {
         "http" | "https" => {}
-        "unix" | "unixs" => return Err("is a unix socket, which is not supported yet"),
+        "unix" | "unixs" => return Err("is a Unix socket, which is not supported"),
         _ => return Err("must begin with http:// or https://"),
     }
     let authority = rest.strip_suffix('/').unwrap_or(rest);
     if authority.contains(['/', '?', '#', '@']) {
-        return Err("must be no more than http://host:port");
+        return Err("must not contain a path, query, fragment or credentials");
     }
     match authority.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
             Ok(authority.to_owned())
         }
-        _ => Err("must name a host and a port"),
+        _ => Err("must include a host and a port"),
     }
 }
 
@@ -475,7 +480,7 @@ mod tests {
         assert_eq!(others.len(), 3);
         config.initial_cluster = "d=http://h4:2380".to_owned();
         let error = config.validate().unwrap_err().to_string();
-        let why = "names no other server; one that joins must know whom to ask";
+        let why = "must list at least one other member to join an existing cluster";
         assert_eq!(error, format!("--initial-cluster: {why}"));
     }
 
@@ -499,7 +504,7 @@ mod tests {
         let mut config = three();
         config.listen_peer_urls = config.listen_client_urls.clone();
         let error = config.validate().unwrap_err().to_string();
-        assert!(error.ends_with("is taken by --listen-client-urls"), "{error}");
+        assert!(error.ends_with("is already used by --listen-client-urls"), "{error}");
     }
 
     #[test]
@@ -508,11 +513,11 @@ mod tests {
             (|c| c.name.clear(), "--name: must not be empty"),
             (
                 |c| c.name = "x".into(),
-                "--initial-cluster: has no member \"x\", which is the --name of this server",
+                "--initial-cluster: does not include this server's --name \"x\"",
             ),
             (
                 |c| c.initial_advertise_peer_urls = vec!["http://h9:1".into()],
-                "--initial-cluster: has http://h2:2380 for \"b\", \
+                "--initial-cluster: lists http://h2:2380 for \"b\", \
                  but --initial-advertise-peer-urls is http://h9:1",
             ),
             (
@@ -521,20 +526,20 @@ mod tests {
             ),
             (
                 |c| c.initial_cluster = "b=http://h2:1,c=http://h2:1".into(),
-                "--initial-cluster: http://h2:1 is given twice",
+                "--initial-cluster: http://h2:1 is listed more than once",
             ),
             (
                 |c| c.initial_cluster = (1..9).map(|n| format!("{n}=http://h:{n},")).collect(),
-                "--initial-cluster: 8 members are more than 7",
+                "--initial-cluster: lists 8 members, but the maximum is 7",
             ),
             (
                 |c| c.initial_cluster = "b=http://h2:1,b=http://h3:1".into(),
-                "--initial-cluster: more than one URL for a member is not supported yet",
+                "--initial-cluster: multiple peer URLs per member are not supported",
             ),
             (|c| c.listen_client_urls.clear(), "--listen-client-urls: must not be empty"),
             (
                 |c| c.listen_client_urls = vec!["localhost:1".into()],
-                "--listen-client-urls: \"localhost:1\" is not a URL: it lacks http://",
+                "--listen-client-urls: \"localhost:1\" is missing the http:// or https:// scheme",
             ),
             (
                 |c| c.listen_peer_urls = vec!["ftp://h:1".into()],
@@ -542,11 +547,12 @@ mod tests {
             ),
             (
                 |c| c.listen_peer_urls = vec!["http://h".into()],
-                "--listen-peer-urls: \"http://h\" must name a host and a port",
+                "--listen-peer-urls: \"http://h\" must include a host and a port",
             ),
             (
                 |c| c.advertise_client_urls = vec!["http://h:1/x".into()],
-                "--advertise-client-urls: \"http://h:1/x\" must be no more than http://host:port",
+                "--advertise-client-urls: \"http://h:1/x\" must not contain a path, query, \
+                 fragment or credentials",
             ),
             (
                 |c| c.heartbeat_interval = Duration::from_millis(201),
@@ -555,7 +561,7 @@ mod tests {
             ),
             (
                 |c| c.election_timeout = Duration::from_secs(51),
-                "--election-timeout: 51000 ms is more than 50000 ms",
+                "--election-timeout: 51000 ms exceeds the maximum of 50000 ms",
             ),
         ];
         assert_refused(cases);
@@ -571,7 +577,7 @@ mod tests {
             ),
             (
                 |c| c.log_keep_bytes = c.log_bytes_max + 1,
-                "--log-keep-bytes: must not be more than --log-bytes-max (1073741824)",
+                "--log-keep-bytes: must not exceed --log-bytes-max (1073741824)",
             ),
             (
                 |c| c.lease_reads_drift_ppm = 500_001,

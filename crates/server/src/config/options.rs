@@ -6,110 +6,117 @@ use kontiki_tls::TlsOptions;
 
 use crate::Faults;
 
-/// More settings of a server. Start from the default and change what you must.
+/// Optional server settings. Start from the default and override fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerOptions {
-    /// `--feature-level-max`: the cluster rises to no higher feature level while this server is a
-    /// member. Until then each server can go back to a version that knows this one.
+    /// `--feature-level-max`: caps the cluster's feature level while this server is a member. This
+    /// allows a rollback to any release that supports that level.
     pub feature_level_max: Option<u64>,
-    /// `--listen-metrics-urls`: where else `/metrics`, `/health`, `/livez`, `/readyz` and `/version`
-    /// are answered, and nothing else.
+    /// `--listen-metrics-urls`: additional URLs that serve only `/metrics`, `/health`, `/livez`,
+    /// `/readyz` and `/version`.
     pub listen_metrics_urls: Vec<String>,
-    /// `--auto-compaction-mode` and `--auto-compaction-retention`: how much history is kept. `None`:
-    /// all.
+    /// `--auto-compaction-mode` and `--auto-compaction-retention`: the history retention policy.
+    /// `None` disables auto-compaction.
     pub auto_compaction: Option<AutoCompaction>,
-    /// `--watch-progress-notify-interval`: watchers that want to are told so often that there is
-    /// nothing new. `None`: every ten minutes.
+    /// `--watch-progress-notify-interval`: the interval between progress notifications for idle
+    /// watchers that request them. Defaults to ten minutes.
     pub watch_progress_notify_interval: Option<Duration>,
-    /// `--warning-unary-request-duration`: a call that takes longer is told of in the log. `None`: 300 ms.
+    /// `--warning-unary-request-duration`: requests that take longer are logged. Defaults to 300
+    /// ms.
     pub warning_unary_request_duration: Option<Duration>,
-    /// `--warning-apply-duration`: so is one for which the state machine takes longer. `None`: 100 ms.
+    /// `--warning-apply-duration`: requests that spend longer in the state machine are logged.
+    /// Defaults to 100 ms.
     pub warning_apply_duration: Option<Duration>,
-    /// `--wal-dir`: where the log is. `None`: in the data directory. One that exists stays where it is.
+    /// `--wal-dir`: the directory of the Raft log. Defaults to a subdirectory of the data
+    /// directory. An existing log is never moved.
     pub wal_dir: Option<PathBuf>,
-    /// `--listen-client-http-urls`: where clients come that speak HTTP and no gRPC. If there are any, only
-    /// gRPC is answered at `--listen-client-urls`.
+    /// `--listen-client-http-urls`: the URLs for HTTP requests other than gRPC. If set,
+    /// `--listen-client-urls` serves only gRPC.
     pub listen_client_http_urls: Vec<String>,
-    /// `--grpc-keepalive-interval`: a client that is silent for so long is asked whether it is still there.
-    /// `None`: two hours; zero: it is never asked.
+    /// `--grpc-keepalive-interval`: the idle time after which the server pings a client. Defaults
+    /// to two hours. Zero disables pings.
     pub grpc_keepalive_interval: Option<Duration>,
-    /// `--grpc-keepalive-timeout`: it has this long to answer. `None`: 20 s.
+    /// `--grpc-keepalive-timeout`: how long to wait for the response to a ping. Defaults to 20 s.
     pub grpc_keepalive_timeout: Option<Duration>,
-    /// `--enable-grpc-gateway=false`: JSON is not answered.
+    /// `--enable-grpc-gateway=false`: disables the JSON gateway.
     pub has_no_gateway: bool,
-    /// `--cors`: web pages of these origins may use the JSON API; `*` stands for all. Others cannot,
-    /// unlike in etcd: whoever reads one would lend it his way to this server.
+    /// `--cors`: the origins that may use the JSON gateway; `*` allows all. Unlike etcd, Kontiki
+    /// rejects other origins, so that a website cannot reach the server through a visitor's
+    /// browser.
     pub cors: Vec<String>,
-    /// `--host-whitelist`: requests that are not gRPC are answered if they ask for one of these hosts.
-    /// Empty or with `*`: for any.
+    /// `--host-whitelist`: the allowed hosts for HTTP requests other than gRPC. An empty list or
+    /// `*` allows all hosts.
     pub host_whitelist: Vec<String>,
-    /// `--disk-reserve-bytes`: so much of the disk under the store is left to deletions and
-    /// compaction. `None`: 256 MiB, or an eighth of a small disk.
+    /// `--disk-reserve-bytes`: the disk space reserved for deletes and compaction. Defaults to 256
+    /// MiB, or an eighth of a small disk.
     pub disk_reserve_bytes: Option<u64>,
-    /// `--quota-backend-bytes`: at most so many bytes of keys, values and history are kept; then only
-    /// deletions and compaction are taken. `None`: as much as the disk has room for.
+    /// `--quota-backend-bytes`: the size limit for keys, values and history. Above it, only deletes
+    /// and compactions are accepted. By default, only disk space limits the size.
     pub quota_bytes: Option<u64>,
-    /// `--auth-token jwt,…`: tokens of users are JWT. `None`: the cluster signs them with a secret of
-    /// its own.
+    /// `--auth-token jwt,…`: enables JWT tokens. By default, tokens are signed with a secret that
+    /// the cluster generates.
     pub jwt: Option<JwtOptions>,
-    /// `--auth-token-ttl`: the token of a user lives so long after it was used last. `None`: 300 s.
+    /// `--auth-token-ttl`: how long a token stays valid after its last use. Defaults to 300 s.
     pub auth_token_ttl: Option<Duration>,
-    /// `--bcrypt-cost`: how much work the hash of a password is. `None`: 10, about 50 ms.
+    /// `--bcrypt-cost`: the cost factor for password hashes. Defaults to 10, which takes about 50
+    /// ms.
     pub bcrypt_cost: Option<u32>,
-    /// `--cert-file` and its like, for the URLs of clients that begin with `https://`.
+    /// `--cert-file` and related flags: the TLS configuration for `https://` client URLs.
     pub client_tls: TlsOptions,
     /// `--client-cert-auth=false`: the common name of a client certificate does not identify a user.
     /// Certificates are still required and verified if a CA is configured.
     pub ignores_client_common_name: bool,
-    /// `--auto-tls`: without a certificate the server makes one for clients, and its own authority,
-    /// in `tls/client` of the data directory.
+    /// `--auto-tls`: if no client certificate is configured, generates a CA and a certificate in
+    /// `tls/client` under the data directory.
     pub client_auto_tls: bool,
-    /// `--peer-cert-file` and its like, if the URL for the other servers begins with `https://`.
+    /// `--peer-cert-file` and related flags: the TLS configuration for an `https://` peer URL.
     pub peer_tls: TlsOptions,
-    /// `--peer-auto-tls`: without a certificate the server makes one for the others. Connections are
-    /// encrypted then, and anybody may be at the other end.
+    /// `--peer-auto-tls`: generates a peer certificate if none is configured. Peer connections are
+    /// then encrypted but not authenticated.
     pub peer_auto_tls: bool,
-    /// `--web-page`: whether there is a live page at `/` of the clients' port.
+    /// `--web-page`: the mode of the web UI, which is served at `/` on the client port.
     pub web_page: WebPage,
-    /// Switches for troubles on purpose, for demonstrations and tests.
+    /// Fault injection controls, for demos and tests.
     pub faults: Option<Faults>,
 }
 
-/// How much history is kept.
+/// The history retention policy for auto-compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "etcd's flag fixes the list")]
 pub enum AutoCompaction {
-    /// What has happened for so long. Of more than an hour it is forgotten every hour.
+    /// Retains this much time. If the retention exceeds an hour, compaction runs hourly.
     Periodic(Duration),
-    /// So many revisions. They are counted every five minutes.
+    /// Retains this many revisions. Checked every five minutes.
     Revision(NonZeroU64),
 }
 
-/// `--web-page`: what the live page at `/` offers.
+/// `--web-page`: the mode of the web UI.
+#[doc(alias("WebUi", "dashboard"))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WebPage {
-    /// All of it.
+    /// All features are enabled.
     #[default]
     On,
-    /// No buttons that write. This takes no right from anybody: for that there are users and roles.
+    /// Editing controls are hidden. This is not access control; use users and roles for that.
     Read,
-    /// There is none.
+    /// The web UI is disabled.
     Off,
 }
 
-/// `--auth-token jwt,…`: how tokens are signed and checked.
+/// `--auth-token jwt,…`: the settings for signing and verifying tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JwtOptions {
     /// `sign-method`: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384 or
     /// HS512.
     pub sign_method: String,
-    /// `pub-key`: the public key, a PEM file. Not for HS…, which have one shared secret.
+    /// `pub-key`: the public key in PEM format. Not used by the HS methods, which use a shared
+    /// secret.
     pub public_key_file: Option<PathBuf>,
-    /// `priv-key`: the private key, a PEM file in PKCS#8 form, or the shared secret of HS…. Without
-    /// it this server checks tokens and issues none.
+    /// `priv-key`: the private key in PKCS#8 PEM format, or the shared secret for the HS methods.
+    /// Without it, the server verifies tokens but cannot issue them.
     pub private_key_file: Option<PathBuf>,
     /// `ttl`: how long a token is valid.
     pub ttl: Duration,

@@ -42,7 +42,7 @@ pub(crate) fn raise_file_limit() {
         let raised = Rlimit { current: limit.maximum, ..limit };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
             let files_max = limit.current;
-            tracing::info!(files_max, %error, "cannot raise the limit on open files");
+            tracing::info!(files_max, %error, "cannot raise the open file limit");
         }
     }
 }
@@ -96,7 +96,7 @@ impl Connections {
         if let Some(files_max) = files_max.filter(|&files_max| files_max < FILES_MIN) {
             tracing::warn!(
                 files_max,
-                "this process may open very few files; raise the limit (LimitNOFILE, ulimit -n)",
+                "the open file limit is very low; raise it (LimitNOFILE, ulimit -n)",
             );
         }
         Self::with_files(files_max)
@@ -151,9 +151,9 @@ impl Connections {
             tracing::warn!(
                 clients,
                 all_are_busy,
-                "too many clients for the limit on open files: idle ones are disconnected, or new \
-                 ones refused; raise the limit (LimitNOFILE, ulimit -n), or look for clients that \
-                 never close their connections",
+                "too many client connections for the open file limit; closing idle connections or \
+                 rejecting new ones. Raise the limit (LimitNOFILE, ulimit -n), or check for \
+                 clients that leak connections",
             );
         }
         let Some(client) = longest.and_then(|id| table.clients.remove(&id)) else { return false };

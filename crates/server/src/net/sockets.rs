@@ -89,7 +89,7 @@ fn bind_each(found: &[SocketAddr]) -> io::Result<Vec<TcpListener>> {
                     && !listeners.is_empty()
                     && error.kind() != io::ErrorKind::AddrInUse =>
             {
-                tracing::info!(address = %at, %error, "this address is left out");
+                tracing::info!(address = %at, %error, "skipping unavailable IPv6 address");
             }
             Err(error) => return Err(error),
         }
@@ -119,7 +119,7 @@ pub(crate) fn prepare(stream: &TcpStream) {
     let prepared =
         stream.set_nodelay(true).and_then(|()| SockRef::from(stream).set_tcp_keepalive(&keepalive));
     if let Err(error) = prepared {
-        tracing::debug!(%error, "cannot set up a client's connection");
+        tracing::debug!(%error, "cannot configure client socket");
     }
 }
 

@@ -58,8 +58,8 @@ impl Protection {
             tls.skips_verification |= peers.generates_certificate();
             if tls.trusted_ca_file.is_none() {
                 tracing::warn!(
-                    "without --peer-trusted-ca-file whoever reaches the port for the other servers may \
-                     speak as one of them"
+                    "peer connections are not authenticated, so anyone who can reach the peer \
+                     port can impersonate a member; set --peer-trusted-ca-file"
                 );
             }
         }
@@ -95,14 +95,14 @@ impl Side<'_> {
         let has_certificate = self.options.cert_file.is_some() || self.auto_tls;
         let Some(url) = self.https_url else {
             if has_certificate {
-                tracing::warn!("no URL in --{listen} begins with https://: --{cert} is not used");
+                tracing::warn!("ignoring --{cert} because --{listen} has no https:// URL");
             }
             return Ok(None);
         };
         let auto = cert.replace("cert-file", "auto-tls");
         if !has_certificate {
             let key = cert.replace("cert", "key");
-            let why = format!("{url} asks for TLS, which needs --{cert} and --{key}, or --{auto}");
+            let why = format!("{url} requires TLS; set --{cert} and --{key}, or --{auto}");
             return Err(ConfigError::new(self.listen, why).into());
         }
         let mut options = self.options.clone();
@@ -124,8 +124,8 @@ impl Side<'_> {
             let Some(host) = host(url).filter(|host| !tls.names(host)) else { continue };
             tracing::warn!(
                 url,
-                "the certificate of --{} is not for {host}, so whoever connects there will refuse it: it \
-                 needs {host} as subjectAltName",
+                "the certificate in --{} is not valid for {host}, so connections to that host \
+                 will fail verification; add {host} to its subjectAltName",
                 self.cert
             );
         }

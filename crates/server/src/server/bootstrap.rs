@@ -34,10 +34,7 @@ pub(crate) fn return_as(
     check_owner(config, card.as_ref(), found)?;
     registry.recall(found.node, &found.genesis);
     if let Some(urls) = moved_to(config, card.as_ref(), found) {
-        tracing::info!(
-            ?urls,
-            "this server has another peer URL than before, and tells the cluster"
-        );
+        tracing::info!(?urls, "peer URL changed; announcing it to the cluster");
         registry.move_to(&urls);
     }
     Ok(())
@@ -132,16 +129,19 @@ pub(crate) async fn arrive(
             if let Some(why) = why {
                 tracing::warn!(
                     why = with_causes(&why),
-                    "the others have a cluster already, and this server has no data of it; it waits \
-                     to be added or to replace a member. If the cluster is new, give all its servers \
-                     the same --initial-cluster",
+                    "the peers already belong to a cluster and this server has no data; waiting \
+                     to be added or to replace a member. To bootstrap a new cluster, use the same \
+                     --initial-cluster on all members",
                 );
             }
             join(&others, &own, ("", PATIENCE), tls).await
         }
         Birth::Joiner { others } => {
             if let Err(why) = discover(others, &own, Duration::ZERO, tls).await {
-                tracing::warn!(why = with_causes(&why), "this server waits to join{NEW_WANTS_NEW}");
+                tracing::warn!(
+                    why = with_causes(&why),
+                    "waiting to join the cluster{NEW_WANTS_NEW}"
+                );
             }
             join(others, &own, (NEW_WANTS_NEW, PATIENCE), tls).await
         }
@@ -149,8 +149,8 @@ pub(crate) async fn arrive(
     }
 }
 
-const NEW_WANTS_NEW: &str = "; a cluster that is to be made now wants \
-                             --initial-cluster-state new on all its servers";
+const NEW_WANTS_NEW: &str =
+    "; to bootstrap a new cluster, set --initial-cluster-state new on all members";
 
 /// Asks the others who this server is.
 async fn discover(
@@ -257,7 +257,7 @@ mod tests {
         assert!(!is_refused(config("b", "http://h9:2380", "")));
         let error = check_owner(&config("n1", "http://h1:2380", BOTH), None, &of_n2());
         let told = error.unwrap_err().to_string();
-        assert!(told.contains("directory of \"n2\", and --name is \"n1\""), "{told}");
+        assert!(told.contains("member \"n2\", but --name is \"n1\""), "{told}");
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let error = Server::start(fresh(dir.path())).await.unwrap_err().to_string();
-        assert!(error.contains("is of an etcd"), "{error}");
+        assert!(error.contains("is an etcd data directory"), "{error}");
         assert_eq!(fs::read_dir(dir.path().join("member")).unwrap().count(), 1, "as it was");
     }
 
@@ -306,7 +306,7 @@ mod tests {
         assert!(server.ready().await);
         server.shutdown().await.unwrap();
         assert!(data_dir::identity(dir.path()).unwrap().is_some());
-        for (inside, told) in [("member", "name the directory above"), ("member/raft", "library")] {
+        for (inside, told) in [("member", "its parent directory"), ("member/raft", "library")] {
             let error = Server::start(fresh(&dir.path().join(inside))).await.unwrap_err();
             assert!(error.to_string().contains(told), "{error}");
         }
@@ -318,9 +318,7 @@ mod tests {
         let others = ["127.0.0.1:1".to_owned()];
         let own = ["127.0.0.1:2".to_owned()];
         let error = join(&others, &own, (NEW_WANTS_NEW, Duration::ZERO), None).await.unwrap_err();
-        assert!(
-            error.to_string().ends_with("wants --initial-cluster-state new on all its servers")
-        );
+        assert!(error.to_string().ends_with("set --initial-cluster-state new on all members"));
     }
 
     /// A name in one flag and its address in the other are the same; two hosts are not.
@@ -333,6 +331,6 @@ mod tests {
         let own_2 = own("http://localhost:7", "http://127.0.0.1:7").await.unwrap();
         assert!(own_2.starts_with(&["localhost:7".to_owned(), "127.0.0.1:7".to_owned()]));
         let error = own("http://127.0.0.1:7", "http://127.0.0.2:7").await.unwrap_err();
-        assert!(error.to_string().starts_with("--initial-cluster: has http://127.0.0.2:7"));
+        assert!(error.to_string().starts_with("--initial-cluster: lists http://127.0.0.2:7"));
     }
 }

@@ -113,8 +113,7 @@ impl Protocols {
         match (self, routes::is_grpc(call)) {
             (Self::Grpc, false) => Some(http::elsewhere()),
             (Self::Http, true) => {
-                let why =
-                    "this address is for HTTP alone; gRPC is answered at --listen-client-urls";
+                let why = "this port serves only HTTP; send gRPC requests to --listen-client-urls";
                 Some(grpc::refuse(&Status::unimplemented(why)))
             }
             _ => None,
@@ -184,7 +183,7 @@ pub(crate) async fn serve(
                 Err(error) => {
                     // The usual cause is a lack of file descriptors.
                     if !clients.make_room().await {
-                        tracing::warn!(%error, "cannot accept a client");
+                        tracing::warn!(%error, "cannot accept a client connection");
                     }
                     time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -198,7 +197,10 @@ pub(crate) async fn serve(
         while connections.join_next().await.is_some() {}
     });
     if drained.await.is_err() {
-        tracing::info!(connections = connections.len(), "closing connections with open calls");
+        tracing::info!(
+            connections = connections.len(),
+            "closing connections with in-flight requests"
+        );
     }
 }
 
@@ -276,7 +278,7 @@ async fn serve_connection(
     };
     if let Err(error) = ended {
         // A disconnect or protocol error needs no operator action.
-        tracing::debug!(%error, "a connection ended");
+        tracing::debug!(%error, "client connection closed with an error");
     }
 }
 

@@ -60,7 +60,7 @@ async fn serve(
                     connections.spawn(serve_connection((stream, tls.clone()), Arc::clone(&service)));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection for metrics");
+                    tracing::warn!(%error, "cannot accept a metrics connection");
                     time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
@@ -89,6 +89,6 @@ async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), answer).await {
-        tracing::debug!(%error, "a connection for metrics ended");
+        tracing::debug!(%error, "metrics connection closed with an error");
     }
 }

@@ -46,7 +46,7 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[non_exhaustive]
 pub struct Server;
 
-/// A server that runs until [`shutdown`](Self::shutdown).
+/// A handle to a running server. Call [`shutdown`](Self::shutdown) to stop it.
 #[derive(Debug)]
 pub struct RunningServer {
     pub(crate) service: Arc<Service>,
@@ -60,23 +60,25 @@ pub struct RunningServer {
 }
 
 impl Server {
-    /// Starts a server on the current tokio runtime; one with a single thread serves best.
+    /// Starts a server on the current tokio runtime. A single-threaded runtime performs best.
     ///
-    /// When this returns, the server listens; it can serve once it has found or become a leader,
-    /// for which [`RunningServer::ready`] waits.
+    /// The listeners are bound when this returns. Use [`RunningServer::ready`] to wait until the
+    /// server can serve requests.
     ///
     /// # Errors
     ///
-    /// When a setting is wrong, or something that the server needs is not to be had.
+    /// Fails if the configuration is invalid, or if a port, the data directory or the cluster is
+    /// unavailable.
     pub async fn start(config: ServerConfig) -> Result<RunningServer, StartError> {
         Self::start_with(config, ServerOptions::default()).await
     }
 
-    /// As [`start`](Self::start), with more settings.
+    /// Like [`start`](Self::start), with additional options.
     ///
     /// # Errors
     ///
-    /// As [`start`](Self::start), and when the cluster has a higher feature level already.
+    /// Fails like [`start`](Self::start), or if the cluster's feature level exceeds
+    /// [`ServerOptions::feature_level_max`].
     pub async fn start_with(
         config: ServerConfig,
         options: ServerOptions,
@@ -219,8 +221,8 @@ async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartEr
                     file = %path.display(),
                     offset,
                     bytes,
-                    "a crash has torn the end of the store; it was cut, and what it held comes \
-                     from the log",
+                    "truncated a torn write at the end of the store; the data will be replayed \
+                     from the Raft log",
                 );
             }
             Ok((Arc::new(store), false))
@@ -251,12 +253,11 @@ async fn open_readiness(
 
 /// Quarantines a corrupt store and logs its new location.
 fn move_aside(data_dir: &Path, damage: &str) -> Result<(), RepairError> {
-    tracing::error!(damage, "the store is damaged");
+    tracing::error!(damage, "store corruption detected");
     let moved_to = repair::move_aside(data_dir)?;
     tracing::error!(
         moved_to = %moved_to.display(),
-        "the damaged store was moved aside; its data is fetched anew from the log or from the \
-         other servers",
+        "quarantined the corrupt store; resynchronizing from the Raft log or from peers",
     );
     Ok(())
 }
@@ -312,8 +313,8 @@ impl RunningServer {
         Self { raft, service, client_addresses, stop, listeners, companions, config, options }
     }
 
-    /// Waits until this server can serve: it knows a leader, and has applied what was committed
-    /// when it asked. `false` when it has stopped instead.
+    /// Waits until the server has a leader and has applied all entries that were committed when it
+    /// checked. Returns `false` if the server stops first.
     pub async fn ready(&self) -> bool {
         tokio::select! {
             biased;
@@ -322,9 +323,11 @@ impl RunningServer {
         }
     }
 
-    /// Waits until the replication has stopped by itself, because its disk failed for example,
-    /// or the store has failed, and says why. A server that has failed has to be stopped: it
-    /// answers no one any more, and only a new start finds out what is on the disk.
+    /// Waits until the Raft node or the store fails, or the member is removed, and returns the
+    /// cause.
+    ///
+    /// A failed server no longer serves requests. Call [`recover`](Self::recover) or
+    /// [`shutdown`](Self::shutdown). Only a restart can determine what reached the disk.
     pub async fn failed(&self) -> ServerFault {
         tokio::select! {
             fault = self.raft.stopped() => ServerFault::Raft(fault),
@@ -334,16 +337,17 @@ impl RunningServer {
         }
     }
 
-    /// Starts this server anew after a fault, if that was a damaged store: the store is moved
-    /// aside, and its data is fetched from the log or from the other servers.
+    /// Restarts the server after store corruption or divergence. The store is quarantined and
+    /// resynchronized from the Raft log or from peers.
     ///
     /// # Errors
     ///
-    /// The fault, if it was another one; or why the server does not come up again.
+    /// Returns the original fault if it is not repairable, or the error that prevented the restart.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the server stops, or is stopped already.
+    /// Dropping the future leaves the server stopped.
+    #[doc(alias = "repair")]
     pub async fn recover(self, fault: ServerFault) -> Result<Self, RecoverError> {
         let Some(damage) = repair::damage_of(&fault) else {
             if matches!(fault, ServerFault::Removed) {
@@ -355,7 +359,7 @@ impl RunningServer {
         self.raise_corrupt().await;
         let (config, options) = (self.config.clone(), self.options.clone());
         if let Err(error) = self.shutdown().await {
-            tracing::debug!(error = with_causes(&error), "what is to be fetched anew has failed");
+            tracing::debug!(error = with_causes(&error), "shutdown before store repair failed");
         }
         let data_dir = config.data_dir.clone();
         let moved = run_blocking(move || {
@@ -376,32 +380,31 @@ impl RunningServer {
         let proposed = self.raft.propose(announcement(&service.registry, false));
         let timeout = service.settings.timing.election_timeout;
         if !matches!(time::timeout(timeout, proposed).await, Ok(Ok(_))) {
-            tracing::warn!("the others are told of the damage later");
+            tracing::warn!("cannot announce the CORRUPT alarm; retrying after the restart");
         }
     }
 
-    /// Where clients are listened for, with the ports that the system chose.
+    /// Returns the bound client addresses, including ports assigned by the operating system.
     #[must_use]
     pub fn client_addresses(&self) -> &[std::net::SocketAddr] {
         &self.client_addresses
     }
 
-    /// Whether this server leads the cluster.
+    /// Returns whether this member is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.service.soft_state().role == kontiki::Role::Leader
     }
 
-    /// Ends the calls in flight, hands the leadership over if it can, and makes everything
-    /// durable.
+    /// Drains in-flight requests, transfers leadership if possible, and flushes all data to disk.
     ///
     /// # Errors
     ///
-    /// When the replication or the store had failed before.
+    /// Fails if the Raft node or the store has failed.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the server stops, less gracefully.
+    /// Dropping the future stops the server without completing the graceful shutdown.
     pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.stop.send_replace(true);
         while self.listeners.join_next().await.is_some() {}

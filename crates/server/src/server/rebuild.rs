@@ -24,51 +24,56 @@ use crate::{
     storage::data_dir::{log_dir, store_dir},
 };
 
-/// What is to be done.
+/// Forces a new single-member cluster from one member's data after permanent quorum loss.
+///
+/// This is an offline operation and a last resort. The member keeps its ID, name and data. All
+/// other members are removed, and must rejoin with empty data directories.
+#[doc(alias("force_new_cluster", "disaster_recovery"))]
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Rebuild {
     /// The server's `--data-dir`.
     pub data_dir: PathBuf,
-    /// Where servers that join will find it; as before if there is none.
+    /// The new peer URL. `None` keeps the current one.
     pub peer_url: Option<String>,
-    /// Go on though entries of the log are damaged and lost.
+    /// Whether to continue if log entries were lost to corruption.
     pub accept_damage: bool,
 }
 
-/// Why a cluster was not rebuilt. Nothing was changed, unless the log says otherwise.
+/// The reason that a rebuild failed. The data is unchanged unless the log error states otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebuildError {
-    /// There is no server in the directory.
-    #[error("{dir} is not the data directory of a server", dir = dir.display())]
+    /// The directory is not a Kontiki data directory.
+    #[error("{dir} is not a Kontiki data directory", dir = dir.display())]
     NoServer {
         /// The directory.
         dir: PathBuf,
     },
-    /// The URL cannot be one.
+    /// The peer URL is invalid.
     #[error("{url:?} {why}")]
     Url {
         /// The URL.
         url: String,
-        /// What is wrong with it.
+        /// The reason that it is invalid.
         why: &'static str,
     },
-    /// Its log is damaged, and that was not accepted.
+    /// The log is corrupt, and [`Rebuild::accept_damage`] is not set.
+    #[doc(alias = "corrupt")]
     #[error(
-        "its log is damaged; if no other server has what is missing, --accept-damaged-log goes on \
-         without it, and keeps what the store has of it"
+        "the Raft log is corrupt; if no other member has the missing entries, pass \
+         --accept-damaged-log to discard them and keep the store's data"
     )]
     Damaged(#[source] LogError),
-    /// Its store cannot be opened, most often because the server runs.
+    /// The store cannot be opened, usually because the server is still running.
     #[error("cannot open the store")]
     Store(#[source] OpenError),
-    /// The log refused, most often because the server runs.
+    /// The log cannot be rewritten, usually because the server is still running.
     #[error("cannot rebuild the log")]
     Log(#[source] LogError),
 }
 
-/// Whom a data directory belongs to.
+/// The identity of the member that owns a data directory.
 #[derive(Clone, Debug)]
 pub struct Survivor(Identity);
 
@@ -76,11 +81,11 @@ impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Identity { node, cluster, genesis, .. } = &self.0;
         let members = genesis.members.len();
-        write!(f, "server {node} of cluster {cluster:016x}, which began with {members} members")
+        write!(f, "node {node} of cluster {cluster:016x} (initial size: {members} members)")
     }
 }
 
-/// What was done, to be shown to the person who asked for it.
+/// A human-readable report of a completed rebuild.
 #[derive(Clone, Debug)]
 pub struct Rebuilt(ForceReport);
 
@@ -91,29 +96,29 @@ impl fmt::Display for Rebuilt {
 }
 
 impl Rebuild {
-    /// The rebuilding of the cluster from what is in `data_dir`.
+    /// Creates a rebuild request for `data_dir`.
     #[must_use]
     pub fn new(data_dir: PathBuf) -> Self {
         Self { data_dir, ..Self::default() }
     }
 
-    /// Whom the directory belongs to. Changes nothing.
+    /// Reads the identity of the member without modifying the directory.
     ///
     /// # Errors
     ///
-    /// When it belongs to nobody.
+    /// Fails if the directory contains no readable identity.
     pub fn survivor(&self) -> Result<Survivor, RebuildError> {
         let dir = self.log_dir();
         let found = Identity::of_dir(&RealDisk, &dir).map_err(RebuildError::Log)?;
         found.map(Survivor).ok_or_else(|| RebuildError::NoServer { dir: self.data_dir.clone() })
     }
 
-    /// Makes the server the only member of a new cluster. Blocks.
+    /// Makes this member the only member of a new cluster. Performs blocking I/O.
     ///
     /// # Errors
     ///
-    /// When there is no server, when it runs, or when its log is damaged and that was not
-    /// accepted.
+    /// Fails if the directory is not a data directory, the server is running, or the log is corrupt
+    /// and [`accept_damage`](Self::accept_damage) is not set.
     pub fn run(&self) -> Result<Rebuilt, RebuildError> {
         self.survivor()?;
         let address = match &self.peer_url {
@@ -178,6 +183,6 @@ mod tests {
     fn a_directory_of_nobody_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let refused = Rebuild::new(dir.path().to_owned()).run().unwrap_err();
-        assert!(refused.to_string().ends_with("is not the data directory of a server"));
+        assert!(refused.to_string().ends_with("is not a Kontiki data directory"));
     }
 }

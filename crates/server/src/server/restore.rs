@@ -31,85 +31,88 @@ use crate::{
     },
 };
 
-/// Why a backup cannot be read or restored. No server starts in a directory that is half filled; the
-/// next restore fills it anew.
+/// An error from reading or restoring a backup.
+///
+/// A server does not start from a partially restored directory. Rerun the restore to complete it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The file cannot be read, or is none.
+    /// The file cannot be read, or is not a backup.
     #[error("{}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is not what was saved.
-    #[error("{} is damaged or cut short: its checksum is wrong", path.display())]
+    /// The file is corrupt or truncated.
+    #[doc(alias = "checksum")]
+    #[error("{} is corrupt or truncated: checksum mismatch", path.display())]
     Sum {
         /// The file.
         path: PathBuf,
     },
-    /// The file ends without a checksum.
+    /// The file has no trailing checksum.
     #[error(
-        "{} has no checksum: it was copied from a data directory, not saved; --skip-hash-check takes \
-         it all the same", path.display()
+        "{} has no checksum; if it was copied from an etcd data directory, pass --skip-hash-check",
+        path.display()
     )]
     NoSum {
         /// The file.
         path: PathBuf,
     },
-    /// The data directory is in use.
-    #[error("{} has data already: give the server a new directory", dir.display())]
+    /// The data directory already contains data.
+    #[error("{} already contains data; restore into a new directory", dir.display())]
     Occupied {
         /// The directory.
         dir: PathBuf,
     },
-    /// The data directory is being filled at this moment.
-    #[error("another restore is at work in {}", dir.display())]
+    /// Another restore is writing to the data directory.
+    #[error("another restore is in progress in {}", dir.display())]
     Busy {
         /// The directory.
         dir: PathBuf,
     },
-    /// A setting is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     DataDir(#[from] StartError),
-    /// The store cannot be made.
-    #[error("cannot make the store")]
+    /// The store cannot be created.
+    #[error("cannot create the store")]
     Open(#[source] OpenError),
-    /// The store does not take what is in the backup.
-    #[error("cannot fill the store")]
+    /// The backup cannot be loaded into the store.
+    #[error("cannot load the backup into the store")]
     Store(#[source] RestoreError),
-    /// The log cannot be made.
-    #[error("cannot make the log")]
+    /// The Raft log cannot be created.
+    #[error("cannot create the Raft log")]
     Log(#[source] LogError),
 }
 
-/// What is in a backup.
+/// A summary of a backup file.
+#[doc(alias = "snapshot_status")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// Of all that is in it, as etcdutl computes it.
+    /// The hash of the contents, computed as in `etcdutl`.
     pub hash: u32,
-    /// The revision of the newest change.
+    /// The latest revision.
     pub revision: i64,
-    /// Keys that are there.
+    /// The number of live keys.
     pub total_keys: u64,
-    /// Bytes, without the checksum.
+    /// The size in bytes, excluding the checksum.
     pub total_size: u64,
-    /// What wrote it, if it says so.
+    /// The storage version, or an empty string if the backup records none.
     pub version: String,
 }
 
 impl BackupSummary {
-    /// Reads a backup from front to back.
+    /// Reads the entire backup at `path` and summarizes it.
     ///
     /// # Errors
     ///
-    /// When it cannot be read, or its checksum is wrong.
+    /// Fails if the file cannot be read, or its checksum is missing or wrong.
     pub fn of(path: &Path) -> Result<Self, BackupError> {
         let (reader, total_size) = open(path, true)?;
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
@@ -179,7 +182,7 @@ fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> 
 
 /// Revision and place of a key, and whether it was deleted there.
 fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
-    let wrong = || io::Error::new(io::ErrorKind::InvalidData, "a revision makes no sense");
+    let wrong = || io::Error::new(io::ErrorKind::InvalidData, "invalid revision in backup");
     let (main, rest) = key.split_first_chunk().ok_or_else(wrong)?;
     let (place, rest) = rest.get(1..).and_then(<[u8]>::split_first_chunk).ok_or_else(wrong)?;
     let main = i64::from_be_bytes(*main);
@@ -188,27 +191,28 @@ fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
     if is_sound { Ok((main, place, !rest.is_empty())) } else { Err(wrong()) }
 }
 
-/// Makes the data directory of one of the first servers of a new cluster.
+/// Restores a backup into the data directory of an initial member of a new cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Restore {
     /// The backup.
     pub path: PathBuf,
-    /// The settings that the server will be started with.
+    /// The configuration that the server will be started with.
     pub config: ServerConfig,
-    /// The new cluster goes on so many revisions later: clients may have seen some that are lost.
+    /// The amount to add to the backup's revision. This prevents the reuse of revisions that
+    /// clients observed after the backup was taken.
     pub bump_revision: i64,
-    /// Takes a file that was copied from the data directory of an etcd.
+    /// Whether to accept a file without a checksum, such as one copied from an etcd data directory.
     pub skip_hash_check: bool,
 }
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The revision that the cluster begins with.
+    /// The initial revision of the new cluster.
     pub revision: i64,
-    /// How many keys there are.
+    /// The number of restored keys.
     pub keys: u64,
 }
 
@@ -222,28 +226,29 @@ struct Found {
 }
 
 impl Restore {
-    /// The restoration of a backup for a server with these settings.
+    /// Creates a request to restore the backup at `path` for a server with `config`.
     #[must_use]
     pub fn new(path: PathBuf, config: ServerConfig) -> Self {
         Self { path, config, bump_revision: 1_000_000_000, skip_hash_check: false }
     }
 
-    /// Reads all of the backup, then makes the directory. Blocks.
+    /// Verifies the backup, then creates the data directory. Performs blocking I/O.
     ///
     /// # Errors
     ///
-    /// [`BackupError`].
+    /// See [`BackupError`].
     pub fn run(&self) -> Result<Restored, BackupError> {
         self.run_for(std::slice::from_ref(&self.config), &mut |_, _| {})
     }
 
-    /// The same for several servers of the cluster, with these settings instead of
-    /// [`config`](Self::config). None of them starts before all directories are there. `tell` hears how much
-    /// of all the work is done.
+    /// Like [`run`](Self::run), but restores one directory for each of `servers` and ignores
+    /// [`config`](Self::config). No directory is marked complete until all have been written.
+    ///
+    /// `tell` is a progress callback that receives the completed and the total amount of work.
     ///
     /// # Errors
     ///
-    /// [`BackupError`].
+    /// See [`BackupError`].
     pub fn run_for(
         &self,
         servers: &[ServerConfig],
@@ -252,7 +257,7 @@ impl Restore {
         let mut founders = Vec::new();
         for config in servers {
             let Birth::Founder { me, voters } = config.check(false)?.birth else {
-                let why = "must be new: only the first servers of a cluster begin with a backup";
+                let why = "must be new, because a restore bootstraps a new cluster";
                 return Err(ConfigError::new("initial-cluster-state", why).into());
             };
             founders.push((Self { config: config.clone(), ..self.clone() }, me, voters));

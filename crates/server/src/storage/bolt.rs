@@ -222,12 +222,12 @@ pub(crate) struct BoltReader {
 type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
 fn invalid_data(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("it is no backup of an etcd: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("not a valid etcd snapshot: {what}"))
 }
 
 fn number<const N: usize>(bytes: &[u8], at: usize) -> io::Result<[u8; N]> {
     let found = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
-    found.copied().ok_or_else(|| invalid_data("a page ends in the middle of a number"))
+    found.copied().ok_or_else(|| invalid_data("truncated page"))
 }
 
 fn size(bytes: &[u8], at: usize) -> io::Result<usize> {
@@ -253,10 +253,9 @@ impl BoltReader {
                 newest = Some((txid, size(meta, 8)?, u64::from_le_bytes(number(meta, 16)?)));
             }
         }
-        let (_, page_bytes, root) =
-            newest.ok_or_else(|| invalid_data("it does not begin as one"))?;
+        let (_, page_bytes, root) = newest.ok_or_else(|| invalid_data("no valid meta page"))?;
         if !(512..=1 << 20).contains(&page_bytes) {
-            return Err(invalid_data("its pages have an impossible size"));
+            return Err(invalid_data("invalid page size"));
         }
         Ok(Self { file, page_bytes, pages: length / page_bytes as u64, root })
     }
@@ -288,14 +287,14 @@ impl BoltReader {
 
     fn walk(&self, id: u64, depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
         if self.pages <= id || DEPTH_MAX < depth {
-            return Err(invalid_data("it points to a page that is not there"));
+            return Err(invalid_data("reference to a missing page"));
         }
         let at = id * self.page_bytes as u64;
         let mut header = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut header, at)?;
         let overflow = u64::from(u32::from_le_bytes(number(&header, 12)?));
         if self.pages - id <= overflow {
-            return Err(invalid_data("a page is longer than the file"));
+            return Err(invalid_data("page extends past the end of the file"));
         }
         let length = usize::try_from(overflow + 1).unwrap_or(usize::MAX) * self.page_bytes;
         let mut page = vec![0; length];
@@ -309,7 +308,7 @@ impl BoltReader {
         let slice = |from: usize, length: usize| {
             let end = from.checked_add(length).filter(|&end| end <= page.len());
             end.map(|end| &page[from..end])
-                .ok_or_else(|| invalid_data("a pair ends outside of its page"))
+                .ok_or_else(|| invalid_data("key-value pair overflows its page"))
         };
         for element in (0..count).map(|number| HEADER_BYTES + number * ELEMENT_BYTES) {
             match kind {
@@ -322,7 +321,7 @@ impl BoltReader {
                     let child = u64::from_le_bytes(number(page, element + 8)?);
                     self.walk(child, depth + 1, visit)?;
                 }
-                _ => return Err(invalid_data("a page is of a kind that it cannot be")),
+                _ => return Err(invalid_data("invalid page type")),
             }
         }
         Ok(())

@@ -46,20 +46,21 @@ pub(crate) fn identity(data_dir: &Path) -> Result<Option<Identity>, StartError> 
             .map_err(|source| StartError::DataDir { path: dir.to_owned(), source: source.into() })
     };
     if restore_marker(data_dir).exists() {
-        let whose = "what a restore of a backup has not finished: say `kontiki snapshot restore` again, \
-                     with the same file and directory";
+        let whose = "an incomplete restore; rerun `kontiki snapshot restore` with the same file \
+                     and directory";
         return Err(StartError::Foreign { dir: data_dir.to_owned(), whose });
     }
     if let Some(identity) = of_dir(&log_dir(data_dir))? {
         return Ok(Some(identity));
     }
     let whose = if ["snap", "wal"].iter().any(|part| member_dir(data_dir).join(part).exists()) {
-        "of an etcd, whose files Kontiki does not read. Give this server a directory of its own, \
-         and bring the data over: see docs/migrating-from-etcd.md"
+        "an etcd data directory, which Kontiki cannot read; use a new directory and migrate the \
+         data (see docs/migrating-from-etcd.md)"
     } else if of_dir(&data_dir.join("raft"))?.is_some() {
-        "inside the data directory of a server: name the directory above it"
+        "inside a Kontiki data directory; specify its parent directory"
     } else if of_dir(data_dir)?.is_some() {
-        "of a program that was built on the library kontiki: give this server one of its own"
+        "the data directory of an application that embeds the kontiki library; use another \
+         directory"
     } else {
         return Ok(None);
     };
@@ -149,8 +150,8 @@ pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Sta
     if is_world_accessible(data_dir) && is_world_accessible(&path) {
         tracing::warn!(
             dir = %path.display(),
-            "every user of this machine can read the data: unless that is meant, chmod 700 this \
-             directory",
+            "the data directory is readable by all users; restrict it with chmod 700 unless this \
+             is intended",
         );
     }
     if let Some(wal_dir) = wal_dir {
@@ -163,9 +164,9 @@ pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Sta
             tracing::warn!(
                 dir = %dir.display(),
                 kind,
-                "this directory is on a file system of a network. It may give the lock on it to a \
-                 second server while this one still writes, after which both are damaged: see to it \
-                 that only one can run, or use a local disk",
+                "the data directory is on a network file system, which may grant its lock to two \
+                 servers at once and corrupt the data; use a local disk, or ensure that only one \
+                 server can run",
             );
         }
     }
@@ -180,7 +181,7 @@ fn link_log(log_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     let wanted = fs::canonicalize(wal_dir).map_err(failed)?;
     if fs::symlink_metadata(log_dir).is_err() {
         if fs::read_dir(&wanted).map_err(failed)?.next().is_some() {
-            let why = "is not empty, and this server has no data yet: name another directory";
+            let why = "is not empty, but this server has no data yet; use an empty directory";
             return Err(refused(format!("{} {why}", wal_dir.display())));
         }
         symlink(&wanted, log_dir).map_err(failed)?;
@@ -189,13 +190,13 @@ fn link_log(log_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     match fs::canonicalize(log_dir) {
         Ok(there) if there == wanted => Ok(()),
         Ok(there) => Err(refused(format!(
-            "the log of this server is at {}: name that, or stop the server, move the directory to {} \
-             and put a link to it at {}",
+            "the Raft log is already in {}; specify that directory, or stop the server, move the \
+             log to {} and create a symlink to it at {}",
             there.display(),
             wal_dir.display(),
             log_dir.display(),
         ))),
-        Err(error) => Err(refused(format!("{} leads nowhere: {error}", log_dir.display()))),
+        Err(error) => Err(refused(format!("cannot resolve {}: {error}", log_dir.display()))),
     }
 }
 
@@ -270,11 +271,11 @@ fn network_mount(mounts: &str, dir: &Path) -> Option<String> {
 }
 
 impl ServerConfig {
-    /// Checks that the settings can work together.
+    /// Validates the configuration.
     ///
     /// # Errors
     ///
-    /// The first one that is wrong.
+    /// Returns the first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         // An unreadable data directory is reported at startup.
         let is_known = identity(&self.data_dir).is_ok_and(|found| found.is_some());
@@ -301,7 +302,7 @@ mod tests {
         assert_eq!(busy.kind(), ErrorKind::WouldBlock);
         drop(begun);
         let refused = identity(&data_dir).unwrap_err().to_string();
-        assert!(refused.contains("`kontiki snapshot restore` again"), "{refused}");
+        assert!(refused.contains("rerun `kontiki snapshot restore`"), "{refused}");
 
         let again = Restoring::begin(&data_dir).unwrap().unwrap();
         assert!(!store_dir(&data_dir).join("half").exists());
@@ -321,7 +322,7 @@ mod tests {
         prepare(&data, None).unwrap();
         let other = dir.path().join("other");
         let refused = prepare(&data, Some(&other)).unwrap_err().to_string();
-        assert!(refused.contains("--wal-dir: the log of this server is at"), "{refused}");
+        assert!(refused.contains("--wal-dir: the Raft log is already in"), "{refused}");
         let refused = prepare(&other, Some(&fast)).unwrap_err().to_string();
         assert!(refused.contains("is not empty"), "{refused}");
     }
@@ -362,7 +363,7 @@ mod tests {
     #[test]
     fn the_directory_of_another_program_is_refused_with_its_name() {
         for (made, expected) in
-            [("member/snap", "of an etcd"), ("member/wal", "of an etcd"), ("other", "")]
+            [("member/snap", "an etcd data"), ("member/wal", "an etcd data"), ("other", "")]
         {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir_all(dir.path().join(made)).unwrap();

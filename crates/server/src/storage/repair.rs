@@ -59,7 +59,7 @@ pub(crate) fn damage_of(fault: &ServerFault) -> Option<String> {
             damage_in(source)
         }
         ServerFault::Raft(Fault::Diverged { at }) => {
-            return Some(format!("at index {at} it is not what the other servers have"));
+            return Some(format!("state diverged from peers at index {at}"));
         }
         _ => None,
     };

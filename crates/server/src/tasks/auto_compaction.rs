@@ -88,10 +88,10 @@ pub(crate) async fn run(service: Arc<Service>, policy: AutoCompaction) {
             continue;
         }
         match kv::compact_to(&service, revision).await {
-            Ok(()) => tracing::info!(revision, "the history before this revision is forgotten"),
+            Ok(()) => tracing::info!(revision, "auto-compaction completed"),
             Err(failure) => {
                 let error = failure.0.message();
-                tracing::warn!(revision, error, "the history is not compacted now");
+                tracing::warn!(revision, error, "auto-compaction failed");
                 schedule.due = None;
             }
         }

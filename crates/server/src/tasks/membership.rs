@@ -55,7 +55,7 @@ pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Ca
                     return;
                 }
                 let error = status.message();
-                tracing::debug!(error, "cannot write down who the members are yet");
+                tracing::debug!(error, "cannot update member records; retrying");
                 service.env.sleep(RETRY_INTERVAL).await;
             }
         }
@@ -66,14 +66,14 @@ pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Ca
 /// another one is told.
 async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>) {
     if let Some(urls) = service.registry.settle() {
-        tracing::warn!(?urls, "another member has this peer URL, so the cluster is not told of it");
+        tracing::warn!(?urls, "cannot announce the new peer URL: another member already uses it");
         return;
     }
     let Some((data_dir, card)) = card.take() else { return };
     let written = service.env.run_blocking(move || card.write(&data_dir)).await;
     if let Some(Err(error)) = written {
         let error = with_causes(&error);
-        tracing::warn!(error, "cannot write down the address that the cluster knows");
+        tracing::warn!(error, "cannot save the advertised peer URL");
     }
 }
 
@@ -84,12 +84,17 @@ fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) ->
     let held_back = registry.require(features::LEVEL).err();
     let held_back = held_back.map(|Failure(status)| status.message().to_owned());
     if let Some(held_back) = news.take(level, held_back, now) {
-        tracing::info!(level, held_back, "feature level of the cluster");
+        tracing::info!(level, held_back, "cluster feature level");
     }
     for (member, known) in members {
         if let Some(known) = known.filter(|known| *known < level) {
             let name = registry.name_of(member.node);
-            tracing::error!(name, known, level, "this member runs too old a version: stop it");
+            tracing::error!(
+                name,
+                known,
+                level,
+                "member does not support the cluster's feature level; stop it"
+            );
         }
     }
     news.due(now)

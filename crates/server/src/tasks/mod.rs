@@ -90,7 +90,7 @@ async fn follow_alarms(service: Arc<Service>) {
         });
         if is_news {
             let alarms = service.registry.own_alarms();
-            tracing::info!(?alarms, "the alarms of this server have changed");
+            tracing::info!(?alarms, "local alarms changed");
             service.signals.announce.notify_one();
         }
     }
@@ -167,7 +167,7 @@ async fn count_leaders(service: Arc<Service>) {
         let leader = soft_state.borrow_and_update().leader;
         if let Some(leader) = leader.filter(|_| leader != last) {
             service.telemetry.meters.leader_seen();
-            tracing::info!(leader = service.registry.name_of(leader), "knows a leader");
+            tracing::info!(leader = service.registry.name_of(leader), "leader changed");
         }
         last = leader;
         if soft_state.changed().await.is_err() {

@@ -80,9 +80,9 @@ async fn report(service: &Service, damage: Fatal) {
             Some(Source::Nowhere) => {
                 tracing::error!(
                     damage = description,
-                    "a part of the store is damaged that nobody has read lately, and no other server \
-                     has its data: this server goes on until a client reads it. Save what can be \
-                     read, and replace the disk",
+                    "scrub found corruption in the store, and no other member has the data; the \
+                     server keeps running until a client reads the corrupt record. Export the \
+                     readable data and replace the disk",
                 );
                 return;
             }
@@ -90,8 +90,8 @@ async fn report(service: &Service, damage: Fatal) {
                 is_logged = true;
                 tracing::error!(
                     damage = description,
-                    "a part of the store is damaged that nobody has read lately; it is fetched anew \
-                     as soon as the others can give it",
+                    "scrub found corruption in the store; it will be resynchronized as soon as \
+                     peers are available",
                 );
             }
             Some(Source::Later) => {}

@@ -98,20 +98,19 @@ impl News {
     pub(crate) fn tell(&self) {
         match self {
             Self::QuorumLost => tracing::warn!(
-                "there is no leader: a quorum is missing, or cannot be reached from here; nothing \
-                 is written until enough servers are back",
+                "no leader: a quorum is down or unreachable; writes are unavailable until enough \
+                 members return",
             ),
-            Self::LeaderFound => tracing::warn!("there is a leader again"),
+            Self::LeaderFound => tracing::warn!("the cluster has a leader again"),
             Self::DiskStalled => tracing::warn!(
-                "the disk under the log does not write: a write waits for more than \
+                "disk stalled: a Raft log write has been pending for more than \
                  {DISK_STALL_THRESHOLD:?}",
             ),
-            Self::DiskRecovered => tracing::warn!("the disk under the log writes again"),
-            Self::PeerUnresponsive(name) => tracing::warn!(
-                name,
-                "a member does not answer: it is down, or cannot be reached from here",
-            ),
-            Self::PeerRecovered(name) => tracing::warn!(name, "the member answers again"),
+            Self::DiskRecovered => tracing::warn!("disk recovered: Raft log writes have resumed"),
+            Self::PeerUnresponsive(name) => {
+                tracing::warn!(name, "peer is not responding; it is down or unreachable",)
+            }
+            Self::PeerRecovered(name) => tracing::warn!(name, "peer is responding again"),
         }
     }
 }

@@ -167,7 +167,7 @@ fn users_are_not_asked_for_while_root_cannot_log_in() {
         client.user_add("root", "", Some(options)).await.unwrap();
         client.user_grant_role("root", "root").await.unwrap();
         let refused = told(client.auth_enable().await);
-        assert!(refused.starts_with("root has no password"), "{refused}");
+        assert!(refused.contains("root has no password"), "{refused}");
         client.put("k", "v", None).await.unwrap();
         cluster.stop_all().await;
     });

@@ -138,12 +138,12 @@ fn a_downgrade_is_possible_until_the_feature_level_rises() {
         let grant = pb::LeaseGrantRequest { ttl: 60, id: 7 };
         let lease: Result<pb::LeaseGrantResponse, _> = client.ask("Lease/LeaseGrant", grant).await;
         let (_, why) = lease.unwrap_err();
-        assert!(why.contains("the cluster has 1"), "{why}");
+        assert!(why.contains("stays at level 1"), "{why}");
         ask(&mut client, Cancel, "").await.unwrap();
         let refusal =
             eventually("the level rises", async || ask(&mut client, Validate, "3.5").await.err());
         let refusal = refusal.await;
-        assert!(refusal.starts_with("not capable: the cluster uses feature level"), "{refusal}");
+        assert!(refusal.starts_with("not capable: cannot downgrade"), "{refusal}");
         server.shutdown().await.unwrap();
     });
 }

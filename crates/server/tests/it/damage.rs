@@ -226,7 +226,7 @@ fn a_server_without_its_state_serves_nothing_and_says_so() {
         let mut client = client(&cluster, 1).await;
         let options = GetOptions::new().with_serializable();
         let refused = client.get("key0001", Some(options)).await.unwrap_err().to_string();
-        assert!(refused.contains("is being fetched from the others"), "{refused}");
+        assert!(refused.contains("is being resynchronized from peers"), "{refused}");
         assert_eq!(measured(&cluster, 1, "kontiki_alarms{alarm=\"CORRUPT\"}").await, 1);
         let health = page(&cluster, 1, "/health").await;
         assert!(health.starts_with("HTTP/1.1 503"), "{health}");
@@ -512,7 +512,7 @@ fn a_server_with_writes_that_the_others_have_lost_is_told_to_keep_them() {
         let RecoverError::Start(StartError::Damaged { source, .. }) = error else {
             panic!("{error:?}")
         };
-        assert!(source.to_string().contains("before anything else"), "{source}");
+        assert!(source.to_string().contains("Keep it stopped"), "{source}");
         assert!(store(&cluster, 0).exists(), "it is where it was");
         cluster.stop_all().await;
     });
@@ -564,7 +564,7 @@ fn an_alarm_is_not_raised_by_hand_and_one_that_is_not_there_is_disarmed() {
         let mut cluster = Cluster::start(1).await;
         let mut client = client(&cluster, 0).await;
         let raise = client.alarm(AlarmAction::Activate, AlarmType::Corrupt, None).await;
-        let text = "an alarm cannot be raised by hand: it says what is wrong with a member";
+        let text = "alarms cannot be activated manually";
         assert!(raise.unwrap_err().to_string().contains(text));
         let none = client.alarm(AlarmAction::Deactivate, AlarmType::Corrupt, None).await.unwrap();
         assert!(none.alarms().is_empty());

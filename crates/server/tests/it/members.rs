@@ -317,7 +317,7 @@ fn a_voter_is_removed_and_the_others_go_on() {
         assert_eq!(ids, others.map(|member| member.id).collect::<Vec<_>>());
 
         let fault = time::timeout(PATIENCE, cluster.server(leader).failed()).await.unwrap();
-        assert!(fault.to_string().starts_with("this server was removed"), "{fault}");
+        assert!(fault.to_string().starts_with("this member was removed"), "{fault}");
         cluster.stop(leader).await;
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         client.put(put).await.unwrap();
@@ -345,7 +345,7 @@ fn a_server_that_was_down_when_it_was_removed_hears_of_it() {
             remove(&mut client, id).await.unwrap();
             let server = Server::start(joiner).await.unwrap();
             let fault = time::timeout(PATIENCE, server.failed()).await.unwrap();
-            assert!(fault.to_string().starts_with("this server was removed"), "{fault}");
+            assert!(fault.to_string().starts_with("this member was removed"), "{fault}");
             cluster.stop_all().await;
         }
     });
@@ -365,7 +365,7 @@ fn a_member_keeps_its_vote_until_its_replacement_has_caught_up() {
         let twice = kontikipb::MemberReplaceRequest::new(members[2].id, vec![free_url()]);
         let answer: Result<pb::MemberAddResponse, _> = client.call(path, twice.clone()).await;
         let refused = answer.unwrap_err();
-        assert!(refused.message().contains("is being replaced by"), "{refused}");
+        assert!(refused.message().contains("is already being replaced by"), "{refused}");
         let began = Instant::now();
         while began.elapsed() < time::Duration::from_millis(500) {
             assert_eq!(list(&mut client).await.len(), 4);

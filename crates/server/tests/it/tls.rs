@@ -172,7 +172,7 @@ fn a_server_makes_its_own_certificate_when_it_is_told_to() {
         let dir = tempfile::tempdir().unwrap();
         let config = secured(&crate::harness::alone(&dir));
         let error = Server::start(config.clone()).await.unwrap_err();
-        let told = "--listen-client-urls: https://127.0.0.1:0 asks for TLS, which needs --cert-file \
+        let told = "--listen-client-urls: https://127.0.0.1:0 requires TLS; set --cert-file \
                     and --key-file, or --auto-tls";
         assert_eq!(error.to_string(), told);
         let mut options = ServerOptions::default();

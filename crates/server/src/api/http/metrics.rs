@@ -42,7 +42,7 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     gauge(out, "etcd_server_is_leader", "Whether or not this member is a leader.", is_leader)?;
     let is_learner = flag(me.is_learner);
     gauge(out, "etcd_server_is_learner", "Whether or not this member is a learner.", is_learner)?;
-    let what = "Members with this alarm, as far as this one knows.";
+    let what = "Number of members with this alarm active, as seen by this member.";
     head(out, "kontiki_alarms", "gauge", what)?;
     let alarms = service.registry.alarms();
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
@@ -50,9 +50,9 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
         sample(out, "kontiki_alarms", &format!("alarm=\"{}\"", kind.as_str_name()), count)?;
     }
     let (bytes_max, bytes) = service.budget.usage();
-    let what = "Memory that requests and answers of clients take at the moment, about.";
+    let what = "Approximate memory used by in-flight client requests and responses.";
     gauge(out, "kontiki_client_memory_bytes", what, bytes)?;
-    let what = "What they may take together.";
+    let what = "Memory limit for in-flight client requests and responses.";
     gauge(out, "kontiki_client_memory_max_bytes", what, bytes_max)?;
     write_levels(service, out)?;
     let name = "etcd_network_known_peers";
@@ -64,21 +64,21 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     head(out, "etcd_server_id", "gauge", "Server or member ID in hexadecimal format.")?;
     sample(out, "etcd_server_id", &id, 1)?;
     let version = format!("server_version=\"{API_VERSION}\"");
-    head(out, "etcd_server_version", "gauge", "Which version of the API is running.")?;
+    head(out, "etcd_server_version", "gauge", "The etcd API version that this server implements.")?;
     sample(out, "etcd_server_version", &version, 1)?;
     let version = format!("cluster_version=\"{API_VERSION}\"");
-    head(out, "etcd_cluster_version", "gauge", "Which version of the API the cluster speaks.")?;
+    head(out, "etcd_cluster_version", "gauge", "The etcd API version of the cluster.")?;
     sample(out, "etcd_cluster_version", &version, 1)?;
-    head(out, "kontiki_build_info", "gauge", "Which version of this program is running.")?;
+    head(out, "kontiki_build_info", "gauge", "The Kontiki version of this server.")?;
     sample(out, "kontiki_build_info", concat!("version=\"", env!("CARGO_PKG_VERSION"), "\""), 1)
 }
 
 /// Writes the feature levels. A member with the lowest level, or no sample, holds the cluster back.
 fn write_levels(service: &Service, out: &mut String) -> fmt::Result {
     let (level, members) = service.registry.levels();
-    gauge(out, "kontiki_feature_level", "What all members of the cluster know.", level)?;
+    gauge(out, "kontiki_feature_level", "The current feature level of the cluster.", level)?;
     let name = "kontiki_member_feature_level";
-    head(out, name, "gauge", "What each member has said that it knows.")?;
+    head(out, name, "gauge", "The highest feature level that each member supports.")?;
     for (member, known) in members {
         if let Some(known) = known {
             sample(out, name, &format!("server_id=\"{:x}\"", member.id), known)?;
@@ -96,11 +96,21 @@ async fn write_raft(service: &Service, out: &mut String) -> fmt::Result {
     let what = "The total number of consensus proposals applied.";
     gauge(out, "etcd_server_proposals_applied_total", what, applied)?;
     let first = status.log_start.index.get() + 1;
-    gauge(out, "kontiki_log_first_index", "First index that the log holds.", first)?;
-    gauge(out, "kontiki_log_last_index", "Last index of the log.", status.last.index.get())?;
-    gauge(out, "kontiki_log_last_term", "Term of the last entry.", status.last.term.get())?;
+    gauge(out, "kontiki_log_first_index", "Index of the first entry in the Raft log.", first)?;
+    gauge(
+        out,
+        "kontiki_log_last_index",
+        "Index of the last entry in the Raft log.",
+        status.last.index.get(),
+    )?;
+    gauge(
+        out,
+        "kontiki_log_last_term",
+        "Term of the last Raft log entry.",
+        status.last.term.get(),
+    )?;
     let durable = status.durable_index.get();
-    gauge(out, "kontiki_log_durable_index", "Last index that is on this disk.", durable)
+    gauge(out, "kontiki_log_durable_index", "Index of the last entry synced to disk.", durable)
 }
 
 fn write_store(service: &Service, out: &mut String) -> fmt::Result {
@@ -109,20 +119,20 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     gauge(out, "etcd_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
     // The name used until etcd 3.4, which many dashboards still query.
     gauge(out, "etcd_debugging_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    let what = "What the database can grow to: its size and the free space of its disk.";
+    let what = "Maximum database size in bytes, limited by the quota and free disk space.";
     gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;
     let what = "Total size of the underlying database logically in use in bytes.";
     gauge(out, "etcd_mvcc_db_total_size_in_use_in_bytes", what, store.size_in_use_bytes())?;
     let revision = store.revision();
-    let what = "The current revision of store.";
+    let what = "The current revision of the store.";
     gauge(out, "etcd_debugging_mvcc_current_revision", what, revision)?;
-    let what = "The revision of the last compaction in store.";
+    let what = "The revision of the most recent compaction.";
     gauge(out, "etcd_debugging_mvcc_compact_revision", what, store.compact_revision())?;
     let keys = store.key_count().saturating_sub(usize::from(service.auth.has_legacy_key()));
     gauge(out, "etcd_debugging_mvcc_keys_total", "Total number of keys.", keys)?;
     let times = store.write_times();
     let name = "etcd_disk_backend_commit_duration_seconds";
-    head(out, name, "histogram", "The latency distributions of commit called by backend.")?;
+    head(out, name, "histogram", "Latency of store commits, including fsync.")?;
     let bounds: Vec<f64> = times.buckets.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
     let counts = times.buckets.iter().map(|(_, count)| *count).chain([times.longer]);
     write_histogram(out, name, "", (&bounds, counts), times.total)
@@ -158,7 +168,7 @@ fn write_applied(service: &Service, out: &mut String) -> fmt::Result {
     let what = "The total number of slow apply requests (likely overloaded from slow disk).";
     let slow = read(&applied.slow) + service.telemetry.slow_log.slow_reads();
     counter(out, "etcd_server_slow_apply_total", what, slow)?;
-    let what = "1 if the server is applying the incoming snapshot. 0 if none.";
+    let what = "1 while a snapshot is being applied, otherwise 0.";
     let is_restoring = u64::from(applied.is_restoring.load(Ordering::Relaxed));
     gauge(out, "etcd_server_snapshot_apply_in_progress_total", what, is_restoring)
 }

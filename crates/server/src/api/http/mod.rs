@@ -72,14 +72,16 @@ pub(crate) fn check_host(allowed: &[String], request: &grpc::Request) -> Option<
     if is_allowed(allowed, host) {
         return None;
     }
-    let body =
-        format!("this server is not asked for as {host:?}: --host-whitelist has its names\n");
+    let body = format!("host {host:?} is not allowed; add it to --host-whitelist\n");
     Some(text(StatusCode::MISDIRECTED_REQUEST, body))
 }
 
 /// The response to plain HTTP on a gRPC-only port.
 pub(crate) fn elsewhere() -> Response {
-    text(StatusCode::NOT_FOUND, "HTTP is answered at --listen-client-http-urls\n")
+    text(
+        StatusCode::NOT_FOUND,
+        "this port serves only gRPC; send HTTP requests to --listen-client-http-urls\n",
+    )
 }
 
 fn is_allowed(allowed: &[String], host: &str) -> bool {
@@ -226,7 +228,7 @@ impl Check {
                 Err("this server is a learner".into())
             }
             "data_corruption" if service.readiness.is_repairing() => {
-                Err("the store was damaged and is being fetched from the others".into())
+                Err("the store was corrupt and is being resynchronized from peers".into())
             }
             "data_corruption" => service.store.check().map_err(|fatal| fatal.to_string()),
             _ => Ok(()),

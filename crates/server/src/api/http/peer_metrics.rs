@@ -18,7 +18,7 @@ const LOCAL: [Name; 2] = [
     (
         "kontiki_log_sync_seconds",
         "etcd_disk_wal_fsync_duration_seconds",
-        "The latency distributions of fsync called by WAL.",
+        "Latency of fsync calls on the Raft log.",
     ),
     (
         "kontiki_late_heartbeats_total",

@@ -187,7 +187,7 @@ impl Outbox {
             let expected = framed.saturating_mul(count).min(JOINED_BYTES_MAX);
             self.0.push_back(buffers::take(framed.max(expected)));
         }
-        let frame = self.0.back_mut().expect("see above");
+        let frame = self.0.back_mut().expect("the queue is not empty");
         frame.put_u8(0);
         frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
         frame
@@ -236,7 +236,7 @@ fn encoded(event: &WatchEvent, with_prev: bool) -> &[u8] {
         before.encode(&mut bytes).expect("the buffer has room for all of it");
         bytes.freeze()
     });
-    let (length, both) = both.split_first_chunk::<4>().expect("it was made so");
+    let (length, both) = both.split_first_chunk::<4>().expect("the buffer has a length prefix");
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     if with_prev { both } else { &both[..length] }
 }

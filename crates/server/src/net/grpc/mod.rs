@@ -156,7 +156,10 @@ pub(crate) async fn read_all(
     while let Some(data) = next_data(&mut body).await? {
         let length = read.len() + data.len();
         if bytes_max < length {
-            return Err(Status::resource_exhausted(format!("more than {bytes_max} bytes")).into());
+            return Err(Status::resource_exhausted(format!(
+                "request body exceeds {bytes_max} bytes"
+            ))
+            .into());
         }
         if charge.is_none() && CHARGED_BYTES_MIN < length {
             charge = Some(share.take(bytes_max).await?);
@@ -231,7 +234,7 @@ where
 }
 
 fn cut_short() -> Status {
-    Status::internal("grpc: the request ended before its message did")
+    Status::internal("grpc: request ended in the middle of a message")
 }
 
 /// Builds a small response, without charging it.

@@ -79,12 +79,12 @@ impl JwtTokens {
                 wrong(format!("{sign_method} needs priv-key, a file with the shared secret"))
             })?;
             let checks = DecodingKey::from_secret(&secret)
-                .map_err(|_| wrong("the file of priv-key is empty".to_owned()))?;
+                .map_err(|_| wrong("the priv-key file is empty".to_owned()))?;
             let signs = EncodingKey::from_secret(&secret).ok();
             return Ok(Self { algorithm, signs, checks, ttl: *ttl, checked: Mutex::default() });
         }
         let Some(public_path) = public_key_file.as_deref() else {
-            let how = "openssl pkey -in PRIVATE -pubout makes it of the private key";
+            let how = "generate it with: openssl pkey -in PRIVATE -pubout";
             return Err(wrong(format!("{sign_method} needs pub-key, a PEM file; {how}")));
         };
         let public = read(public_path, "pub-key")?;
@@ -97,12 +97,12 @@ impl JwtTokens {
         let unfit = |flag: &str, path: &Path, kind: &str| {
             let path = path.display();
             let how = if kind == "private" {
-                "; openssl pkcs8 -topk8 -nocrypt makes a PEM of it"
+                "; convert the key with: openssl pkcs8 -topk8 -nocrypt"
             } else {
                 ""
             };
             wrong(format!(
-                "{flag}: {path} has no {kind} key for {sign_method} in PEM (PKCS #8){how}"
+                "{flag}: {path} contains no PEM (PKCS #8) {kind} key for {sign_method}{how}"
             ))
         };
         let checks = from_public(&public).map_err(|_| unfit("pub-key", public_path, "public"))?;
@@ -126,7 +126,7 @@ impl JwtTokens {
         if token.is_some_and(|token| self.decode(&token).is_some()) {
             return Ok(());
         }
-        Err(wrong("priv-key and pub-key do not belong together".to_owned()))
+        Err(wrong("priv-key does not match pub-key".to_owned()))
     }
 
     fn sign(&self, claims: &Claims) -> Option<String> {

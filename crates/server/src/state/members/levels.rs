@@ -51,8 +51,8 @@ impl MemberRegistry {
     pub(crate) fn require(&self, level: u64) -> Result<(), Failure> {
         let Err(too_low) = self.inner().levels.require(level) else { return Ok(()) };
         let lagging = too_low.lagging.iter().map(|(node, known)| match known {
-            Some(known) => format!("{} knows {known}", self.name_of(*node)),
-            None => format!("{} has not said what it knows", self.name_of(*node)),
+            Some(known) => format!("{} supports level {known}", self.name_of(*node)),
+            None => format!("{} has not reported its level", self.name_of(*node)),
         });
         Err(status::level_too_low(level, too_low.level, &lagging.collect::<Vec<_>>()).into())
     }

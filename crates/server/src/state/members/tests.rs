@@ -250,8 +250,8 @@ fn the_log_has_the_client_urls_once_all_members_know_that() {
     say(&registry, b.id, heard("b"), 1);
     assert!(registry.unpublished(&registry.read(&membership)).is_empty());
     let Failure(refused) = registry.require(features::CLIENT_URLS).unwrap_err();
-    let text = "etcdserver: not capable: it needs feature level 2, and the cluster has 1 until \
-                all members are upgraded: b knows 1";
+    let text = "etcdserver: not capable: the request requires feature level 2, but the cluster \
+                stays at level 1 until all members are upgraded: b supports level 1";
     assert_eq!(refused.message(), text);
 
     say(&registry, b.id, heard("b"), 2);
@@ -278,5 +278,5 @@ fn a_server_that_the_cluster_has_outgrown_says_what_to_start() {
     change(&mut membership, vec![registry.update(&raised)]);
     registry.follow(AT, &membership);
     let outgrown = registry.outgrown().unwrap().to_string();
-    assert!(outgrown.contains("Start kontiki 7.8.9 or a newer one"), "{outgrown}");
+    assert!(outgrown.contains("run kontiki 7.8.9 or newer"), "{outgrown}");
 }

@@ -168,11 +168,11 @@ impl Meters {
         let what = "The total number of failed read indexes seen.";
         counter(out, "etcd_server_read_indexes_failed_total", what, read(&self.reads_failed))?;
         let what =
-            "The total number of slow read indexes seen, over half a second or without an answer.";
+            "The total number of read index requests that took over 500 ms or never completed.";
         counter(out, "etcd_server_slow_read_indexes_total", what, read(&self.reads_slow))?;
         let what = "Total number of events sent by this member.";
         counter(out, "etcd_debugging_mvcc_events_total", what, read(&self.events_sent))?;
-        let what = "The number of renewed leases that this member has answered.";
+        let what = "The total number of lease renewals served by this member.";
         counter(out, "etcd_debugging_lease_renewed_total", what, read(&self.leases_renewed))?;
         let what = "The total number of expired leases.";
         counter(
@@ -185,9 +185,9 @@ impl Meters {
         counter(out, "etcd_server_health_success", what, read(&self.healthy))?;
         let what = "The total number of failed health checks";
         counter(out, "etcd_server_health_failures", what, read(&self.unhealthy))?;
-        let what = "Bytes of the store that were read again and found intact.";
+        let what = "Bytes of the store that the background scrub has verified.";
         counter(out, "kontiki_store_scrubbed_bytes_total", what, read(&self.scrubbed_bytes))?;
-        let what = "Damaged places that were found so.";
+        let what = "Number of corruption errors found by the background scrub.";
         counter(out, "kontiki_store_scrub_errors_total", what, read(&self.scrub_errors))?;
         self.client_versions.write(out)?;
         self.methods.write(out)

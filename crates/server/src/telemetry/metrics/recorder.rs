@@ -25,8 +25,10 @@ const BOUNDS: [f64; 21] = [
 
 static INSTALLED: OnceLock<Recorder> = OnceLock::new();
 
-/// Has this process keep what is reported through the `metrics` facade, for `/metrics` to show.
-/// For a program that runs one server. Does nothing if there is a recorder already.
+/// Installs a global [`Recorder`], so that `/metrics` includes the metrics reported through the
+/// `metrics` facade.
+///
+/// Intended for processes that run one server. Does nothing if a recorder is already installed.
 pub fn install() {
     let recorder = Recorder::default();
     if metrics::set_global_recorder(recorder.clone()).is_ok() {
@@ -39,7 +41,7 @@ pub(crate) fn installed() -> Option<&'static Recorder> {
     INSTALLED.get()
 }
 
-/// Keeps what is reported. Clones are the same.
+/// An in-memory recorder for the `metrics` facade. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(Arc<Mutex<Registry>>);
 

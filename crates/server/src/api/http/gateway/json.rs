@@ -140,7 +140,7 @@ fn split_field(message: &mut Bytes) -> Result<(u32, Bytes, Bytes), Status> {
     let start = message.len() - left.len();
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     if left.remaining() < length {
-        return Err(Status::internal("a field ends after its message"));
+        return Err(Status::internal("field extends past the end of its message"));
     }
     let record = message.split_to(start + length);
     let content = record.slice(start..);

@@ -94,7 +94,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-    DescriptorPool::decode(&bytes[..]).expect("the build has written it")
+    DescriptorPool::decode(&bytes[..]).expect("the build script generates valid descriptors")
 });
 
 /// Whether a path belongs to the gateway.
@@ -138,7 +138,10 @@ async fn serve(
     }
     check_origin(service, &call)?;
     if service.settings.http.has_no_gateway {
-        return Err(Status::not_found("--enable-grpc-gateway is off at this server").into());
+        return Err(Status::not_found(
+            "the JSON gateway is disabled (--enable-grpc-gateway=false)",
+        )
+        .into());
     }
     let path = call.uri().path().strip_prefix("/v3").unwrap_or_default();
     let method = method_at(path).ok_or_else(|| Status::not_found("Not Found"))?;
@@ -159,12 +162,12 @@ async fn serve(
         return Ok(respond(StatusCode::OK, Body::Stream(tonic::body::Body::new(lines))));
     }
     if !is_one {
-        return Err(Status::invalid_argument("there is more than one request in the body").into());
+        return Err(Status::invalid_argument("request body contains multiple requests").into());
     }
     trace::begin(&service.telemetry, &path, None);
     let answer = routes::unary(service, &caller, share, &path, message).await?;
     let Body::Message(frame) = answer.into_body() else {
-        return Err(Status::internal("an answer without a message").into());
+        return Err(Status::internal("response contains no message").into());
     };
     trace::answered();
     let json = Json::of(method.output(), frame.slice(grpc::HEADER_LEN..));
@@ -190,7 +193,7 @@ fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
         return Ok(());
     }
     let origin = String::from_utf8_lossy(origin.as_bytes());
-    let text = format!("web pages of {origin} may not use this server; --cors allows them to");
+    let text = format!("cross-origin request from {origin} rejected; allow the origin with --cors");
     Err(Status::permission_denied(text))
 }
 
