@@ -1,4 +1,4 @@
-"""Prints all settings, and then each change: `main.py HOST:PORT`, with `pip install etcd3`."""
+"""Prints all settings, then every change. Usage: `main.py HOST:PORT`. Requires `etcd3`."""
 
 import sys
 import time
@@ -12,19 +12,19 @@ settings: dict[str, str] = {}
 
 
 def take(key: str, value: str | None) -> None:
-    """Here a program would do what the new value says."""
+    """Applies a changed setting. A real program would reconfigure itself here."""
     if value == settings.get(key):
         return
     if value is None:
         del settings[key]
-        print(f"{key} is gone", flush=True)
+        print(f"{key} deleted", flush=True)
     else:
         settings[key] = value
         print(f"{key} = {value}", flush=True)
 
 
 def changes(client: etcd3.Etcd3Client) -> Iterator[tuple[str, str | None]]:
-    """What is there now, and then all that happens after it: nothing is missed in between."""
+    """Yields the current settings, then watches from the next revision so no change is missed."""
     now = client.get_prefix_response(PREFIX)
     found = {pair.key.decode(): pair.value.decode() for pair in now.kvs}
     yield from ((key, None) for key in settings.keys() - found.keys())
@@ -41,4 +41,4 @@ while True:
         for key, value in changes(etcd3.client(host=host, port=int(port))):
             take(key, value)
     except etcd3.exceptions.Etcd3Exception:
-        time.sleep(1)  # the server is away: begin anew with what is there then
+        time.sleep(1)  # the server is unavailable; reconnect and reload all settings

@@ -1,11 +1,11 @@
-//! Runs a command on one of many machines. The same line is in the crontab of each:
+//! Runs a cron job on only one of several machines. Each machine has the same crontab entry:
 //!
 //! ```text
 //! 0 3 * * *  cron-lock 10.0.0.1:2379 backup "$(date +\%F)" ./backup
 //! ```
 //!
-//! One takes the lock and runs it. The others wait, find that the backup of that day is done, and
-//! leave. If the first one dies or its command fails, the next one runs it.
+//! One machine acquires the lock and runs the job. The others wait, see that the day's job has
+//! completed, and exit. If the lock holder crashes or its command fails, the next machine runs it.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::{env, error::Error, process::Command, time::Duration};
@@ -13,7 +13,7 @@ use std::{env, error::Error, process::Command, time::Duration};
 use etcd_client::{Client, Compare, CompareOp, LockOptions, Txn, TxnOp};
 use tokio::{task::spawn_blocking, time::sleep};
 
-/// Seconds until the lock of a machine that died is free.
+/// The lease TTL in seconds. A crashed machine's lock is released after this time.
 const TTL: i64 = 10;
 
 #[tokio::main(flavor = "current_thread")]
@@ -38,18 +38,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let found = client.get(last.as_str(), None).await?;
     let is_done = found.kvs().first().is_some_and(|last| last.value() >= day.as_bytes());
     if is_done {
-        println!("{job} of {day}: done already");
+        println!("{job} of {day}: already done");
     } else {
         let mut command = Command::new(program);
         command.args(rest);
         let status = spawn_blocking(move || command.status()).await??;
-        // Had it lost the lock, another one would be at it, and would say when it is done.
+        // Record completion only while holding the lock. Otherwise the new holder records it.
         let has_lock = Compare::create_revision(lock.key(), CompareOp::Greater, 0);
         let done = TxnOp::put(last, day.as_str(), None);
         let is_done = status.success()
             && client.txn(Txn::new().when([has_lock]).and_then([done])).await?.succeeded();
         println!("{job} of {day}: {}", if is_done { "done" } else { "failed" });
     }
-    client.lease_revoke(lease).await?; // and the lock with it
+    client.lease_revoke(lease).await?; // also releases the lock
     Ok(())
 }

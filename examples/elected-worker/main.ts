@@ -1,4 +1,4 @@
-// One of many workers works. When it dies, the next one goes on: `node main.js ENDPOINTS NAME`.
+// Elects one active worker, with automatic failover. Usage: `node main.js ENDPOINTS NAME`.
 import { type Campaign, Etcd3 } from "etcd3";
 
 const [endpoints, name] = process.argv.slice(2);
@@ -10,17 +10,17 @@ function run(): void {
   let timer: NodeJS.Timeout | undefined;
   campaign = election.campaign(name);
   campaign.on("elected", () => {
-    console.log(`${name} leads`);
+    console.log(`${name} is the leader`);
     timer = setInterval(() => work().catch(console.error), 1000);
   });
-  // It leads no more, or the servers are away: another one may lead now.
+  // Leadership was lost or the cluster is unreachable. Stop working and campaign again.
   campaign.on("error", () => {
     clearInterval(timer);
     setTimeout(run, 1000);
   });
 }
 
-// It may have lost the lead without knowing it yet, so each write asks whether it still leads.
+// Leadership can be lost at any time, so each write is conditional on the campaign key.
 async function work(): Promise<void> {
   await client
     .if(await campaign.getCampaignKey(), "Create", ">", 0)
@@ -28,7 +28,7 @@ async function work(): Promise<void> {
     .commit();
 }
 
-// Who resigns is replaced at once.
+// Resign on shutdown, so that another worker takes over immediately.
 process.once("SIGTERM", () => {
   campaign.resign().finally(() => process.exit());
 });

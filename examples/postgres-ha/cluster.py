@@ -1,6 +1,6 @@
 """Three instances of PostgreSQL under Patroni, and three Kontiki servers as their store.
 
-`run` starts this where all programs are on the PATH.
+`run` starts this script with all required programs on the PATH.
 """
 
 import json
@@ -27,7 +27,7 @@ PRIMARY = (
 
 
 class Instance:
-    """One PostgreSQL with its Patroni: what is on one machine, elsewhere."""
+    """A PostgreSQL instance and its Patroni. In production, each has its own machine."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -54,13 +54,13 @@ class Instance:
             )
 
     def processes(self) -> list[int]:
-        """Patroni, and the process of PostgreSQL with which all its others end."""
+        """Returns the process IDs of Patroni and the PostgreSQL postmaster."""
         postmaster = Path(self.name, "postmaster.pid")
         found = postmaster.read_text().split()[:1] if postmaster.exists() else []
         return [self.patroni.pid, *map(int, found)]
 
     def kill(self) -> None:
-        """Ends both at once, as a power failure does."""
+        """Kills both processes to simulate a power failure."""
         for process in self.processes():
             with suppress(ProcessLookupError):
                 os.kill(process, signal.SIGKILL)
@@ -69,7 +69,7 @@ class Instance:
 
 @contextmanager
 def cluster() -> Iterator[dict[str, Instance]]:
-    """Starts all, and ends all."""
+    """Starts Kontiki and all instances, and stops them on exit."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     with open("kontiki.log", "w") as log:
         command = ["kontiki", "dev", "--data-dir", "store", "--base-port", str(PORT)]
@@ -90,7 +90,7 @@ def cluster() -> Iterator[dict[str, Instance]]:
 
 
 def roles() -> dict[str, str]:
-    """What Patroni says of each instance: `leader`, `sync_standby`, or `replica`."""
+    """Returns each instance's Patroni role: `leader`, `sync_standby`, or `replica`."""
     for port in PATRONI.values():
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/cluster", timeout=2) as answer:
@@ -115,7 +115,7 @@ def main() -> None:
                 sys.stdout.flush()
                 shown = now
             for name, instance in instances.items():
-                # The dead come back when another one has taken over.
+                # Restart a killed instance once another has taken over.
                 if leader not in (None, name) and instance.patroni.poll() is not None:
                     instance.start()
             time.sleep(1)

@@ -1,6 +1,6 @@
 """Kills the primary, Kontiki's leader, and both at once, while a client writes.
 
-There are never two primaries, no acknowledged row is lost, and writes go on in time.
+Checks that there are never two primaries, no acknowledged row is lost, and writes resume in time.
 """
 
 import subprocess
@@ -14,13 +14,13 @@ from threading import Thread
 import psycopg
 from cluster import NAMES, POSTGRES, PRIMARY, STORE, Instance, cluster, roles
 
-# The lock of a dead primary runs out (`ttl`), another one takes it at its next look at the latest
-# (`loop_wait`), and PostgreSQL becomes the primary.
+# The maximum downtime: the failed primary's lock expires (`ttl`), a replica acquires it on its
+# next poll (`loop_wait`), and PostgreSQL is promoted.
 PAUSE_MAX = 20 + 5 + 10
 
 
 class Writer(Thread):
-    """Inserts row after row, and keeps what is acknowledged, with the time."""
+    """Inserts rows continuously and records when each is acknowledged."""
 
     def __init__(self) -> None:
         super().__init__(daemon=True)
@@ -46,7 +46,7 @@ class Writer(Thread):
 
 
 class Referee(Thread):
-    """Asks all instances all the time which of them is a primary."""
+    """Polls all instances to detect two simultaneous primaries."""
 
     def __init__(self) -> None:
         super().__init__(daemon=True)
@@ -82,13 +82,13 @@ def wait_for(what: str, is_there: Callable[[], bool]) -> None:
     end = time.monotonic() + 60
     while not is_there():
         if time.monotonic() > end:
-            sys.exit(f"FAILED: after a minute, there is no {what}: {roles()}")
+            sys.exit(f"FAILED: timed out after 60 s waiting for {what}: {roles()}")
         time.sleep(0.1)
 
 
 def wait_for_all() -> None:
     wanted = ["leader", "replica", "sync_standby"]
-    wait_for("primary with two others", lambda: sorted(roles().values()) == wanted)
+    wait_for("a primary and two replicas", lambda: sorted(roles().values()) == wanted)
 
 
 def primary() -> str:
@@ -96,7 +96,7 @@ def primary() -> str:
 
 
 def store_leader() -> str:
-    """The fifth field says who leads, as in etcdctl."""
+    """Returns the Kontiki leader. As in etcdctl, the fifth status field marks it."""
     command = ["kontiki", "status", "--endpoints", STORE]
     lines = subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
     leads = next(line for line in lines if line.split(", ")[4] == "true")
@@ -109,24 +109,24 @@ def dev(*order: str) -> None:
 
 
 def strike(instances: dict[str, Instance], writer: Writer, *targets: str) -> None:
-    """Kills, measures for how long no row is acknowledged, and starts again what was killed."""
+    """Kills the targets, measures the write downtime, and restarts them."""
     old, leads = primary(), store_leader()
     start = time.monotonic()
     if "Kontiki's leader" in targets:
         dev("kill", leads)
     if "the primary" in targets:
         instances[old].kill()
-    # Patroni finds out late that something is gone, so it is given time to do wrong.
+    # Patroni detects failures slowly, so allow time for an incorrect failover to show.
     time.sleep(12)
-    wait_for("writer that goes on", lambda: writer.acknowledged[-100][1] > start)
+    wait_for("writes to resume", lambda: writer.acknowledged[-100][1] > start)
     pause = writer.longest_pause(start)
     print(f"kill -9 of {' and '.join(targets)}: no writes for {pause:.1f} s", flush=True)
     if pause > PAUSE_MAX:
-        sys.exit(f"FAILED: that is more than {PAUSE_MAX} s")
+        sys.exit(f"FAILED: downtime exceeded {PAUSE_MAX} s")
     if "the primary" in targets:
         instances[old].start()
     elif primary() != old:
-        sys.exit("FAILED: the primary lost its lock, and was well")
+        sys.exit("FAILED: a healthy primary lost its lock")
     if "Kontiki's leader" in targets:
         dev("start", leads)
     wait_for_all()
@@ -140,7 +140,7 @@ def main() -> None:
         writer, referee = Writer(), Referee()
         writer.start()
         referee.start()
-        wait_for("writer", lambda: len(writer.acknowledged) > 100)
+        wait_for("the first writes", lambda: len(writer.acknowledged) > 100)
         strike(instances, writer, "the primary")
         strike(instances, writer, "Kontiki's leader")
         strike(instances, writer, "Kontiki's leader", "the primary")
@@ -151,8 +151,8 @@ def main() -> None:
         lost = {row for row, _ in writer.acknowledged} - found
         if lost or not referee.is_alive():
             sys.exit(f"FAILED: lost rows: {lost}, two primaries: {referee.two_at_once}")
-        print(f"all {len(writer.acknowledged)} acknowledged rows are there")
-        print(f"never two primaries, asked {referee.rounds} times")
+        print(f"all {len(writer.acknowledged)} acknowledged rows are present")
+        print(f"no split brain in {referee.rounds} checks")
 
 
 if __name__ == "__main__":

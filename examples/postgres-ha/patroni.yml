@@ -1,15 +1,15 @@
-# What the three instances have in common. Patroni takes the rest, such as names, ports and the
-# endpoints of its store, from the environment: see cluster.py.
+# Settings shared by all three instances. Names, ports and Kontiki endpoints come from the
+# environment; see cluster.py.
 scope: demo
 
 bootstrap:
   dcs:
-    # A primary that is not heard of for `ttl` seconds is replaced. These are the shortest times
-    # that Patroni allows for a primary that looks after its lock every 5 seconds.
+    # A primary that does not renew its lock for `ttl` seconds is replaced. These are the
+    # shortest timeouts that Patroni allows with a renewal interval of 5 seconds.
     ttl: 20
     loop_wait: 5
     retry_timeout: 5
-    # A row is acknowledged when a second instance has it, and never without one.
+    # A commit is acknowledged only after a second instance has it.
     synchronous_mode: true
     synchronous_mode_strict: true
     postgresql:
@@ -22,7 +22,7 @@ postgresql:
   authentication:
     superuser: {username: postgres}
     replication: {username: replicator}
-  # Whoever is on this machine may do all. Elsewhere, set passwords.
+  # Trust all local connections. Set passwords in production.
   pg_hba:
     - host all all 127.0.0.1/32 trust
     - host replication all 127.0.0.1/32 trust
