@@ -24,10 +24,10 @@ pub enum Fault {
     /// Its log failed. What is on the disk is not known any more, and to ask again proves
     /// nothing (pitfall D4): nothing was acknowledged since. Look after the disk, then start
     /// the node anew; it reads back what is there.
-    #[error("the log of this node failed, so it has stopped; check the disk and start it anew")]
+    #[error("log storage failed; check the disk, then restart the node")]
     Log(#[source] Arc<dyn Error + Send + Sync>),
     /// Its state machine failed to apply entries up to this one.
-    #[error("the state machine failed to apply the log up to {upto}")]
+    #[error("the state machine failed to apply entries up to {upto}")]
     Machine {
         /// The last entry of the batch that failed.
         upto: EntryId,
@@ -35,7 +35,7 @@ pub enum Fault {
         source: Arc<io::Error>,
     },
     /// Its state machine failed to take the snapshot that the leader sent.
-    #[error("the state machine failed to take the snapshot of {at}")]
+    #[error("the state machine failed to restore the snapshot at {at}")]
     Restore {
         /// The last entry that the snapshot stands for.
         at: EntryId,
@@ -44,7 +44,7 @@ pub enum Fault {
     },
     /// The state machine did not answer each command of a batch once: a bug in its
     /// [`apply_batch`](crate::StateMachine::apply_batch).
-    #[error("the state machine gave {responses} responses to {commands} commands")]
+    #[error("the state machine returned {responses} responses for {commands} commands")]
     ResponseCount {
         /// How many commands there were.
         commands: usize,
@@ -54,7 +54,8 @@ pub enum Fault {
     /// The log holds a command of a client session, and this node was not started with
     /// [`Builder::sessions`](crate::Builder::sessions) as the others were.
     #[error(
-        "entry {at} belongs to a client session, and this node keeps none: start it with sessions"
+        "cannot apply entry {at}: it belongs to a client session, but sessions are disabled on \
+         this node; enable them with `Builder::sessions`"
     )]
     SessionsOff {
         /// Which entry.
@@ -62,14 +63,14 @@ pub enum Fault {
     },
     /// A response that was kept for a client session cannot be read back: a bug in its
     /// [`SessionResponse`](crate::SessionResponse).
-    #[error("the response that was kept for the command of entry {at} cannot be read")]
+    #[error("cannot decode the cached session response for entry {at}")]
     ResponseUnreadable {
         /// The entry that asked for it again.
         at: EntryId,
     },
     /// An entry was damaged between the log and the state machine: by the memory of this
     /// computer, most likely.
-    #[error("entry {at} does not match its checksum; the memory of this computer is not sound")]
+    #[error("checksum mismatch in entry {at}; check this machine for faulty memory")]
     DamagedEntry {
         /// Which entry.
         at: EntryId,
@@ -81,9 +82,10 @@ pub enum Fault {
     /// Start it anew with an empty state machine: it gets the state from its log, or from a leader,
     /// and votes meanwhile. A state machine that keeps its state on disk has to be emptied first.
     #[error(
-        "the state of this node is not that of the other members at index {at}: start it anew with \
-         an empty state machine, and keep its log; if it happens again, copy its data directory, for \
-         the others may have lost writes that only it has, and check the memory of this computer"
+        "state diverged from the other members at index {at}; restart this node with an empty \
+         state machine and its existing log. If this recurs, back up its data directory, because \
+         it may hold writes that the other members have lost, and check this machine for faulty \
+         memory"
     )]
     Diverged {
         /// Where that was found.
@@ -92,9 +94,9 @@ pub enum Fault {
     /// A peer knows this node under another data directory. The one it has is new or another's,
     /// so votes and acknowledgements that the cluster counts on are forgotten here.
     #[error(
-        "{peer} knows this node by another data directory (store {known:016x}, here {ours:016x}): \
-         its data was wiped or replaced, so it may have forgotten what it promised; start it \
-         with its own data directory, or replace this member by a new one",
+        "data directory mismatch: {peer} expects store ID {known:016x}, but this node has \
+         {ours:016x}. Its data was wiped or replaced, so it may have lost votes and acknowledged \
+         entries; start it with its original data directory, or replace this member",
         known = known.get(),
         ours = ours.get()
     )]
@@ -109,12 +111,12 @@ pub enum Fault {
     /// A leader has other entries where some are committed here. More servers than a minority have
     /// lost what they had acknowledged, and one of them leads.
     #[error(
-        "the leader {leader} has entry {theirs} where {committed} is committed here: other servers \
-         have lost writes that they had acknowledged, and this one may be the only one that has them. \
-         Leave it stopped, and copy its data directory before anything else. What the others \
-         have from index {at} on (up to their raftIndex, see `kontiki status -w json`) was written \
-         without it. To rebuild the cluster from this server (`kontiki rebuild`) keeps all that it has, \
-         and gives that up; to replace this server gives up what only it has",
+        "leader {leader} has entry {theirs}, which conflicts with committed entry {committed}: \
+         other members have lost acknowledged writes, and this member may hold the only copy. \
+         Leave it stopped and back up its data directory first. Then either rebuild the cluster \
+         from this member (`kontiki rebuild`), which discards the other members' entries from \
+         index {at} to their raftIndex (see `kontiki status -w json`), or replace this member, \
+         which discards the writes that only it has",
         at = .committed.index
     )]
     Contradicted {
@@ -127,12 +129,12 @@ pub enum Fault {
     },
     /// The tokio runtime on which the node was started has ended, and the node with it.
     #[error(
-        "the tokio runtime on which this node ran has ended: start the node on one that lives as \
-         long as its handles"
+        "the node's tokio runtime has shut down; start the node on a runtime that outlives its \
+         handles"
     )]
     RuntimeEnded,
     /// A part of the node has panicked. Its message was printed by the panic.
-    #[error("a part of this node has panicked: {part}")]
+    #[error("node component panicked: {part}")]
     Panicked {
         /// Which part.
         part: &'static str,
@@ -144,18 +146,18 @@ pub enum Fault {
 #[non_exhaustive]
 pub enum ProposeError {
     /// It was certainly not appended. Safe to try again, here or elsewhere.
-    #[error("the proposal was not taken: {0}")]
+    #[error("proposal rejected: {0}")]
     Rejected(Rejection),
     /// It was appended, and another leader has put another entry into its place: certainly
     /// lost. Safe to try again.
-    #[error("the proposal at {at} was replaced by another leader")]
+    #[error("the proposal at {at} was overwritten by a new leader")]
     Superseded {
         /// Where it stood.
         at: EntryId,
     },
     /// It may or may not be applied, now or later. Only a read can tell; try again only what is
     /// safe to do twice (thesis §6.3).
-    #[error("it is not known what became of the proposal")]
+    #[error("proposal outcome unknown; the command may still be applied")]
     Unknown {
         /// Where it stands, if that much is known.
         at: Option<EntryId>,
@@ -163,8 +165,8 @@ pub enum ProposeError {
     /// The change of members is committed, and the servers that it adds do not vote yet. The leader
     /// goes on with it: see that they run and can be reached, and do not ask for it again.
     #[error(
-        "the change of members at {at} is committed, and its new servers do not vote yet: it goes \
-         on by itself as soon as they run, can be reached and have caught up"
+        "the membership change at {at} is committed, but the new members are not voters yet; \
+         they will be promoted automatically once they are running, reachable and caught up"
     )]
     Unfinished {
         /// Where it stands.
@@ -180,8 +182,8 @@ pub enum ProposeError {
 }
 
 /// Why a state machine gets no answer from its own node.
-const IN_APPLY: &str = "a state machine must not wait for its own node, which can answer only when \
-                        `apply` has returned";
+const IN_APPLY: &str = "request would deadlock: a state machine must not wait for its own node \
+                        inside `apply`";
 
 /// Whether the same request may be tried again after an error, and at what risk.
 ///
@@ -278,14 +280,14 @@ impl SessionError {
 #[non_exhaustive]
 pub enum ReadError {
     /// It could not be shown in time that the answer would be current. Safe to try again.
-    #[error("the read was not served: {0}")]
+    #[error("read rejected: {0}")]
     Rejected(Rejection),
     /// The node has stopped.
     #[error("the node has stopped: {}", with_causes(.0))]
     Stopped(Fault),
     /// The closure that was to read has panicked. The node and its state are well: mend the
     /// closure, for the same read would panic again.
-    #[error("the closure of the read has panicked; the node goes on")]
+    #[error("the read closure panicked; the node is still running")]
     Panicked,
     /// The state machine of this node wants to read, and would wait for itself.
     #[error("{IN_APPLY}")]
@@ -297,16 +299,16 @@ pub enum ReadError {
 #[non_exhaustive]
 pub enum SnapshotError {
     /// The state machine could not be frozen, or the file not be written.
-    #[error("the snapshot failed: {}", with_causes(.0))]
+    #[error("snapshot failed: {}", with_causes(.0))]
     Failed(Arc<io::Error>),
     /// Nothing has been applied yet, so there is nothing to save.
-    #[error("nothing has been applied yet, so there is nothing to save")]
+    #[error("cannot create a snapshot: no entries have been applied yet")]
     Empty,
     /// The node has no data directory to keep it in.
-    #[error("a node without a data directory keeps no snapshots")]
+    #[error("cannot create a snapshot: the node has no data directory")]
     Unsupported,
     /// Too much is on its way. Try again after a pause.
-    #[error("too much is on its way")]
+    #[error("too many pending requests; retry later")]
     Busy,
     /// The state machine of this node has asked, and would wait for itself.
     #[error("{IN_APPLY}")]
@@ -321,21 +323,24 @@ pub enum SnapshotError {
 #[non_exhaustive]
 pub enum SessionError {
     /// The node was started without [`Builder::sessions`](crate::Builder::sessions).
-    #[error("client sessions are off on this node")]
+    #[error("client sessions are disabled on this node; enable them with `Builder::sessions`")]
     Off,
     /// It was certainly not applied: it never will be as it is.
-    #[error("the command was not taken: {0}")]
+    #[error("command rejected: {0}")]
     Rejected(Rejection),
     /// The session has expired: others were used more recently, and there is no room for all.
     /// The command was applied once or not at all.
-    #[error("the session has expired; the command may have been applied before")]
+    #[error("the session has expired; the command may already have been applied")]
     Expired,
     /// The session has gone on: it has the answer to this command, or has given it up. The
     /// command was applied once or not at all, and never will be later.
-    #[error("the session has gone on; the command may have been applied before")]
+    #[error(
+        "the session has released this command's response; the command may already have been \
+         applied"
+    )]
     Answered,
     /// There was no answer in time. The command is applied once or not at all, now or later.
-    #[error("it is not known what became of the command")]
+    #[error("command outcome unknown; the command may still be applied")]
     Unknown,
     /// The state machine of this node has proposed it, and would wait for itself.
     #[error("{IN_APPLY}")]
@@ -351,13 +356,13 @@ pub enum SessionError {
 #[non_exhaustive]
 pub enum TransferError {
     /// This node does not lead.
-    #[error("this node does not lead: {}", Rejection::NotLeader { leader: *.leader })]
+    #[error("cannot transfer leadership: {}", Rejection::NotLeader { leader: *.leader })]
     NotLeader {
         /// Who does, as far as it knows.
         leader: Option<NodeId>,
     },
     /// The target did not take over in time. This node goes on to lead if it can.
-    #[error("the target did not take over in time")]
+    #[error("leadership transfer timed out")]
     TimedOut,
     /// The node has stopped.
     #[error("the node has stopped: {}", with_causes(.0))]
@@ -375,10 +380,10 @@ pub enum StartError {
         what: String,
     },
     /// The log cannot be opened.
-    #[error("the log cannot be opened")]
+    #[error("cannot open the log")]
     Log(#[source] LogFailure),
     /// The file of known peers cannot be read.
-    #[error("the known peers in {dir} cannot be read", dir = dir.display())]
+    #[error("cannot read the known peers file in {dir}", dir = dir.display())]
     Peers {
         /// The data directory.
         dir: PathBuf,
@@ -386,17 +391,17 @@ pub enum StartError {
         source: LogFailure,
     },
     /// What the disk holds contradicts itself or the settings.
-    #[error("the node cannot be restored from its disk")]
+    #[error("cannot restore the node from disk")]
     Restore(#[source] RestoreError),
     /// The cluster that the node is to join does not answer, or does not know it.
-    #[error("this node cannot join")]
+    #[error("cannot join the cluster")]
     Join(#[source] DiscoverError),
     /// The log starts after an entry that the state machine has not applied, and there is neither
     /// a snapshot to fill the gap nor another server that could send one.
     #[error(
-        "the log starts after {log_start}, the state machine holds the log up to index {applied}, \
-         and there is neither a snapshot to fill the gap nor another server to send one: what was \
-         written before is lost here unless there is a backup"
+        "cannot recover the state machine: it has applied index {applied}, but the log starts \
+         after {log_start} and no snapshot or peer can supply the missing entries; restore from \
+         a backup"
     )]
     NoSnapshot {
         /// The entry before the first of the log.
@@ -405,7 +410,7 @@ pub enum StartError {
         applied: Index,
     },
     /// The newest snapshot cannot be read back.
-    #[error("the snapshot of {at} cannot be restored")]
+    #[error("cannot restore the snapshot at {at}")]
     Snapshot {
         /// The last entry that it stands for.
         at: EntryId,
@@ -421,7 +426,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The operating system gave no thread or no random number.
-    #[error("the operating system refused")]
+    #[error("cannot spawn a thread or generate a random number")]
     System(#[source] io::Error),
 }
 
@@ -474,28 +479,23 @@ mod tests {
     #[test]
     fn a_refusal_tells_its_reason_once() {
         let leads = Rejection::NotLeader { leader: Some(NodeId(2)) };
+        let proposal = format!("proposal rejected: {leads}");
+        let read = format!("read rejected: {}", Rejection::Busy);
+        let no_leader = Rejection::NotLeader { leader: None };
+        let transfer = format!("cannot transfer leadership: {no_leader}");
         let fault = Fault::Log(Arc::new(io::Error::other("no such device")));
-        let stopped = "the node has stopped: the log of this node failed, so it has stopped; \
-                       check the disk and start it anew: no such device";
+        let stopped = "the node has stopped: log storage failed; check the disk, then restart the \
+                       node: no such device";
         let errors: [(Box<dyn Error>, &str); 6] = [
-            (
-                ProposeError::Rejected(leads).into(),
-                "the proposal was not taken: not the leader, n2 is",
-            ),
+            (ProposeError::Rejected(leads).into(), &proposal),
             (ProposeError::Stopped(fault.clone()).into(), stopped),
-            (
-                ReadError::Rejected(Rejection::Busy).into(),
-                "the read was not served: too much is on its way",
-            ),
+            (ReadError::Rejected(Rejection::Busy).into(), &read),
             (SessionError::Stopped(fault).into(), stopped),
             (
                 SnapshotError::Failed(Arc::new(io::Error::other("disk full"))).into(),
-                "the snapshot failed: disk full",
+                "snapshot failed: disk full",
             ),
-            (
-                TransferError::NotLeader { leader: None }.into(),
-                "this node does not lead: no leader is known",
-            ),
+            (TransferError::NotLeader { leader: None }.into(), &transfer),
         ];
         for (error, text) in errors {
             assert_eq!(error.to_string(), text);

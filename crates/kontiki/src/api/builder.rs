@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Everything that a node is told before it starts. Made by [`Raft::builder`].
-#[must_use = "a node runs when it is started"]
+#[must_use = "call `start` to run the node"]
 pub struct Builder<S: StateMachine> {
     pub(crate) config: Config,
     pub(crate) machine: S,

@@ -75,12 +75,12 @@ pub struct FeatureLevelTooLow {
 impl fmt::Display for FeatureLevelTooLow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { needed, level, lagging } = self;
-        write!(f, "feature level {needed} is needed, and the cluster has {level}")?;
+        write!(f, "feature level {needed} is required, but the cluster is at level {level}")?;
         for (at, (id, known)) in lagging.iter().enumerate() {
             f.write_str(if at == 0 { ": " } else { ", " })?;
             match known {
-                Some(known) => write!(f, "{id} knows {known}")?,
-                None => write!(f, "{id} has not said what it knows")?,
+                Some(known) => write!(f, "{id} supports level {known}")?,
+                None => write!(f, "{id} has not reported its level")?,
             }
         }
         Ok(())
@@ -232,7 +232,8 @@ mod tests {
         log.starts(2, 2, &[(1, 2), (3, 0)]);
         assert_eq!(log.due(), None);
         let refused = log.0.require(2).unwrap_err();
-        let text = "feature level 2 is needed, and the cluster has 1: n3 knows 1";
+        let text =
+            "feature level 2 is required, but the cluster is at level 1: n3 supports level 1";
         assert_eq!(refused.to_string(), text);
         log.starts(3, 3, &[(1, 2), (2, 2)]);
         assert_eq!(log.due(), Some(2));

@@ -158,7 +158,7 @@ impl StateHash {
     /// If the scheme is 0.
     #[must_use]
     pub fn new(scheme: u32, state: u64) -> Self {
-        assert!(scheme != 0, "the scheme 0 says that there is no hash");
+        assert!(scheme != 0, "hash scheme 0 is reserved");
         Self { scheme, state, changes: 0 }
     }
 

@@ -102,7 +102,7 @@ impl Reader {
             5 => ChangeError::NoVoters,
             6 => ChangeError::TooManyVoters { count: self.len()? },
             7 => ChangeError::AddressInUse(self.node()?),
-            tag => return Err(DecodeError::Tag { what: "refusal of a change", tag }),
+            tag => return Err(DecodeError::Tag { what: "membership change error", tag }),
         })
     }
 

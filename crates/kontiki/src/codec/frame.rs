@@ -21,7 +21,7 @@ pub(crate) const HEADER_BYTES: usize = 8;
 #[non_exhaustive]
 pub enum FrameError {
     /// Its length is that of no message.
-    #[error("a frame of {bytes} bytes, more than the {bytes_max} that are allowed")]
+    #[error("frame of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLarge {
         /// Its length.
         bytes: usize,
@@ -29,7 +29,7 @@ pub enum FrameError {
         bytes_max: usize,
     },
     /// Its bytes are not what was sent.
-    #[error("the checksum of a frame does not match")]
+    #[error("frame checksum mismatch")]
     Checksum,
 }
 

@@ -44,7 +44,7 @@ pub fn decode_hashes(bytes: Bytes) -> Result<Vec<AppliedHash>, DecodeError> {
     }
     match reader.u8()? {
         tag::APPLIED_HASHES => {}
-        tag => return Err(DecodeError::Tag { what: "kind of hashes", tag }),
+        tag => return Err(DecodeError::Tag { what: "hash message type", tag }),
     }
     let hashes = reader.list(|reader| {
         Ok(AppliedHash {

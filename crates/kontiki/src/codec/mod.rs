@@ -40,16 +40,16 @@ const VERSION: u8 = 3;
 #[non_exhaustive]
 pub enum DecodeError {
     /// Made by another version of this code.
-    #[error("version {found} of the peer protocol is not supported")]
+    #[error("unsupported peer protocol version {found}")]
     Version {
         /// What the bytes say.
         found: u8,
     },
     /// The bytes end in the middle.
-    #[error("the message ends too early")]
+    #[error("truncated message")]
     Truncated,
     /// There is something after the end.
-    #[error("the message has {bytes} bytes too many")]
+    #[error("message has {bytes} trailing bytes")]
     TrailingBytes {
         /// How many.
         bytes: usize,
@@ -63,16 +63,16 @@ pub enum DecodeError {
         tag: u8,
     },
     /// A number beyond what its place can hold.
-    #[error("a number is out of range")]
+    #[error("number out of range")]
     Range,
     /// An address that is not UTF-8.
-    #[error("an address is not UTF-8")]
+    #[error("address is not valid UTF-8")]
     Text,
     /// Bytes that are no membership.
-    #[error("a membership is malformed")]
+    #[error("malformed membership")]
     Membership,
     /// The command is not what the leader took: it was damaged on its way.
-    #[error("the checksum of entry {at} does not match")]
+    #[error("checksum mismatch in entry {at}")]
     Checksum {
         /// The damaged entry.
         at: EntryId,
@@ -208,7 +208,7 @@ fn put_append(buf: &mut Vec<u8>, append: &AppendEntries) {
     for entry in &append.entries {
         assert!(
             entry.id.index == prev.next(),
-            "entries that are sent follow each other: {} after index {prev}",
+            "entries must be contiguous: {} after index {prev}",
             entry.id
         );
         prev = entry.id.index;
@@ -432,7 +432,7 @@ impl Reader {
                 batch: self.number()?,
                 result: self.result(|reader| Ok(Index(reader.number()?)))?,
             },
-            tag => return Err(DecodeError::Tag { what: "kind of message", tag }),
+            tag => return Err(DecodeError::Tag { what: "message type", tag }),
         })
     }
 
@@ -532,7 +532,7 @@ impl Reader {
             0 => Ok(VoteKind::PreVote),
             1 => Ok(VoteKind::Vote),
             2 => Ok(VoteKind::Transfer),
-            tag => Err(DecodeError::Tag { what: "kind of vote", tag }),
+            tag => Err(DecodeError::Tag { what: "vote type", tag }),
         }
     }
 
@@ -574,7 +574,7 @@ impl Reader {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            tag => Err(DecodeError::Tag { what: "truth value", tag }),
+            tag => Err(DecodeError::Tag { what: "boolean value", tag }),
         }
     }
 

@@ -322,7 +322,7 @@ impl<S: StateMachine> Applier<S> {
             let entries = self.parts.log.read(next..=last, BATCH_BYTES);
             let entries = entries.map_err(|error| Fault::Log(error.into()))?;
             let Some(read) = entries.last().map(|entry| entry.id.index) else {
-                let error = LogFailure::from("the log has lost committed entries");
+                let error = LogFailure::from("committed entries are missing from the log");
                 return Err(Fault::Log(error.into()));
             };
             next = read.next();
@@ -499,7 +499,7 @@ impl<S: StateMachine> Applier<S> {
         self.apply_collected(events)?;
         let at = meta.last;
         let source = match &self.parts.snapshots {
-            None => Err(io::Error::other("there is no place for snapshots here")),
+            None => Err(io::Error::other("the node has no data directory for snapshots")),
             Some(snapshots) => snapshots.source(at).map_err(io::Error::from),
         };
         let source = source.map_err(|error| Fault::Restore { at, source: Arc::new(error) })?;
@@ -514,7 +514,10 @@ impl<S: StateMachine> Applier<S> {
         match restore(&mut parts.machine, sessions, &mut source.reader(), &meta) {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
-                tracing::warn!(%at, ?pause, %error, "no space to restore a snapshot: it waits");
+                tracing::warn!(
+                    %at, ?pause, %error,
+                    "cannot restore snapshot: disk full; will retry"
+                );
                 self.stalled = Some(Stalled { meta, source, pause });
                 return Ok(());
             }
@@ -536,11 +539,11 @@ impl<S: StateMachine> Applier<S> {
             return Err(io::ErrorKind::Unsupported.into());
         }
         if applied.term == Term(0) {
-            return Err(io::Error::other("it is not known which entry was applied last"));
+            return Err(io::Error::other("the term of the last applied entry is unknown"));
         }
         let Some(membership) = membership.clone() else {
             return Err(io::Error::other(
-                "the log was damaged: who the members are is not known until it is repaired",
+                "the membership is unknown until the corrupt log is repaired",
             ));
         };
         let sessions = parts.sessions.as_ref().map(|sessions| sessions.table.encode());

@@ -136,7 +136,7 @@ pub enum Event {
 /// Something that the host must do. Safe to carry out the moment it is seen; writes and
 /// applies keep their order, and only messages may be dropped.
 #[derive(Debug)]
-#[must_use = "an action does nothing until the host carries it out"]
+#[must_use = "actions do nothing unless the host executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
 pub enum Action {
     /// Send this.

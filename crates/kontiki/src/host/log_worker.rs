@@ -275,7 +275,7 @@ impl<L: LogWriter> LogWorker<L> {
             // There will be another purge, further on.
             Err(error) if is_no_space(&*error) => {
                 let error = crate::with_causes(&*error);
-                tracing::warn!(error, "the log cannot be purged now");
+                tracing::warn!(error, "cannot purge the log; will retry");
             }
             Err(error) => return Err(Failed(None, error)),
         }
@@ -307,7 +307,7 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
         Err(error) => {
             let is_full = is_no_space(&*error);
             let error = crate::with_causes(&*error);
-            tracing::warn!(error, "no segment could be made ahead of its use");
+            tracing::warn!(error, "cannot preallocate a log segment");
             if is_full { UpkeepNext::Retry } else { UpkeepNext::Wait }
         }
     }

@@ -40,7 +40,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`Node::on_log`], [`on_apply`](Node::on_apply) and [`on_stored`](Node::on_stored) hear what
 /// came of the jobs, [`on_snapshot`](Node::on_snapshot) of a frozen state, and an
 /// [`Event::SnapshotSent`] tells how a transfer has ended. After `Stop` there is nothing to do.
-#[must_use = "an action does nothing until the host carries it out"]
+#[must_use = "actions do nothing unless the host executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
 pub enum NodeAction<S: StateMachine, W> {
     Send(Envelope),

@@ -68,7 +68,7 @@ pub fn recover<S: StateMachine>(
                 // A leader sends it again, and then it waits for space. Meanwhile the log counts,
                 // and so does the vote.
                 Err(error) if is_no_space(&error) && !is_in_memory && !is_alone(id, recovered) => {
-                    tracing::error!(%at, %error, "no space to restore the snapshot");
+                    tracing::error!(%at, %error, "cannot restore snapshot: disk full");
                 }
                 Err(source) => return Err(StartError::Snapshot { at, source }),
             }
@@ -100,7 +100,7 @@ pub fn recover<S: StateMachine>(
 pub fn remove_snapshots(snapshots: &Snapshots) {
     for SnapshotInfo { meta, .. } in snapshots.list() {
         if let Err(error) = snapshots.remove(meta.last) {
-            tracing::error!(at = %meta.last, %error, "cannot remove a snapshot");
+            tracing::error!(at = %meta.last, %error, "cannot remove snapshot");
         }
     }
 }
@@ -113,12 +113,12 @@ fn newest_usable(
     let found = snapshots.newest_intact(|meta| is_covered(recovered, meta))?;
     for damaged in snapshots.damaged() {
         let path = damaged.path.display();
-        tracing::error!(%path, what = damaged.what, "a snapshot is damaged and set aside");
+        tracing::error!(%path, what = damaged.what, "quarantined a corrupt snapshot");
     }
     for SnapshotInfo { meta, .. } in snapshots.list() {
         // It was received, and the log was not reset to it before the crash.
         if !is_covered(recovered, &meta) {
-            tracing::info!(at = %meta.last, "removing a snapshot that the log was never reset to");
+            tracing::info!(at = %meta.last, "removing a snapshot that was never installed");
             snapshots.remove(meta.last)?;
         }
     }

@@ -167,7 +167,7 @@ impl Default for SessionLimits {
 
 /// What an entry of a session comes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a fresh command is to be applied"]
+#[must_use = "a fresh command must be applied"]
 #[expect(clippy::exhaustive_enums, reason = "whoever applies sessions must decide about each")]
 pub enum SessionStep {
     /// There is a new session.
@@ -206,8 +206,8 @@ impl fmt::Display for SessionRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Expired => "the session has expired",
-            Self::Answered => "the command was answered before",
-            Self::Malformed => "the command of a session cannot be read",
+            Self::Answered => "the command was already acknowledged",
+            Self::Malformed => "malformed session command",
         })
     }
 }

@@ -36,7 +36,7 @@ impl StoredRead {
                 let Self { envelope, range, session, .. } = self;
                 let (to, why) = (envelope.to, unavailable(&*error));
                 let error = with_causes(&*error);
-                tracing::warn!(%to, ?range, ?why, error, "entries for a follower cannot be read");
+                tracing::warn!(%to, ?range, ?why, error, "cannot read log entries for a follower");
                 StoredEvent::Unavailable { to, session, why }
             }
         }
@@ -46,13 +46,13 @@ impl StoredRead {
     fn load(&mut self, log: &dyn LogReader) -> Result<(), LogFailure> {
         let entries = log.read(self.range.clone(), self.bytes_max)?;
         let Body::AppendEntries(append) = &mut self.envelope.message.body else {
-            return Err("only an AppendEntries carries entries".into());
+            return Err("stored entries require an AppendEntries message".into());
         };
         // A hole in the log is never sent (pitfall M14). The log is somebody else's code.
         let follow = (*self.range.start()).get()..;
         let is_next = |(entry, index): (&Entry, u64)| entry.id.index.0 == index;
         if entries.is_empty() || !entries.iter().zip(follow).all(is_next) {
-            return Err("the log returned other entries than it was asked for".into());
+            return Err("the log returned entries that do not match the requested range".into());
         }
         append.entries = entries;
         Ok(())

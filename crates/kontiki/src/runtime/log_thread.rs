@@ -108,7 +108,7 @@ impl<E: From<LogEvent>> LogLoop<E> {
 
 fn wake(upkeep: Option<&SyncSender<()>>) {
     if let Some(Err(TrySendError::Disconnected(()))) = upkeep.map(|upkeep| upkeep.try_send(())) {
-        tracing::debug!(target: targets::LOG_THREAD, "upkeep has ended before the log");
+        tracing::debug!(target: targets::LOG_THREAD, "log maintenance thread has exited");
     }
 }
 

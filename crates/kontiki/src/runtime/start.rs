@@ -154,10 +154,10 @@ impl<S: StateMachine> Builder<S> {
         peers: &[String],
     ) -> Result<(IdentityRequest, String), StartError> {
         let Some(listen) = self.listen.clone() else {
-            return Err(setting("a node that joins has to be told where it listens"));
+            return Err(setting("a joining node requires a listen address; set `listen`"));
         };
         if !self.bootstrap.is_empty() {
-            return Err(setting("a node either bootstraps a cluster or joins one"));
+            return Err(setting("`bootstrap` and `join` are mutually exclusive"));
         }
         let new_store = StoreId(random()?);
         if let Some(dir) = self.data_dir.clone()
@@ -171,7 +171,7 @@ impl<S: StateMachine> Builder<S> {
         let Discovered { cluster, id, membership } = found.await.map_err(StartError::Join)?;
         tracing::info!(
             target: targets::START,
-            %id, cluster = format!("{cluster:016x}"), "this node joins a cluster",
+            %id, cluster = format!("{cluster:016x}"), "joining cluster",
         );
         let genesis = Membership::clone(&membership);
         Ok((IdentityRequest { cluster, node: id, genesis, new_store }, listen))
@@ -182,14 +182,14 @@ impl<S: StateMachine> Builder<S> {
         let id = self.config.id;
         let ids: BTreeSet<u64> = self.bootstrap.iter().map(|(id, _)| *id).collect();
         if ids.len() != self.bootstrap.len() {
-            return Err(setting("bootstrap names an id twice"));
+            return Err(setting("`bootstrap` contains a duplicate node ID"));
         }
         if ids.contains(&0) {
-            return Err(setting("bootstrap names the id 0; ids start at 1"));
+            return Err(setting("`bootstrap` contains node ID 0; IDs start at 1"));
         }
         let Some((_, own_address)) = self.bootstrap.iter().find(|(voter, _)| *voter == id.get())
         else {
-            return Err(setting(format!("bootstrap does not name {id}, this node")));
+            return Err(setting(format!("`bootstrap` does not include this node ({id})")));
         };
         let listen = self.listen.clone().unwrap_or_else(|| own_address.clone());
         let voters = self.bootstrap.iter().map(|(id, address)| (NodeId(*id), address.as_str()));
@@ -199,8 +199,8 @@ impl<S: StateMachine> Builder<S> {
     fn check_sessions(&self) -> Result<Option<Sessions<S::Response>>, StartError> {
         if self.sessions.is_some() && self.machine.durable_applied().is_some() {
             return Err(setting(
-                "client sessions are for state machines in memory: one that keeps its state on \
-                 disk would have to keep them in the same transaction",
+                "client sessions require an in-memory state machine, because the session table \
+                 cannot be committed atomically with on-disk state",
             ));
         }
         Ok(self.sessions.map(Sessions::new))
@@ -303,8 +303,8 @@ fn log_corruption(id: NodeId, recovered: &Recovered) {
         tracing::error!(
             target: targets::START,
             %id, %first, %last,
-            "the log is damaged: this node neither votes nor leads until its peers have given \
-             these entries back",
+            "log is corrupt; this node will not vote or campaign until the leader has replicated \
+             these entries again",
         );
     }
 }
@@ -315,8 +315,8 @@ fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
         tracing::error!(
             target: targets::START,
             %id, %applied, %log_start,
-            "the state machine has lost what the log no longer has: this node applies nothing \
-             until a leader has sent a snapshot",
+            "the state machine is missing entries that were purged from the log; waiting for a \
+             snapshot from the leader",
         );
     }
 }
@@ -358,7 +358,9 @@ impl Disks {
                 let disk = Arc::clone(&self.disk);
                 Box::new(FileLog::new(disk, dir.clone(), self.log_options))
             }
-            (None, None) => return Err(setting("data_dir is missing: where is the log kept?")),
+            (None, None) => {
+                return Err(setting("no log storage configured; set `data_dir` or `log_store`"));
+            }
         };
         let mut log = store.open(request).map_err(StartError::Log)?;
         let (mut known_stores, mut snapshots) = (KnownStores::in_memory(), None);

@@ -146,7 +146,7 @@ impl LogStore for FileLog {
         let report = &opened.report;
         tracing::info!(
             target: targets::LOG_STORE,
-            dir = %self.dir.display(), ?report, "log is open",
+            dir = %self.dir.display(), ?report, "opened the log",
         );
         if let Some(DamageReport { path, offset, what, entries, set_aside, .. }) = &report.damage {
             tracing::error!(
@@ -157,8 +157,8 @@ impl LogStore for FileLog {
                 first = %entries.start(),
                 last = %entries.end(),
                 ?set_aside,
-                "the log is damaged: these entries are not certain any more; the files are set \
-                 aside, and nothing reads or removes them",
+                "log corruption detected in this range of entries; the corrupt files were \
+                 quarantined and will not be read or deleted",
             );
         }
         Ok(OpenedLog {

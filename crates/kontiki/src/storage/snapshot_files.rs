@@ -52,7 +52,7 @@ impl SnapshotSource for Source {
             if let Err(error) = self.snapshots.verify(self.offer.meta.last) {
                 tracing::error!(
                     target: targets::SNAPSHOT_FILES,
-                    at = %self.offer.meta.last, %error, "a snapshot cannot be sent",
+                    at = %self.offer.meta.last, %error, "cannot send snapshot",
                 );
             }
             error.into()

@@ -149,11 +149,15 @@ pub(crate) fn restore<S: StateMachine>(
     }
     let table = match &sessions {
         None if encoded.is_empty() => None,
-        None => return Err(invalid("the snapshot holds client sessions, and they are off here")),
+        None => {
+            return Err(invalid(
+                "the snapshot contains client sessions, but sessions are disabled on this node",
+            ));
+        }
         Some(_) if encoded.is_empty() => Some(SessionTable::new(SessionLimits::default())),
         Some(_) => Some(
             SessionTable::decode(&encoded, SessionLimits::default())
-                .ok_or_else(|| invalid("the snapshot holds no table of client sessions"))?,
+                .ok_or_else(|| invalid("the snapshot has an invalid session table"))?,
         ),
     };
     machine.restore(meta.last, stream)?;

@@ -229,7 +229,10 @@ impl KnownStores {
             Registry::File(peers) => {
                 if let Err(error) = peers.follow(own, membership) {
                     let error = with_causes(&error);
-                    tracing::warn!(id = %own, error, "cannot forget the members that were removed");
+                    tracing::warn!(
+                        id = %own, error,
+                        "cannot delete removed members from the known peers file"
+                    );
                 }
             }
             Registry::Memory(stores) => stores.retain(|&id, _| !membership.has_removed(id)),
@@ -257,7 +260,10 @@ impl KnownStores {
                     StoreCheck::Changed { known: changed.known }
                 }
                 Err(error) => {
-                    tracing::error!(peer = %id, error = with_causes(&error), "cannot remember a peer");
+                    tracing::error!(
+                        peer = %id, error = with_causes(&error),
+                        "cannot record peer in the known peers file"
+                    );
                     StoreCheck::Unrecorded
                 }
             },

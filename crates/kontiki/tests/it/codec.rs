@@ -346,7 +346,7 @@ fn another_version_is_refused() {
 
 /// Pitfall M14.
 #[test]
-#[should_panic(expected = "entries that are sent follow each other")]
+#[should_panic(expected = "entries must be contiguous")]
 fn a_hole_in_the_log_is_never_sent() {
     let mut message = message_with(b"hello");
     let Body::AppendEntries(append) = &mut message.body else { unreachable!() };

@@ -151,7 +151,7 @@ async fn sessions_are_refused_where_they_cannot_be_kept() {
         .sessions();
     let error = durable.start().await.unwrap_err();
     assert!(matches!(error, StartError::Setting { .. }), "{error:?}");
-    assert!(error.to_string().contains("in memory"), "{error}");
+    assert!(error.to_string().contains("in-memory"), "{error}");
 }
 
 /// Many commands at once, each with its own number.

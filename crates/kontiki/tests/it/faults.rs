@@ -170,9 +170,9 @@ async fn a_builder_that_contradicts_itself_says_what_is_wrong() {
     let builder = || Raft::builder(1, List::default());
     for (builder, expected) in [
         (builder().bootstrap([(1, "a:1")]), "data_dir"),
-        (builder().data_dir("x").bootstrap([(2, "a:1")]), "does not name n1"),
-        (builder().data_dir("x").bootstrap([(1, "a:1"), (1, "a:2")]), "twice"),
-        (builder().data_dir("x").bootstrap([(1, "a:1"), (0, "a:2")]), "id 0"),
+        (builder().data_dir("x").bootstrap([(2, "a:1")]), "does not include this node (n1)"),
+        (builder().data_dir("x").bootstrap([(1, "a:1"), (1, "a:2")]), "duplicate"),
+        (builder().data_dir("x").bootstrap([(1, "a:1"), (0, "a:2")]), "ID 0"),
     ] {
         let error = builder.start().await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
@@ -301,9 +301,9 @@ impl StateMachine for Faulty {
 #[tokio::test]
 async fn a_state_machine_that_fails_stops_the_node() {
     for ((command, expected), is_brief) in [
-        ("error", "the state machine failed to apply the log up to"),
-        ("silence", "the state machine gave 0 responses to 1 commands"),
-        ("panic", "has panicked: apply"),
+        ("error", "the state machine failed to apply entries up to"),
+        ("silence", "the state machine returned 0 responses for 1 commands"),
+        ("panic", "panicked: apply"),
     ]
     .into_iter()
     .flat_map(|case| [false, true].map(|is_brief| (case, is_brief)))
@@ -496,7 +496,7 @@ async fn a_node_whose_disk_was_wiped_is_refused_and_stops() {
     let fault = back.stopped().await;
     let Fault::StoreChanged { known, ours, .. } = &fault else { panic!("{fault:?}") };
     assert_ne!(known, ours);
-    assert!(fault.to_string().contains("start it with its own data directory"), "{fault}");
+    assert!(fault.to_string().contains("start it with its original data directory"), "{fault}");
 
     leader(&nodes).await;
     nodes[0].propose("after").await.unwrap();

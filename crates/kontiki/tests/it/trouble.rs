@@ -337,7 +337,7 @@ async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
     let node = cluster.start(1).await;
     let fault = tokio::time::timeout(PATIENCE, node.stopped()).await.expect("it stops");
     assert!(matches!(fault, Fault::Contradicted { .. }), "{fault}");
-    assert!(fault.to_string().contains("copy its data directory before anything else"), "{fault}");
+    assert!(fault.to_string().contains("back up its data directory first"), "{fault}");
 }
 
 async fn shut_down(nodes: Vec<Raft<List>>) {

@@ -124,14 +124,14 @@ impl IncomingTransfer {
             Err(error) => return Err(error.into()),
         };
         let SenderMessage::Chunk { number, bytes } = SenderMessage::decode(message)? else {
-            return Err(TransferError::Protocol("a second offer"));
+            return Err(TransferError::Protocol("duplicate snapshot offer"));
         };
         if self.upto <= number {
-            return Err(TransferError::Protocol("a chunk that was not asked for"));
+            return Err(TransferError::Protocol("unrequested chunk"));
         }
         if number != self.expected {
             let was_sent_before = self.is_skipping && self.expected < number;
-            let error = Err(TransferError::Protocol("a chunk out of order"));
+            let error = Err(TransferError::Protocol("out-of-order chunk"));
             return if was_sent_before { Ok(None) } else { error };
         }
         self.is_skipping = false;
@@ -148,7 +148,7 @@ impl IncomingTransfer {
         }
         self.is_skipping = true;
         let number = self.expected;
-        tracing::warn!(number, "a chunk of a snapshot arrived damaged and is fetched again");
+        tracing::warn!(number, "received a corrupt snapshot chunk; requesting it again");
         Ok(ReceiverMessage::Again { number }.frame())
     }
 }

@@ -53,11 +53,11 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Busy => "the receiver is taking a snapshot from another node",
-            Self::Stale => "the receiver is taking a snapshot from a newer leader",
-            Self::Disk => "the receiver cannot write it",
-            Self::Damaged => "it arrived damaged",
-            Self::Unsupported => "the receiver keeps no snapshots",
+            Self::Busy => "the receiver is already receiving a snapshot from another node",
+            Self::Stale => "the receiver is already receiving a snapshot from a newer leader",
+            Self::Disk => "the receiver cannot write the snapshot to disk",
+            Self::Damaged => "the snapshot was corrupted in transit",
+            Self::Unsupported => "the receiver has no snapshot storage",
         })
     }
 }
@@ -97,7 +97,7 @@ impl SenderMessage {
                 Self::Offer { session, term, offer: reader.offer()? }
             }
             CHUNK => Self::Chunk { number: reader.number()?, bytes: reader.bytes()? },
-            tag => return Err(DecodeError::Tag { what: "message of a sender", tag }),
+            tag => return Err(DecodeError::Tag { what: "snapshot sender message type", tag }),
         };
         reader.finish()?;
         Ok(message)
@@ -144,9 +144,9 @@ impl ReceiverMessage {
                 2 => Refusal::Disk,
                 3 => Refusal::Damaged,
                 4 => Refusal::Unsupported,
-                tag => return Err(DecodeError::Tag { what: "refusal of a snapshot", tag }),
+                tag => return Err(DecodeError::Tag { what: "snapshot rejection reason", tag }),
             }),
-            tag => return Err(DecodeError::Tag { what: "message of a receiver", tag }),
+            tag => return Err(DecodeError::Tag { what: "snapshot receiver message type", tag }),
         };
         reader.finish()?;
         Ok(message)

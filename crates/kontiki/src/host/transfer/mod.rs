@@ -45,25 +45,25 @@ const MESSAGE_BYTES_MAX: usize = CHUNK_BYTES_MAX + 64;
 #[non_exhaustive]
 pub enum TransferError {
     /// The connection carries no more frames.
-    #[error("broken bytes")]
+    #[error("invalid frame")]
     Frame(#[from] FrameError),
     /// A frame is no message.
-    #[error("broken bytes")]
+    #[error("invalid message")]
     Decode(#[from] DecodeError),
     /// A message that cannot come now.
-    #[error("the other end does not keep to the protocol: {0}")]
+    #[error("snapshot protocol violation: {0}")]
     Protocol(&'static str),
     /// The receiver does not take it.
-    #[error("refused: {0}")]
+    #[error("snapshot rejected: {0}")]
     Refused(Refusal),
     /// The sender's disk.
-    #[error("the snapshot cannot be read here")]
+    #[error("cannot read snapshot")]
     Source(#[source] io::Error),
     /// The receiver's disk.
-    #[error("the snapshot cannot be written here")]
+    #[error("cannot write snapshot")]
     Sink(#[source] io::Error),
     /// Another transfer to the same receiver.
-    #[error("a transfer from a newer leader, or a newer one from the same, takes its place")]
+    #[error("superseded by a newer snapshot transfer")]
     Replaced,
 }
 
@@ -118,7 +118,7 @@ impl Offered {
         match SenderMessage::decode(message)? {
             SenderMessage::Offer { session, term, offer } => Ok(Self { session, term, offer }),
             SenderMessage::Chunk { .. } => {
-                Err(TransferError::Protocol("a chunk of a snapshot that was not offered"))
+                Err(TransferError::Protocol("chunk received before the snapshot offer"))
             }
         }
     }

@@ -131,7 +131,7 @@ impl OutgoingTransfer {
     fn on_want(&mut self, next: u64, upto: u64) -> Result<(), TransferError> {
         let is_possible = self.next <= next && next <= upto && upto <= self.offer.chunk_count;
         if !is_possible || (self.is_wanted && self.cursor < next) {
-            return Err(TransferError::Protocol("it wants chunks that are not there"));
+            return Err(TransferError::Protocol("requested chunk range is invalid"));
         }
         if !self.is_wanted {
             self.cursor = next;
@@ -145,7 +145,7 @@ impl OutgoingTransfer {
 
     fn on_again(&mut self, number: u64) -> Result<(), TransferError> {
         if !self.is_wanted || number < self.next || self.cursor <= number {
-            return Err(TransferError::Protocol("it wants a chunk again that was not sent"));
+            return Err(TransferError::Protocol("retransmission requested for an unsent chunk"));
         }
         self.cursor = number;
         Ok(())

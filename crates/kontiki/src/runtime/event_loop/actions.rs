@@ -46,7 +46,7 @@ impl<S: StateMachine> EventLoop<S> {
                 let (to, at) = (transfer.to, transfer.last);
                 tracing::info!(
                     target: targets::NODE_ACTIONS,
-                    id = %self.identity.id, %to, %at, "sending a snapshot",
+                    id = %self.identity.id, %to, %at, "sending snapshot",
                 );
                 self.links.send_snapshot(transfer);
             }
@@ -61,7 +61,7 @@ impl<S: StateMachine> EventLoop<S> {
                 let members = membership.members.len();
                 tracing::info!(
                     target: targets::NODE_ACTIONS,
-                    id = %self.identity.id, %at, members, "membership in force",
+                    id = %self.identity.id, %at, members, "membership updated",
                 );
                 self.links.set_members(&membership);
             }
@@ -102,7 +102,10 @@ impl<S: StateMachine> EventLoop<S> {
     fn on_stop(&mut self, fault: Fault) {
         if !matches!(fault, Fault::Shutdown) {
             let (id, error) = (self.identity.id, with_causes(&fault));
-            tracing::error!(target: targets::NODE_ACTIONS, %id, error, "the node stops");
+            tracing::error!(
+                target: targets::NODE_ACTIONS, %id, error,
+                "stopping the node after a fatal error"
+            );
         }
         self.fault = Some(fault);
     }
@@ -131,7 +134,7 @@ impl<S: StateMachine> EventLoop<S> {
             tracing::info!(
                 target: targets::NODE_ACTIONS,
                 id = %self.identity.id, first = %cut.start(), last = %cut.end(),
-                "entries that were never committed give way to those of the leader",
+                "truncating conflicting uncommitted entries",
             );
             self.last_cut = Some(cut);
         }
@@ -145,17 +148,16 @@ impl<S: StateMachine> EventLoop<S> {
             LogJob::Write(write) if write.batch.is_repaired => {
                 tracing::info!(
                     target: targets::NODE_ACTIONS,
-                    %id, "the log is repaired: this node takes part again",
+                    %id, "log repaired; this node can vote again",
                 );
             }
             LogJob::Lost(lost) => tracing::error!(
                 target: targets::NODE_ACTIONS,
                 %id, first = %lost.start(), last = %lost.end(),
-                "the log has lost these entries, which it had acknowledged, and no file is \
-                 damaged: an older copy of the data directory was put in its place. This node \
-                 neither votes nor leads until its peers have given them back, which needs no \
-                 help; never restore the data of a member, or its disk, from a backup or a \
-                 snapshot of the machine",
+                "acknowledged entries are missing from the log because the data directory was \
+                 rolled back to an older copy. This node will not vote or campaign until the \
+                 leader has replicated them again, which is automatic. Never restore a single \
+                 member's data directory or disk from a backup or VM snapshot",
             ),
             LogJob::Write(_) | LogJob::Purge(_) => {}
         }
@@ -173,9 +175,9 @@ impl<S: StateMachine> EventLoop<S> {
             tracing::error!(
                 target: targets::NODE_ACTIONS,
                 id = %self.identity.id, %upto,
-                "this node leads without its state, and hands over to the first server \
-                 that has its own; if every server has lost it, what was written up to \
-                 there is lost unless there is a backup",
+                "elected leader without state machine data; transferring leadership to the first \
+                 member that has its data. If all members have lost their data, restore from a \
+                 backup to recover the writes up to this index",
             );
         }
         let former = *self.soft_state.borrow();
@@ -184,9 +186,9 @@ impl<S: StateMachine> EventLoop<S> {
             tracing::warn!(
                 target: targets::NODE_ACTIONS,
                 id = %self.identity.id, term = %former.term,
-                "this node has given up the leadership: nothing committed, for a quorum \
-                 answered its heartbeats and did not get its entries; check that large \
-                 packets get from this machine to the others (MTU, VPN, firewall)",
+                "stepped down as leader because commits stalled: a quorum responds to heartbeats \
+                 but does not receive entries; check that large packets reach the peers (MTU, \
+                 VPN, firewall)",
             );
         }
         self.meters.on_soft_state(soft_state);

@@ -91,14 +91,14 @@ impl<S: StateMachine> EventLoop<S> {
             Some(at) if !self.has_conflict => tracing::error!(
                 target: targets::NODE_REQUESTS,
                 %id, %at,
-                "the members have different states, and no quorum of the voters agrees: reads of \
-                 different members may differ; bring up the voters that are down, or decide whose \
-                 state is right and replace the others",
+                "members have diverged and no quorum agrees on the state, so reads may differ \
+                 between members; start any voters that are down, or choose the member with the \
+                 correct state and replace the others",
             ),
             None if self.has_conflict => {
                 tracing::info!(
                     target: targets::NODE_REQUESTS,
-                    %id, "the members have the same state again",
+                    %id, "divergence resolved; member states match",
                 );
             }
             _ => {}
@@ -139,7 +139,7 @@ impl<S: StateMachine> EventLoop<S> {
         if self.is_damaged && !is_damaged {
             tracing::info!(
                 target: targets::NODE_REQUESTS,
-                id = %self.identity.id, "the log is whole again: this node takes part",
+                id = %self.identity.id, "log is intact again; resuming normal operation",
             );
         }
         self.is_damaged = is_damaged;
@@ -148,9 +148,9 @@ impl<S: StateMachine> EventLoop<S> {
             tracing::warn!(
                 target: targets::NODE_REQUESTS,
                 id = %self.identity.id,
-                "nothing commits: a quorum answers the heartbeats of this leader and does not get its \
-                 entries, and without it the others have no quorum to elect another; check that \
-                 large packets get from this machine to the others (MTU, VPN, firewall)",
+                "commits are stalled: a quorum responds to heartbeats but does not receive \
+                 entries, and the peers cannot elect a leader without this node; check that \
+                 large packets reach the peers (MTU, VPN, firewall)",
             );
         }
         self.is_stuck = is_stuck;

@@ -34,13 +34,13 @@ impl<S: StateMachine> EventLoop<S> {
             LogEvent::Space { is_full: true } => {
                 tracing::error!(
                     target: targets::NODE_EVENTS,
-                    %id, "the disk is full: until there is space, nothing is taken that needs some",
+                    %id, "disk is full; rejecting writes that need space until space is freed",
                 );
             }
             LogEvent::Space { is_full: false } => {
                 tracing::info!(
                     target: targets::NODE_EVENTS,
-                    %id, "there is space on the disk again",
+                    %id, "disk space is available again",
                 );
             }
             _ => {}
@@ -76,12 +76,12 @@ impl<S: StateMachine> EventLoop<S> {
         match result {
             Ok(meta) => tracing::info!(
                 target: targets::NODE_EVENTS,
-                %id, at = %meta.last, "snapshot made",
+                %id, at = %meta.last, "snapshot created",
             ),
             Err(error) => {
                 tracing::error!(
                     target: targets::NODE_EVENTS,
-                    %id, error = with_causes(error), "no snapshot could be made",
+                    %id, error = with_causes(error), "cannot create snapshot",
                 );
             }
         }
@@ -112,7 +112,7 @@ impl<S: StateMachine> EventLoop<S> {
                 let (id, at) = (self.identity.id, sent.map(tracing::field::display));
                 tracing::info!(
                     target: targets::NODE_EVENTS,
-                    %id, %to, at, "transfer of a snapshot has ended",
+                    %id, %to, at, "snapshot transfer ended",
                 );
                 self.meters.on_snapshot_sent(to, sent.is_some());
                 Event::SnapshotSent { to, session, sent }

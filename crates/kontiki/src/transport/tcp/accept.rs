@@ -87,11 +87,11 @@ pub(super) enum End {
     Replaced,
     #[error("the node has stopped")]
     Closed,
-    #[error("the connection failed")]
+    #[error("connection failed")]
     Io(#[from] std::io::Error),
-    #[error("broken bytes")]
+    #[error("invalid frame")]
     Frame(#[from] FrameError),
-    #[error("broken bytes")]
+    #[error("invalid message")]
     Decode(#[from] DecodeError),
 }
 
@@ -160,7 +160,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         Ok(Ok(None)) => return, // a discovery request was served
         Ok(Err(error)) => return shared.report_refused(address.ip(), &error),
         Err(_) => {
-            let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "no handshake in time");
+            let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "handshake timed out");
             return shared.report_refused(address.ip(), &error.into());
         }
     };
@@ -204,14 +204,14 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
             let error = with_causes(&end);
             tracing::error!(
                 target: targets::TCP_ACCEPT,
-                peer = %from, %channel, %address, error, "connection ended",
+                peer = %from, %channel, %address, error, "connection closed",
             );
         }
         End::Eof | End::Replaced | End::Closed | End::Io(_) => {
             let error = with_causes(&end);
             tracing::debug!(
                 target: targets::TCP_ACCEPT,
-                peer = %from, %channel, %address, error, "connection ended",
+                peer = %from, %channel, %address, error, "connection closed",
             );
         }
     }
@@ -238,7 +238,7 @@ async fn welcome(
             };
             tracing::info!(
                 target: targets::TCP_ACCEPT,
-                %address, ?introduction, "a node asks who it is",
+                %address, ?introduction, "received a discovery request",
             );
             handshake::introduce(stream, &introduction).await?;
             return Ok(None);

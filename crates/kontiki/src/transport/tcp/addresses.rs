@@ -221,9 +221,11 @@ impl Race {
         let known = self.addresses.known.borrow();
         let error = known.names.iter().find_map(|name| {
             let error = name.error.as_ref()?;
-            Some(io::Error::new(error.kind(), format!("cannot look up {}: {error}", name.text)))
+            Some(io::Error::new(error.kind(), format!("cannot resolve {}: {error}", name.text)))
         });
-        error.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+        error.unwrap_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, "DNS lookup returned no addresses")
+        })
     }
 }
 
@@ -335,7 +337,7 @@ mod tests {
             known.names[0].is_resolving = false;
         });
         let race = Race { addresses: Arc::clone(&addresses), ..addresses.race() };
-        assert_eq!(race.lookup_error().to_string(), "cannot look up peer.test:1: no such name");
+        assert_eq!(race.lookup_error().to_string(), "cannot resolve peer.test:1: no such name");
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Discovered {
 #[non_exhaustive]
 pub enum DiscoverError {
     /// None of the peers could be asked.
-    #[error("none of {peers} answers at its peer address: {why}")]
+    #[error("cannot reach any peer ({peers}): {why}")]
     Unreachable {
         /// Whom it asked.
         peers: String,
@@ -105,8 +105,8 @@ pub enum DiscoverError {
     },
     /// The cluster does not know it.
     #[error(
-        "no member of the cluster has the peer address {address}: add it first (with \
-         `kontiki members add`, or a change of the membership), then start it"
+        "no cluster member has the peer address {address}; add it first (with `kontiki members \
+         add` or a membership change), then start it"
     )]
     NotAMember {
         /// The address that it asked for.
@@ -114,8 +114,8 @@ pub enum DiscoverError {
     },
     /// The member at its address has a data directory, so it is not this one.
     #[error(
-        "the member at {address} has run with another data directory: bring that back, or replace \
-         the member that has this address by a new one (its Raft id is {}, which is not its name)",
+        "the member at {address} (Raft ID {}) was previously started with a different data \
+         directory; start it with that directory, or replace the member",
         id.get()
     )]
     Bound {
@@ -179,7 +179,7 @@ pub(super) async fn discover_any(
         if text != told {
             tracing::info!(
                 target: targets::TCP_DISCOVER,
-                error = text, "not known to the cluster yet, asking again and again",
+                error = text, "cluster discovery failed; retrying",
             );
             told = text;
         }
@@ -207,7 +207,7 @@ async fn round(
         });
     }
     let mut answers = Vec::new();
-    let mut why = "there is nobody to ask".to_owned();
+    let mut why = "no peer addresses were specified".to_owned();
     while let Some(answer) = questions.join_next().await {
         match answer {
             Ok((address, Ok(introduction))) => answers.push((address, introduction)),

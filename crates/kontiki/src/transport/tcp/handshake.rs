@@ -116,50 +116,48 @@ pub(crate) enum Introduction {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "they belong to different clusters ({dialer:016x} connects to {acceptor:016x}): they were \
-         started with different lists of members, or one of them was added to a cluster and has \
-         to be started as one that joins it, with an empty data directory, or not all of them were \
-         made from the same backup"
+        "the nodes belong to different clusters ({dialer:016x} connecting to {acceptor:016x}); \
+         check that they have the same initial member list and, after a restore, the same \
+         backup. A newly added member must join the existing cluster with an empty data \
+         directory"
     )]
     Cluster { dialer: u64, acceptor: u64 },
-    #[error("{wanted} is expected at this address, but it is the address of {found}")]
+    #[error("expected {wanted} at this address, but found {found}")]
     WrongNode { wanted: NodeId, found: NodeId },
-    #[error("both were started with the id {id}")]
+    #[error("both nodes were started with the same ID ({id})")]
     SameId { id: NodeId },
-    #[error("{id} is not a member of the cluster, and says no address to answer to")]
+    #[error("{id} is not a cluster member and did not advertise an address")]
     NotAMember { id: NodeId },
-    #[error("{id} is not a member of the cluster, and too many others who are not are connected")]
+    #[error("{id} is not a cluster member, and the connection limit for non-members is reached")]
     TooManyStrangers { id: NodeId },
     #[error(
-        "another process is connected as {id}; are there two with the same id and copies of one \
-         data directory?"
+        "another process is already connected as {id}; check for two nodes that run from copies \
+         of the same data directory"
     )]
     AlreadyConnected { id: NodeId },
     #[error(
-        "{id} is known by another data directory (store {known:016x}, it comes with {found:016x}): \
-         its data was wiped or replaced, or two nodes have the same id",
+        "data directory mismatch for {id} (expected store ID {known:016x}, found {found:016x}): \
+         its data was wiped or replaced, or two nodes have the same ID",
         known = known.get(),
         found = found.get()
     )]
     StoreChanged { id: NodeId, known: StoreId, found: StoreId },
-    #[error("the file of known peers cannot be written")]
+    #[error("cannot write the known peers file")]
     Unrecorded,
 }
 
 /// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("the connection failed")]
+    #[error("connection failed")]
     Io(#[from] io::Error),
-    #[error("the other end does not speak the peer protocol")]
+    #[error("the remote endpoint does not use the Kontiki peer protocol")]
     Magic,
-    #[error(
-        "the other end speaks version {theirs} of the peer protocol, this node version {VERSION}"
-    )]
+    #[error("peer protocol version mismatch: the peer uses {theirs}, this node uses {VERSION}")]
     Version { theirs: u8 },
-    #[error("the other end does not speak the peer protocol")]
+    #[error("the remote endpoint does not use the Kontiki peer protocol")]
     Frame(#[from] FrameError),
-    #[error("the other end does not speak the peer protocol")]
+    #[error("the remote endpoint does not use the Kontiki peer protocol")]
     Malformed(#[from] DecodeError),
     #[error(transparent)]
     Refused(Refusal),
@@ -289,7 +287,7 @@ impl HandshakeRequest {
         let word = match reader.u8()? {
             HELLO => Self::Hello(Hello::decode(&mut reader)?),
             WHO_AM_I => Self::WhoAmI { address: address(&mut reader)? },
-            tag => return Err(DecodeError::Tag { what: "first word", tag }),
+            tag => return Err(DecodeError::Tag { what: "handshake request type", tag }),
         };
         reader.finish()?;
         Ok(word)

@@ -261,8 +261,8 @@ impl LaneTask {
             tracing::warn!(
                 target: targets::TCP_LANE,
                 %peer, %address, %lane,
-                "this peer cannot be reached, and is answered on the connections that it makes: open \
-                 its peer port, for others may have to reach it",
+                "cannot connect to peer; using its inbound connections instead. Open its peer \
+                 port, because other members may need to connect to it",
             );
         }
         let ended = async { drop(ended.await) };
@@ -363,7 +363,7 @@ impl LaneTask {
             let peer = self.peer;
             tracing::error!(
                 target: targets::TCP_LANE,
-                %peer, bytes, "a message is larger than any may be, and is dropped",
+                %peer, bytes, "dropping a message that exceeds the size limit",
             );
             self.out.truncate(start);
         }
@@ -394,22 +394,22 @@ impl LaneTask {
         if text == self.last_error {
             tracing::debug!(
                 target: targets::TCP_LANE,
-                %peer, %address, %lane, error = text, "cannot connect",
+                %peer, %address, %lane, error = text, "cannot connect to peer",
             );
         } else if let HandshakeError::Io(_) = error {
             tracing::info!(
                 target: targets::TCP_LANE,
-                %peer, %address, %lane, error = text, "cannot connect, trying on",
+                %peer, %address, %lane, error = text, "cannot connect to peer; retrying",
             );
         } else if error.is_transient() {
             tracing::warn!(
                 target: targets::TCP_LANE,
-                %peer, %address, %lane, error = text, "cannot talk to a peer yet",
+                %peer, %address, %lane, error = text, "peer handshake failed temporarily; retrying",
             );
         } else {
             tracing::error!(
                 target: targets::TCP_LANE,
-                %peer, %address, %lane, error = text, "cannot talk to a peer",
+                %peer, %address, %lane, error = text, "peer handshake failed",
             );
         }
         self.last_error = text;

@@ -268,14 +268,20 @@ impl Shared {
             refused.clear();
         }
         if !refused.insert((address, text.clone())) {
-            tracing::debug!(target: targets::TCP, %address, error = text, "connection refused");
+            tracing::debug!(
+                target: targets::TCP, %address, error = text,
+                "rejected peer connection"
+            );
         } else if error.is_transient() {
             tracing::warn!(
                 target: targets::TCP,
-                %address, error = text, "connection refused for now",
+                %address, error = text, "temporarily rejected peer connection",
             );
         } else {
-            tracing::error!(target: targets::TCP, %address, error = text, "connection refused");
+            tracing::error!(
+                target: targets::TCP, %address, error = text,
+                "rejected peer connection"
+            );
         }
     }
 }
@@ -353,7 +359,10 @@ impl Links for TcpLinks {
         let Envelope { to, message } = envelope;
         let table = self.shared.table();
         let Some(lane) = table.lane(to, Lane::of(&message)) else {
-            tracing::debug!(target: targets::TCP, peer = %to, "a message for nobody is dropped");
+            tracing::debug!(
+                target: targets::TCP, peer = %to,
+                "dropping a message for an unknown peer"
+            );
             self.shared.inbox.not_sent(to, message);
             return;
         };

@@ -83,7 +83,7 @@ pub(in crate::transport::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId)
                 let error = with_causes(&error);
                 tracing::info!(
                     target: targets::TCP_BULK_INVITE,
-                    %peer, error, "cannot fetch a snapshot",
+                    %peer, error, "cannot fetch snapshot",
                 );
             }
         }

@@ -37,13 +37,13 @@ const READ_BYTES: usize = 256 << 10;
 /// Why a connection has ended early.
 #[derive(Debug, thiserror::Error)]
 enum Broken {
-    #[error("the connection failed")]
+    #[error("connection failed")]
     Io(#[from] io::Error),
     #[error("cannot connect")]
     Handshake(#[from] super::HandshakeError),
-    #[error("it is not a member any more")]
+    #[error("the peer is no longer a member")]
     NoMember,
-    #[error("nothing was heard for {0:?}")]
+    #[error("no data received for {0:?}")]
     Silent(Duration),
     #[error(transparent)]
     Transfer(#[from] TransferError),

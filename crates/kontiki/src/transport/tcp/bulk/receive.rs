@@ -42,7 +42,7 @@ pub(in crate::transport::tcp) async fn receive(
         Err(error) => {
             tracing::info!(
                 target: targets::TCP_BULK_RECEIVE,
-                peer = %from, error = with_causes(&error), "a snapshot is not received",
+                peer = %from, error = with_causes(&error), "cannot receive snapshot",
             );
             match &error {
                 Broken::Transfer(error) => last_frame(Err(error)),
@@ -72,7 +72,7 @@ async fn run_connection(
     let (meta, chunk_count) = (offer.meta.clone(), offer.chunk_count);
     tracing::info!(
         target: targets::TCP_BULK_RECEIVE,
-        peer = %from, last = %meta.last, %term, ?session, "a snapshot is offered",
+        peer = %from, last = %meta.last, %term, ?session, "received a snapshot offer",
     );
     let refused = TransferError::Refused;
     let store = shared.local.snapshots.clone().ok_or(refused(Refusal::Unsupported))?;

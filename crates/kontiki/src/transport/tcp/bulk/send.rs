@@ -66,7 +66,7 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
         Ok(Err(error)) => {
             tracing::error!(
                 target: targets::TCP_BULK_SEND,
-                peer = %to, %last, %error, "a snapshot cannot be sent",
+                peer = %to, %last, %error, "cannot send snapshot",
             );
             return None;
         }
@@ -89,13 +89,13 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
         if !resumes {
             tracing::warn!(
                 target: targets::TCP_BULK_SEND,
-                peer = %to, %last, error, "a snapshot was not sent",
+                peer = %to, %last, error, "snapshot transfer failed",
             );
             return None;
         }
         tracing::debug!(
             target: targets::TCP_BULK_SEND,
-            peer = %to, %last, error, "a snapshot goes on over another connection",
+            peer = %to, %last, error, "resuming snapshot transfer on a new connection",
         );
     }
 }
@@ -169,7 +169,8 @@ impl Sender<'_> {
     }
 
     fn start_reading(&mut self, number: u64) -> Result<Reading, TransferError> {
-        let panicked = || TransferError::Source(io::Error::other("an earlier read has panicked"));
+        let panicked =
+            || TransferError::Source(io::Error::other("a previous snapshot read panicked"));
         let mut source = self.source.take().ok_or_else(panicked)?;
         Ok(blocking(move || {
             let chunk = source.chunk(number);
