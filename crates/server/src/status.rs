@@ -368,7 +368,7 @@ mod tests {
     fn a_write_that_would_return_too_much_exhausts_a_resource() {
         let Failure(status) = StoreError::TooLarge.into();
         assert_eq!(status.code(), Code::ResourceExhausted);
-        let text = "etcdserver: the answer to this request would be too large";
+        let text = "etcdserver: the response would be too large";
         assert_eq!(status.message(), text);
     }
 }

@@ -383,7 +383,7 @@ fn a_lone_server_with_a_damaged_log_goes_on_with_what_its_store_has() {
         assert!(refused.contains("--accept-damaged-log"), "{refused}");
         rebuild.accept_damage = true;
         let told = rebuild.run().unwrap().to_string();
-        assert!(told.contains("is whole and is kept"), "{told}");
+        assert!(told.contains("is intact and was kept"), "{told}");
 
         cluster.launch(0).await;
         cluster.ready(0).await;
@@ -412,7 +412,7 @@ fn a_lone_server_without_its_log_goes_on_with_what_its_store_has() {
         assert!(refused.contains("--accept-damaged-log"), "{refused}");
         rebuild.accept_damage = true;
         let told = rebuild.run().unwrap().to_string();
-        assert!(told.contains("is whole and is kept"), "{told}");
+        assert!(told.contains("is intact and was kept"), "{told}");
 
         cluster.launch(0).await;
         cluster.ready(0).await;
@@ -448,7 +448,7 @@ fn a_store_that_differs_from_those_of_a_quorum_is_fetched_anew() {
         cluster.launch(2).await;
         let server = cluster.servers[2].take().unwrap();
         let fault = timeout(PATIENCE, server.failed()).await.expect("it finds that it differs");
-        assert!(fault.to_string().contains("is not that of the other members"), "{fault}");
+        assert!(fault.to_string().contains("diverged from the other members"), "{fault}");
         cluster.servers[2] = Some(server.recover(fault).await.expect("the others have its data"));
         cluster.ready(2).await;
         assert_eq!(count(&cluster, 2).await, 300);
