@@ -41,17 +41,20 @@ enum Merged {
     Impossible { committed: EntryId, theirs: EntryId },
 }
 
-/// A leader has another entry where one is committed here. Every leader has all that is committed
-/// (§5.4.3), so more servers than a minority have lost what they had acknowledged, and elected a
-/// leader without it. No protocol can tell which of the two histories clients count on.
+/// Evidence that the leader's log conflicts with a locally committed entry.
+///
+/// Every leader has all committed entries (§5.4.3). A conflict therefore means that more than a
+/// minority of the nodes lost acknowledged data and elected a leader without it. The protocol
+/// cannot determine which history clients depend on.
+#[doc(alias = "divergence")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contradiction {
     /// The leader.
     pub leader: NodeId,
-    /// The entry that is committed here.
+    /// The locally committed entry.
     pub committed: EntryId,
-    /// The leader's entry in its place.
+    /// The leader's entry at the same index.
     pub theirs: EntryId,
 }
 
@@ -97,8 +100,9 @@ impl RaftCore {
         }
     }
 
-    /// What a leader has said against what is committed here. The entries of that leader are not
-    /// taken. The host should stop: what this node has applied is not the state of the others.
+    /// Returns the conflict between a leader's log and a locally committed entry, if one was
+    /// detected. The core rejects that leader's entries. The host should stop, because this node's
+    /// state has diverged from the cluster.
     #[must_use]
     pub fn contradiction(&self) -> Option<Contradiction> {
         self.node.contradiction

@@ -130,9 +130,10 @@ impl RaftCore {
         }
     }
 
-    /// The membership in force at a committed entry, and the entry that it is from. `None` if the
-    /// log does not tell: it starts after `index`, or it was damaged before there and is not
-    /// repaired, so that it may lack a later membership.
+    /// Returns the membership as of the committed `index`, and the entry that introduced it.
+    ///
+    /// Returns `None` if `index` is uncommitted or compacted, or if unrepaired corruption at or
+    /// before `index` may hide a later membership.
     #[must_use]
     pub fn committed_membership(&self, index: Index) -> Option<(EntryId, Arc<Membership>)> {
         let is_certain =

@@ -1,4 +1,4 @@
-//! What can be asked of a membership, and why it may be refused (§6, thesis §4).
+//! Membership change requests and their validation errors (§6, thesis §4).
 
 use std::{fmt, sync::Arc};
 
@@ -6,71 +6,73 @@ use bytes::Bytes;
 
 use crate::{EntryId, NodeId};
 
-/// One step of a [`ChangeSet`].
+/// A single operation in a [`ChangeSet`].
+#[doc(alias = "ConfChangeSingle")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a change must not compile")]
 pub enum Change {
-    /// Adds a server that receives the log and does not vote. It gets the next free id.
+    /// Adds a learner, which receives the log but does not vote. It is assigned the next unused ID.
     AddLearner {
-        /// Where its peers reach it.
+        /// The learner's peer address.
         address: Arc<str>,
-        /// What the application wants to be known of it.
+        /// Application-defined metadata.
         context: Bytes,
-        /// Whether the leader makes it a voter once it has caught up.
+        /// Whether the leader promotes the learner automatically once it has caught up.
         auto_promote: bool,
     },
-    /// Makes a learner a voter. Refused unless it has caught up.
+    /// Promotes a learner to voter. Rejected if the learner has not caught up.
     Promote(NodeId),
-    /// Makes a voter a learner, which stays one until it is promoted by hand.
+    /// Demotes a voter to learner. It is not promoted again automatically.
     Demote(NodeId),
     /// Removes a member.
     Remove(NodeId),
-    /// Adds a learner that takes the place of a member, voter for voter in one step, once it has
-    /// caught up. Until then `old` keeps its vote.
+    /// Adds a learner that atomically replaces `old` once it has caught up. Until then, `old` keeps
+    /// its vote.
     Replace {
-        /// Who is to go.
+        /// The member to replace.
         old: NodeId,
-        /// Where the new server is reached.
+        /// The new member's peer address.
         address: Arc<str>,
-        /// What the application wants to be known of it.
+        /// Application-defined metadata for the new member.
         context: Bytes,
     },
-    /// Changes where a member is reached, and what is known of it.
+    /// Updates a member's address and metadata.
     Update {
-        /// Who.
+        /// The member to update.
         id: NodeId,
-        /// Where from now on.
+        /// The new peer address.
         address: Arc<str>,
-        /// What from now on.
+        /// The new metadata.
         context: Bytes,
     },
 }
 
-/// Changes that take place together or not at all.
+/// A list of membership changes that are applied atomically.
+#[doc(alias("ConfChange", "ConfChangeV2"))]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeSet {
-    /// In this order.
+    /// The changes, in application order.
     pub changes: Vec<Change>,
-    /// Only if the membership has not changed since this entry (compare-and-swap): the one that
-    /// it is from, or a later one of the log.
+    /// An optional compare-and-swap precondition: the membership must not have changed since this
+    /// entry. Pass the entry that introduced the expected membership, or any later entry.
     pub expect: Option<EntryId>,
 }
 
 impl ChangeSet {
-    /// One change, whatever the membership is.
+    /// Creates a set with one change and no precondition.
     #[must_use]
     pub fn one(change: Change) -> Self {
         Self { changes: vec![change], expect: None }
     }
 }
 
-/// Why a change makes no sense for the membership in force.
+/// The reason a change is invalid for the current membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a reason must not compile")]
 pub enum ChangeError {
-    /// Nothing was asked for, or what was asked for is so already.
+    /// The change set is empty or would have no effect.
     Empty,
-    /// There is no such member.
+    /// The node is not a member.
     NoSuchMember(NodeId),
     /// Only a learner can be promoted.
     NotALearner(NodeId),
@@ -78,30 +80,30 @@ pub enum ChangeError {
     NotAVoter(NodeId),
     /// The learner has not caught up yet.
     NotCaughtUp(NodeId),
-    /// Somebody would be left who decides nothing: the cluster would have no voters.
+    /// The change would leave the cluster without voters.
     NoVoters,
-    /// More voters than are supported.
+    /// The change would exceed the limit of seven voters.
     TooManyVoters {
-        /// How many there would be.
+        /// The resulting number of voters.
         count: usize,
     },
-    /// Another member has this address.
+    /// Another member already uses the address.
     AddressInUse(NodeId),
 }
 
 impl fmt::Display for ChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Empty => f.write_str("there is nothing to change"),
+            Self::Empty => f.write_str("the membership change has no effect"),
             Self::NoSuchMember(id) => write!(f, "{id} is not a member"),
             Self::NotALearner(id) => write!(f, "{id} is not a learner"),
             Self::NotAVoter(id) => write!(f, "{id} is not a voter"),
             Self::NotCaughtUp(id) => write!(f, "{id} has not caught up with the leader yet"),
             Self::NoVoters => f.write_str("the cluster would have no voters"),
             Self::TooManyVoters { count } => {
-                write!(f, "the cluster would have {count} voters, at most 7 are supported")
+                write!(f, "the cluster would have {count} voters; at most 7 are supported")
             }
-            Self::AddressInUse(id) => write!(f, "{id} has this address already"),
+            Self::AddressInUse(id) => write!(f, "the address is already used by {id}"),
         }
     }
 }

@@ -1,63 +1,72 @@
-//! What a node is told once, at its start: who it is, its times and its bounds.
+//! Node configuration: identity, timeouts and resource limits.
 
 use std::{fmt, time::Duration};
 
 use crate::NodeId;
 
-/// The settings of a node. Start from [`Config::new`] and change what you must.
+/// The configuration of a node. [`Config::new`] provides the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Who this node is.
+    /// This node's ID. Must not be 0.
     pub id: NodeId,
-    /// All randomness comes from here: the same seed and inputs give the same effects.
+    /// The seed of the core's RNG. The same seed and inputs produce the same effects.
     pub seed: u64,
-    /// How often a leader shows that it is alive. 100 ms, as etcd's.
+    /// The interval between leader heartbeats. Default: 100 ms, as in etcd.
     pub heartbeat_interval: Duration,
-    /// For how long a voter stays loyal after it heard from a leader; elections start after a
-    /// random time in `(t, 2t]` (§5.2). 1 s, as etcd's. At least two heartbeats.
+    /// The base election timeout `t`. A follower campaigns after a random delay in `(t, 2t]`
+    /// (§5.2), and rejects vote requests for `t` after hearing from a leader. Must be at least
+    /// twice `heartbeat_interval`. Default: 1 s, as in etcd.
     pub election_timeout: Duration,
-    /// A leader whose own log write is older than this gives up its leadership: its disk is
-    /// part of its health. 5 s, a guess: above the longest stall of a busy cloud disk.
+    /// A leader steps down if one of its own log writes is pending for longer than this. Default: 5
+    /// s, an estimate intended to exceed the stalls of a busy cloud disk.
     pub storage_stall_timeout: Duration,
-    /// A larger command is refused. 8 MiB, well above etcd's largest request.
+    /// The maximum size of a command in bytes. Default: 8 MiB, well above etcd's request limit.
     pub entry_bytes_max: usize,
-    /// Entries of one message, in bytes; a single larger entry is still sent. 1 MiB.
+    /// The maximum total size of the entries in one message. A larger entry is sent on its own.
+    /// Default: 1 MiB.
+    #[doc(alias = "max_size_per_msg")]
     pub append_bytes_max: usize,
-    /// Messages with entries on their way to one follower. 256, as etcd's 512, halved because
-    /// each carries more.
+    /// The maximum number of in-flight append messages per follower. Default: 256, half of etcd's
+    /// limit because each message carries more entries.
+    #[doc(alias = "max_inflight_msgs")]
     pub inflight_messages_max: usize,
-    /// Bytes of entries on their way to one follower. 16 MiB.
+    /// The maximum size of in-flight entries per follower. Default: 16 MiB.
     pub inflight_bytes_max: usize,
-    /// Bytes of entries that are appended and not committed: beyond it proposals are refused
-    /// with `Busy`. 64 MiB.
+    /// The maximum size of uncommitted entries. Further proposals are rejected with
+    /// [`Busy`](crate::Rejection::Busy). Default: 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of entries handed to the state machine and not yet applied. 64 MiB.
+    /// The maximum size of entries passed to the state machine but not yet applied. Default: 64
+    /// MiB.
     pub unapplied_bytes_max: usize,
-    /// Bytes of recent entries kept in memory; older ones are read from the log. 32 MiB.
+    /// The size of the in-memory cache of recent entries. Older entries are read from the log.
+    /// Default: 32 MiB.
     pub log_cache_bytes_max: usize,
-    /// Reads that wait for a round. Beyond it they are refused with `Busy`. 65,536.
+    /// The maximum number of reads waiting for leadership confirmation. Further reads are rejected
+    /// with [`Busy`](crate::Rejection::Busy). Default: 65,536.
     pub pending_reads_max: usize,
-    /// How much faster than another the clock of a node may run, in millionths. Lease reads rest
-    /// on it; 0, the default, turns them off: they are then served as any other.
+    /// The maximum clock drift between nodes, in parts per million. Lease reads depend on this
+    /// bound. The default, 0, disables them: they fall back to ReadIndex.
     pub clock_drift_ppm_max: u32,
-    /// Who should lead if all else is equal: the higher, the sooner it stands, and a leader hands
-    /// over to a follower with a higher one that has caught up. Never part of a vote. 0.
+    /// The election priority. A node with a higher priority campaigns sooner, and a leader
+    /// transfers leadership to an up-to-date follower with a higher priority. Priority never
+    /// affects whether a vote is granted. Default: 0.
     pub priority: u8,
-    /// The newest entries are kept though every voter has them, up to this many bytes, so that a
-    /// server that was away needs no snapshot. 16 MiB.
+    /// The size of the log suffix that is retained even after every voter has stored it, so that a
+    /// briefly unavailable node can catch up without a snapshot. Default: 16 MiB.
     pub log_keep_bytes: u64,
-    /// Beyond this many bytes the log is purged though a follower still needs it: that one gets a
-    /// snapshot. 1 GiB.
+    /// The log size above which entries are purged even if a follower still needs them. That
+    /// follower then receives a snapshot. Default: 1 GiB.
     pub log_bytes_max: u64,
-    /// A purge is asked for only when it frees at least this many entries. 1,024.
+    /// The minimum number of entries that a purge must remove. Default: 1,024.
     pub purge_entries_min: u64,
-    /// Whether the state machine can apply commands of client sessions. A leader whose machine
-    /// cannot takes none: they would stop every node like it. True.
+    /// Whether the state machine supports client sessions. If false, this node rejects session
+    /// commands while it is the leader, because they would stop every node without session support.
+    /// Default: true.
     pub keeps_sessions: bool,
 }
 
 impl Config {
-    /// The defaults, for the node `id`.
+    /// Returns the default configuration for node `id`.
     #[must_use]
     pub fn new(id: NodeId, seed: u64) -> Self {
         const MIB: usize = 1 << 20;
@@ -84,11 +93,11 @@ impl Config {
         }
     }
 
-    /// Checks that the settings can work together.
+    /// Validates the configuration.
     ///
     /// # Errors
     ///
-    /// The first rule that is broken.
+    /// Returns the first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let rules = [
             (self.id.get() != 0, "the node id must not be 0"),
@@ -99,12 +108,15 @@ impl Config {
             ),
             (!self.storage_stall_timeout.is_zero(), "storage_stall_timeout must not be 0"),
             (0 < self.inflight_messages_max, "inflight_messages_max must not be 0"),
-            (self.clock_drift_ppm_max < 1_000_000, "clock_drift_ppm_max must be below a million"),
-            (self.log_keep_bytes <= self.log_bytes_max, "log_bytes_max must hold log_keep_bytes"),
+            (self.clock_drift_ppm_max < 1_000_000, "clock_drift_ppm_max must be less than 1000000"),
+            (
+                self.log_keep_bytes <= self.log_bytes_max,
+                "log_bytes_max must be at least log_keep_bytes",
+            ),
             (0 < self.pending_reads_max, "pending_reads_max must not be 0"),
             (
                 self.entry_bytes_max <= self.uncommitted_bytes_max,
-                "uncommitted_bytes_max must hold at least one entry of entry_bytes_max",
+                "uncommitted_bytes_max must be at least entry_bytes_max",
             ),
         ];
         match rules.into_iter().find(|(holds, _)| !holds) {
@@ -114,7 +126,7 @@ impl Config {
     }
 }
 
-/// The settings contradict each other; the text names the rule.
+/// An invalid [`Config`]. The message names the violated constraint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfigError(pub(crate) &'static str);
 

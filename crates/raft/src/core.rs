@@ -32,16 +32,17 @@ use crate::{
     write::Writes,
 };
 
-/// One node's share of the protocol, as a value: inputs in, effects out.
+/// The Raft protocol state of one node.
 ///
-/// The contract with the host, in four lines:
+/// The host must follow these rules:
 ///
-/// 1. Messages may be sent whenever you like: what has to wait for the disk is not among them.
-/// 2. Writes are carried out in order, then their ticket is handed back with
-///    [`Input::Persisted`].
-/// 3. Entries are applied in order: they are committed *and* durable here.
-/// 4. [`Input::Timeout`] is due at [`next_deadline`](Self::next_deadline). Being late costs
-///    liveness, never safety.
+/// 1. Send messages at any time. Messages that depend on a pending write are withheld by the core.
+/// 2. Execute writes in order, and return each ticket in [`Input::Persisted`] once the write is
+///    durable.
+/// 3. Apply entries in order. They are committed *and* locally durable.
+/// 4. Pass [`Input::Timeout`] at [`next_deadline`](Self::next_deadline). A late timeout affects
+///    liveness but not safety.
+#[doc(alias = "RawNode")]
 #[derive(Clone, Debug)]
 pub struct RaftCore {
     pub(crate) node: Node,
@@ -84,23 +85,25 @@ pub(crate) enum Next {
 }
 
 impl RaftCore {
-    /// Restores a node from what its disk holds. It always starts as a follower (pitfall R10).
+    /// Creates a node from its recovered state. The node always starts as a follower.
     ///
     /// # Errors
     ///
-    /// When the settings or what was recovered contradict themselves.
+    /// Returns an error if the configuration is invalid or the recovered state is inconsistent.
     pub fn new(config: Config, recovered: Recovered, now: Timestamp) -> Result<Self, RestoreError> {
         Self::restore(config, recovered, false, now)
     }
 
-    /// As [`new`](Self::new). `has_had_peers` says that this node has met other members of its
-    /// cluster, as the host remembers beside the log. A log that is damaged may have lost the
-    /// entries that made them members: such a node starts and waits for a leader, though it seems
-    /// to be alone.
+    /// Like [`new`](Self::new), for a host that records outside the log whether this node has ever
+    /// contacted a peer.
+    ///
+    /// A corrupted log may have lost the entries that added the other members. If `has_had_peers`
+    /// is true, such a node starts and waits for a leader even though it appears to be the only
+    /// member.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// See [`new`](Self::new).
     pub fn restore(
         config: Config,
         recovered: Recovered,
@@ -163,10 +166,10 @@ impl RaftCore {
         Ok(core)
     }
 
-    /// Takes in one thing that happened. Cheap, cannot fail, asks for nothing: call it for all
-    /// that waits, then [`poll`](Self::poll) once.
+    /// Processes one input. This is cheap, infallible and returns no effects: call it for every
+    /// pending input, then call [`poll`](Self::poll) once.
     ///
-    /// `now` must not be earlier than in the call before; if it is, time stands still.
+    /// `now` should be monotonic. An earlier value is clamped to the latest time seen.
     pub fn step(&mut self, now: Timestamp, input: Input) {
         let node = &mut self.node;
         node.now = node.now.max(now);
@@ -209,8 +212,10 @@ impl RaftCore {
         self.assert_invariants();
     }
 
-    /// Puts everything that has to be done since the last call into `effects`, coalesced: one
-    /// write, one reply to the leader, as few messages to each follower as their bounds allow.
+    /// Replaces the contents of `effects` with the work accumulated since the last call. The work
+    /// is coalesced into one write, one reply to the leader, and as few messages per follower as
+    /// the size limits allow.
+    #[doc(alias = "ready")]
     pub fn poll(&mut self, now: Timestamp, effects: &mut Effects) {
         effects.clear();
         let Self { node, state, .. } = self;
@@ -257,8 +262,9 @@ impl RaftCore {
         self.assert_invariants();
     }
 
-    /// Step [`Input::Timeout`] at or after this moment. Being late costs liveness, never
-    /// safety. `None`: there is nothing to wait for.
+    /// Returns the time at which the host should pass [`Input::Timeout`], or `None` if no timer is
+    /// pending. A late timeout affects liveness but not safety.
+    #[doc(alias = "tick")]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let node = &self.node;
         let role = match &self.state {
@@ -272,7 +278,7 @@ impl RaftCore {
         role.into_iter().chain(node.forwarded_deadline()).min()
     }
 
-    /// What this node would say of itself.
+    /// Returns the current status of this node.
     pub fn status(&self) -> Status<'_> {
         let (node, leading) = (&self.node, self.state.leading());
         let lease_until = leading.and_then(|leading| leading.lease_until(node));
@@ -437,7 +443,7 @@ impl RaftCore {
 
     fn on_persisted(&mut self, ticket: &WriteTicket) {
         let Node { config, writes, .. } = &mut self.node;
-        assert!(ticket.node == config.id, "the ticket of {} is not ours", ticket.node);
+        assert!(ticket.node == config.id, "write ticket belongs to another node: {}", ticket.node);
         if ticket.is_hard_state_only {
             writes.hard_state_persisted(ticket.sequence);
         } else {

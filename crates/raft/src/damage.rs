@@ -104,9 +104,11 @@ impl Damage {
 }
 
 impl RaftCore {
-    /// Entries that this node has just been shown to have lost, though its disk found no damage: an
-    /// older copy of the data was put in its place. The host makes that durable, so that the next
-    /// start is told of it as of any other damage ([`Recovered::damaged`]).
+    /// Returns a newly detected range of lost entries, once.
+    ///
+    /// The leader can detect a loss that local checksums cannot, for example when the data
+    /// directory was replaced with an older copy. The host must persist the range and pass it in
+    /// [`Recovered::damaged`] at the next startup.
     pub fn take_lost(&mut self) -> Option<RangeInclusive<Index>> {
         let damage = self.node.damage.as_mut().filter(|damage| damage.is_news)?;
         damage.is_news = false;

@@ -1,12 +1,11 @@
-//! What the core asks of the world.
+//! Actions that the core asks the host to perform.
 //!
-//! An effect is safe to carry out the moment it is seen. Whatever has to come first has come:
-//! no message leaves the core before the term, vote and entries that it speaks for are durable
-//! (thesis §3.8). So a host may run effects concurrently, in batches, or late, and cannot break
-//! safety.
+//! Every effect is safe to execute immediately: the core releases a message only after the term,
+//! vote and entries that it depends on are durable (thesis §3.8). A host may therefore batch
+//! effects, delay them or run them concurrently.
 //!
-//! Two promises are asked in return: writes and entries to apply keep their order, and a
-//! [`WriteTicket`] is handed back only when its write is durable. Only messages may be dropped.
+//! The host must execute writes in order, apply entries in order, and return a [`WriteTicket`] only
+//! once its write is durable. Messages are the only effects that it may drop.
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
@@ -15,33 +14,35 @@ use crate::{
     ReadId, Role, Session, SnapshotMeta, Term,
 };
 
-/// Everything that one [`poll`](crate::RaftCore::poll) asks for. The caller keeps one and hands
-/// it in again and again, so that a steady state allocates little.
+/// The output of one call to [`poll`](crate::RaftCore::poll). Reuse the same value across calls to
+/// avoid allocations.
+#[doc(alias = "Ready")]
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To be sent at any time, before, during or after `write`; may be dropped.
+    /// Messages to send. They may be sent before, during or after `write`, and may be dropped.
     pub messages: Vec<Outbound>,
-    /// To be made durable. Writes are carried out in the order in which they come.
+    /// A log write to persist. Writes must be executed in order.
     pub write: Option<LogWrite>,
-    /// To be applied, in order. Committed, and durable here.
+    /// Work for the state machine, in order. These entries are committed and locally durable.
     pub apply: Vec<Apply>,
-    /// What became of proposals.
+    /// The outcomes of proposals.
     pub proposals: Vec<ProposalOutcome>,
-    /// What became of reads.
+    /// The outcomes of reads.
     pub reads: Vec<ReadOutcome>,
-    /// Role, term or known leader have changed to this.
+    /// The new role, term and leader, if any of them changed.
     pub soft_state: Option<SoftState>,
-    /// The log may be purged up to here: every voter holds it, and the state machine has made
-    /// it durable.
+    /// The log may be compacted up to and including this entry. The state machine has durably
+    /// applied it.
     pub purge: Option<EntryId>,
-    /// Snapshots to be sent, or not any more.
+    /// Snapshot transfers to start or cancel.
     pub snapshots: Vec<SnapshotEffect>,
-    /// The membership in force has changed to that of this entry: whom to connect to.
+    /// The new membership and the entry that introduced it, if the membership changed. The host
+    /// should update its peer connections.
     pub membership: Option<(EntryId, Arc<Membership>)>,
 }
 
 impl Effects {
-    /// Whether there is nothing to do.
+    /// Returns whether there are no effects to execute.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
@@ -68,60 +69,62 @@ impl Effects {
     }
 }
 
-/// A message to be sent.
+/// An outgoing message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
 pub enum Outbound {
-    /// Send this.
+    /// Send the message as it is.
     Send(Envelope),
-    /// Read entries of `range` from the log, as many as fit `bytes_max` but at least one, put
-    /// them into the [`AppendEntries`](crate::AppendEntries) that `envelope` holds, and send
-    /// it. If they cannot be read, say
-    /// [`EntriesUnavailable`](crate::Input::EntriesUnavailable); never send fewer than one.
-    /// Drop it if [`Status::may_send_stored`](crate::Status::may_send_stored) says no when they
-    /// have been read.
+    /// Read entries from the log, add them to the [`AppendEntries`](crate::AppendEntries) in
+    /// `envelope`, and send it.
+    ///
+    /// Include as many entries of `range` as fit in `bytes_max`, and always at least one. If the
+    /// read fails, report [`EntriesUnavailable`](crate::Input::EntriesUnavailable). After the read,
+    /// check [`Status::may_send_stored`](crate::Status::may_send_stored) and drop the message if it
+    /// returns false.
     SendStored {
         /// The message, without its entries.
         envelope: Envelope,
-        /// Which entries. The first follows `prev` of the message.
+        /// The entries to read. The first one follows the message's `prev` entry.
         range: RangeInclusive<Index>,
-        /// At most this many bytes.
+        /// The size limit for the entries.
         bytes_max: usize,
-        /// The session to name if they cannot be read.
+        /// The replication session to report if the read fails.
         session: Session,
     },
 }
 
-/// Entries for the state machine. Blank ones are among them: they have nothing to apply, but
-/// they move the applied index.
+/// Work for the state machine. No-op entries are included, because they advance the applied index.
+#[doc(alias = "committed_entries")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
 pub enum Apply {
-    /// Apply these.
+    /// Apply these entries.
     Entries(Vec<Entry>),
-    /// Read these from the log and apply them: the core does not hold them any more. If a
-    /// reset has dropped them meanwhile, skip them: the snapshot that stands for them comes next.
+    /// Read these entries from the log and apply them; they are no longer cached. Skip any that a
+    /// log reset has since removed, because the snapshot that covers them follows.
     Stored(RangeInclusive<Index>),
-    /// Replace the whole state by that of this snapshot, which the host has received.
+    /// Replace the state machine's state with this snapshot, which the host has already received.
     Snapshot(SnapshotMeta),
 }
 
-/// A snapshot that somebody needs, or does not need any more.
+/// A request to start or cancel a snapshot transfer.
+#[doc(alias = "InstallSnapshot")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
 pub enum SnapshotEffect {
-    /// Send the newest snapshot to this follower, which needs entries that are purged; make one
-    /// if there is none that reaches `at_least`. Say
-    /// [`SnapshotSent`](crate::Input::SnapshotSent) when it has ended, well or not.
+    /// Send the latest snapshot to a follower that needs purged entries. Create a snapshot first if
+    /// none reaches `at_least`. Report [`SnapshotSent`](crate::Input::SnapshotSent) when the
+    /// transfer succeeds or fails.
     Send {
         /// The follower.
         to: NodeId,
-        /// To be named when it has ended.
+        /// The replication session to report when the transfer ends.
         session: Session,
-        /// It must stand for the log up to here or more.
+        /// The minimum last index of the snapshot.
         at_least: Index,
     },
-    /// The transfer to this follower has become pointless.
+    /// Cancel a transfer that is no longer needed.
     Cancel {
         /// The follower.
         to: NodeId,
@@ -130,38 +133,39 @@ pub enum SnapshotEffect {
     },
 }
 
-/// A write to the log, and the ticket to hand back when it is durable.
+/// A log write and the ticket to return once it is durable.
 #[derive(Debug)]
-#[must_use = "a write that is not carried out stops the node"]
+#[must_use = "the node cannot make progress until this write is executed"]
 pub struct LogWrite {
-    /// What to write, in one atomic record.
+    /// The data to write as one atomic record.
     pub batch: WriteBatch,
-    /// The proof to hand back.
+    /// The ticket to return when the write completes.
     pub ticket: WriteTicket,
 }
 
-/// One atomic change of the log: entries and hard state reach the disk together or not at all.
+/// An atomic log update. The entries and the hard state must be persisted together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     /// The term, the vote and a lower bound of the commit index, if any of them changed.
     pub hard_state: Option<HardState>,
-    /// Entries with consecutive indexes. The first may lie below the end of the log: then it
-    /// replaces what was there, and everything after it is gone (§5.3).
+    /// Entries with consecutive indexes. If the first index is already in the log, the log is
+    /// truncated from that index before the entries are appended (§5.3).
     pub entries: Vec<Entry>,
-    /// Before anything else the whole log is dropped, and starts again after the last entry of
-    /// this snapshot (§7). `entries` follow it.
+    /// If set, first discard the entire log and restart it after this snapshot's last entry (§7).
+    /// `entries` follow that entry.
     pub reset_to: Option<SnapshotMeta>,
-    /// What was damaged is refilled: the log may forget that it ever was.
+    /// Whether the corrupted range has been resynchronized, so that the log can clear its
+    /// corruption marker.
     pub is_repaired: bool,
 }
 
-/// Proof that a write was carried out.
+/// A token that the host returns to report that a write has completed.
 ///
-/// It can be neither cloned nor made up, so it cannot be handed back twice or too early by
-/// mistake. The replies that depend on it stay inside the core until it comes back; one that
-/// is dropped means silence, never a false acknowledgement.
+/// A ticket cannot be cloned or constructed by the host, which prevents acknowledging a write twice
+/// or before it was issued. The core withholds dependent replies until the ticket is returned.
+/// Dropping a ticket therefore stalls those replies but never causes a false acknowledgement.
 #[derive(Debug)]
-#[must_use = "hand it back with Input::Persisted or Input::WriteFailed"]
+#[must_use = "return it with Input::Persisted or Input::WriteFailed"]
 pub struct WriteTicket {
     pub(crate) node: NodeId,
     pub(crate) sequence: u64,
@@ -174,26 +178,29 @@ impl WriteTicket {
         Self { node, sequence, is_hard_state_only: false }
     }
 
-    /// Proof that the term and vote of this write, and of all before it, are durable, while its
-    /// entries wait for space. Hand it back with [`Input::Persisted`](crate::Input::Persisted)
-    /// so that a full disk delays no vote, and keep the ticket itself for the entries.
+    /// Returns a ticket that covers only the term and vote of this write and all earlier writes.
+    ///
+    /// When the disk is full, persist the hard state and return this ticket in
+    /// [`Input::Persisted`](crate::Input::Persisted) so that votes are not delayed. Keep the
+    /// original ticket until the entries are durable.
     pub fn hard_state_only(&self) -> Self {
         Self { node: self.node, sequence: self.sequence, is_hard_state_only: true }
     }
 
-    /// One `fdatasync` covers several writes: keep the latest ticket only.
+    /// Combines the tickets of two writes that share one `fdatasync`, and returns the later one.
     ///
     /// # Panics
     ///
-    /// When `later` is not later, of another node, or proves less.
+    /// Panics if `later` was not issued after `self`, belongs to another node, or covers only the
+    /// hard state while `self` also covers entries.
     pub fn merge(self, later: Self) -> Self {
         assert!(
             self.is_hard_state_only || !later.is_hard_state_only,
-            "a proof of entries is not given up for one of a vote",
+            "cannot merge a ticket for entries into a hard-state-only ticket",
         );
         assert!(
             self.node == later.node && self.sequence < later.sequence,
-            "tickets are merged in the order in which they were given out: {} {} then {} {}",
+            "tickets must be merged in the order they were issued: {} {} then {} {}",
             self.node,
             self.sequence,
             later.node,
@@ -203,141 +210,147 @@ impl WriteTicket {
     }
 }
 
-/// What became of a proposal. There is exactly one for each.
+/// The outcome of a proposal. Every proposal has exactly one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an outcome must not compile")]
 pub enum ProposalOutcome {
-    /// It stands in the leader's log under this id. If an entry with this very id is applied,
-    /// it was this one; if another one is applied at its index, it is lost for certain.
+    /// The leader appended the proposal. It has taken effect once an entry with the ID `at` is
+    /// applied. If a different entry is applied at that index, the proposal was discarded.
     Appended {
-        /// How the host calls it.
+        /// The host's ID for the proposal.
         id: ProposalId,
-        /// Its place.
+        /// The ID of the log entry.
         at: EntryId,
     },
-    /// It is certainly not in any log. Safe to try again.
+    /// The proposal was not appended to any log. It is safe to retry.
     Rejected {
-        /// How the host calls it.
+        /// The host's ID for the proposal.
         id: ProposalId,
-        /// Why.
+        /// The reason for the rejection.
         why: Rejection,
     },
-    /// It was passed on to a leader, and what that leader did is not known: it may commit yet.
+    /// The proposal was forwarded to a leader, and the outcome is unknown. It may still commit.
     Unknown {
-        /// How the host calls it.
+        /// The host's ID for the proposal.
         id: ProposalId,
     },
 }
 
-/// What became of a read. There is exactly one for each.
+/// The outcome of a read. Every read has exactly one.
+#[doc(alias = "ReadState")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an outcome must not compile")]
 pub enum ReadOutcome {
-    /// Serve it as soon as the state machine has applied `index`: the leader was still the
-    /// leader after the read was asked for (thesis §6.4).
+    /// Leadership was confirmed after the read was requested (thesis §6.4). Serve the read once the
+    /// state machine has applied `index`.
     Ready {
-        /// How the host calls it.
+        /// The host's ID for the read.
         id: ReadId,
-        /// What has to be applied first.
+        /// The read index.
         index: Index,
     },
-    /// It cannot be served here and now.
+    /// This node cannot currently serve the read.
     Rejected {
-        /// How the host calls it.
+        /// The host's ID for the read.
         id: ReadId,
-        /// Why.
+        /// The reason for the rejection.
         why: Rejection,
     },
 }
 
-/// Why the core did not take something. Nothing was written.
+/// The reason a request was rejected. A rejected request was not written to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a reason must not compile")]
 pub enum Rejection {
-    /// This node does not lead. Try the leader, if one is known.
+    /// This node is not the leader. Retry on the leader, if one is known.
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The leadership is being handed to this node.
+    /// A leadership transfer is in progress.
     Transferring {
-        /// The next leader, if all goes well.
+        /// The transfer target.
         to: NodeId,
     },
-    /// Too much is on its way. Try again after a pause.
+    /// Too many requests are pending. Retry with backoff.
+    #[doc(alias = "backpressure")]
     Busy,
-    /// The command is larger than this.
+    /// The command exceeds the size limit.
     TooLarge {
-        /// The bound, in bytes.
+        /// The limit in bytes.
         bytes_max: usize,
     },
-    /// The leader has not committed an entry of its own term yet (§8). Try again.
+    /// The leader has not yet committed an entry in its term (§8). Retry later.
     NotReady,
-    /// The leader could not reach a quorum, or the answer did not come in time.
+    /// The leader could not reach a quorum, or its response timed out.
     NoQuorum,
-    /// This node has stopped taking part.
+    /// This node has stopped.
     Stopped,
-    /// Another change of the membership is under way, at this entry. Try again when it is done.
+    /// Another membership change is in progress. Retry once it completes.
     MembershipInProgress {
-        /// The entry.
+        /// The entry of the pending change.
         at: EntryId,
     },
-    /// The membership is not the one that was expected.
+    /// The [`ChangeSet::expect`](crate::ChangeSet::expect) precondition failed.
     MembershipChanged {
-        /// The entry of the one in force.
+        /// The entry that introduced the current membership.
         now: EntryId,
     },
-    /// The change makes no sense for the membership in force.
+    /// The change is invalid for the current membership.
     InvalidChange(ChangeError),
-    /// The disk of the leader is full, or those of too many followers. Reads go on.
+    /// The disk is full on the leader or on too many followers. Reads are still served.
     NoSpace,
-    /// The state machine of this node, or of the leader, has lost its state and waits for a
-    /// snapshot. Try again.
+    /// The state machine on this node or on the leader has lost its state and is waiting for a
+    /// snapshot. Retry later.
     NoState,
-    /// The leader keeps no client sessions.
+    /// Client sessions are not enabled on the leader.
     NoSessions,
 }
 
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader { leader: Some(leader) } => write!(f, "not the leader, {leader} is"),
+            Self::NotLeader { leader: Some(leader) } => {
+                write!(f, "not the leader; the leader is {leader}")
+            }
             Self::NotLeader { leader: None } => f.write_str("no leader is known"),
-            Self::Transferring { to } => write!(f, "the leadership is being handed to {to}"),
-            Self::Busy => f.write_str("too much is on its way"),
+            Self::Transferring { to } => write!(f, "leadership is being transferred to {to}"),
+            Self::Busy => f.write_str("too many pending requests; retry later"),
             Self::TooLarge { bytes_max } => {
                 write!(f, "the command is larger than {bytes_max} bytes")
             }
-            Self::NotReady => f.write_str("the leader has not committed in its term yet"),
-            Self::NoQuorum => f.write_str("no quorum could be reached in time"),
+            Self::NotReady => {
+                f.write_str("the leader has not yet committed an entry in its term; retry later")
+            }
+            Self::NoQuorum => f.write_str("timed out waiting for a quorum"),
             Self::Stopped => f.write_str("this node has stopped"),
             Self::MembershipInProgress { at } => {
-                write!(f, "another change of the membership is under way, at {at}")
+                write!(f, "another membership change is in progress at entry {at}")
             }
             Self::MembershipChanged { now } => {
-                write!(f, "the membership has changed meanwhile, to that of {now}")
+                write!(f, "the membership was changed concurrently by entry {now}")
             }
             Self::InvalidChange(why) => write!(f, "{why}"),
-            Self::NoSpace => {
-                f.write_str("the disk of the leader is full, or those of too many others")
+            Self::NoSpace => f.write_str("the disk is full on the leader or on too many followers"),
+            Self::NoSessions => f.write_str(
+                "client sessions are not enabled on the leader; restart it with sessions enabled",
+            ),
+            Self::NoState => {
+                f.write_str("the state machine lost its state and is waiting for a snapshot")
             }
-            Self::NoSessions => {
-                f.write_str("the leader keeps no client sessions: start it with sessions")
-            }
-            Self::NoState => f.write_str("the state was lost, and a snapshot has not come yet"),
         }
     }
 }
 
 impl std::error::Error for Rejection {}
 
-/// What may change without a trace on disk.
+/// The volatile state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoftState {
-    /// What this node is.
+    /// The current role.
     pub role: Role,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// The leader of that term, as far as it knows.
+    /// The leader of the current term, if known.
     pub leader: Option<NodeId>,
 }

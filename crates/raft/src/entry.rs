@@ -1,4 +1,4 @@
-//! The log entry (§5.3): an id, what it carries, and a checksum that travels with it.
+//! Log entries (§5.3) and their end-to-end checksums.
 
 use std::{fmt, sync::Arc};
 
@@ -12,31 +12,33 @@ use crate::{EntryId, Membership};
 /// the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its position and the term of the leader that wrote it.
+    /// The entry's index and term.
     pub id: EntryId,
-    /// What it carries.
+    /// The entry's contents.
     pub payload: Payload,
-    /// CRC-32C of the command, made by the leader that took the proposal and checked when the
-    /// entry is received, read back from disk and applied. Damage in memory or on the way is
-    /// noticed before it becomes state. Zero for a payload without a command.
+    /// The CRC-32C of the command, or zero if the payload has no command.
+    ///
+    /// The leader computes it when it accepts the proposal. It is verified when the entry is
+    /// received, read from disk and applied, so that corruption in memory or in transit does not
+    /// reach the state machine.
     pub checksum: u32,
 }
 
 impl Entry {
-    /// Makes an entry and its checksum.
+    /// Creates an entry and computes its checksum.
     #[must_use]
     pub fn new(id: EntryId, payload: Payload) -> Self {
         let checksum = payload.checksum();
         Self { id, payload, checksum }
     }
 
-    /// Whether the command is still what the leader took.
+    /// Returns whether the command matches its checksum.
     #[must_use]
     pub fn is_intact(&self) -> bool {
         self.payload.checksum() == self.checksum
     }
 
-    /// Bytes this entry counts for in every bound: the command plus what surrounds it.
+    /// Returns the size that counts towards byte limits: the payload plus a fixed overhead.
     #[must_use]
     pub fn byte_len(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.payload.byte_len()
@@ -53,18 +55,19 @@ impl fmt::Display for Entry {
     }
 }
 
-/// What an entry carries.
+/// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "whoever applies entries must decide about each kind")]
 pub enum Payload {
-    /// Nothing. A new leader appends one, so that its term has an entry to commit (§8).
+    /// A no-op entry. A new leader appends one so that it can commit an entry in its term (§8).
+    #[doc(alias("noop", "no-op"))]
     Blank,
     /// A command for the state machine.
     Command(Bytes),
-    /// A command of a client session, or about one: the host's library keeps the sessions, so
-    /// that a command that is proposed twice is applied once (§8, thesis §6.3).
+    /// A client session operation. The host uses sessions to deduplicate retried commands (§8,
+    /// thesis §6.3).
     Session(Bytes),
-    /// A new membership. In force from the moment it is appended (thesis §4.1).
+    /// A new membership. It takes effect as soon as it is appended (thesis §4.1).
     Membership(Arc<Membership>),
 }
 
@@ -76,7 +79,7 @@ impl Payload {
         }
     }
 
-    /// Bytes of the command or of the membership.
+    /// Returns the size of the command or membership in bytes.
     #[must_use]
     pub fn byte_len(&self) -> usize {
         match self {

@@ -1,8 +1,7 @@
-//! The vocabulary: positions, epochs, members and clocks as types that cannot be mixed up.
+//! Newtypes for indexes, terms, IDs and timestamps.
 //!
-//! Each is a thin wrapper around `u64`. An entry is named by its [`EntryId`], index and term
-//! together (§5.3): two entries with the same id are the same entry, and a bare index names
-//! nothing for sure until it is committed.
+//! Each wraps a `u64`. An [`EntryId`] combines an index and a term, which together identify an
+//! entry (§5.3). An index alone is ambiguous until it is committed.
 
 use std::{
     fmt,
@@ -17,7 +16,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The number itself.
+            /// Returns the underlying integer.
             #[must_use]
             pub const fn get(self) -> u64 {
                 self.0
@@ -33,7 +32,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A member of the cluster, for ever: an id is never given twice. Starts at 1.
+    /// The permanent ID of a cluster member. IDs start at 1 and are never reused.
     ///
     /// ```
     /// use kontiki_raft::NodeId;
@@ -44,42 +43,44 @@ id!(
     /// ```
     NodeId, "n");
 id!(
-    /// A period with at most one leader (§5.1). Zero is before every election.
+    /// A Raft term, which has at most one leader (§5.1). Term 0 precedes the first election.
     Term, "");
 id!(
-    /// A position in the log. The first entry is at 1; zero is before the log.
+    /// A log index. The first entry has index 1.
     Index, "");
 id!(
-    /// When the leader sent a request, in nanoseconds, strictly increasing. Echoed by every
-    /// reply, so that one number serves check-quorum, reads and leases (thesis §6.2, §6.4).
+    /// The leader's send time for a request, in nanoseconds. Rounds are strictly increasing. Every
+    /// reply echoes one, which supports check-quorum, ReadIndex and leases (thesis §6.2, §6.4).
     Round, "r");
 id!(
-    /// One leader's dealings with one follower. A reply of an earlier session counts for nothing.
+    /// The ID of a replication session between a leader and one follower. Replies from earlier
+    /// sessions are ignored. Unrelated to client sessions.
     Session, "s");
 id!(
-    /// Random, made with the data directory: tells a wiped disk from a restart.
+    /// A random ID generated when a data directory is created. It distinguishes a wiped disk from a
+    /// restart.
     StoreId, "");
 id!(
-    /// A proposal, as its host calls it. Unique in the life of a process.
+    /// A host-assigned proposal ID. Must be unique for the lifetime of the process.
     ProposalId, "p");
 id!(
-    /// A linearizable read, as its host calls it. Unique in the life of a process.
+    /// A host-assigned ID for a linearizable read. Must be unique for the lifetime of the process.
     ReadId, "q");
 id!(
-    /// Nanoseconds on a monotonic clock that the host chose. Never wall-clock time.
+    /// Nanoseconds on a monotonic clock chosen by the host. Do not use wall-clock time.
     Timestamp, "");
 
 impl Index {
-    /// Before the first entry.
+    /// The index before the first entry.
     pub const ZERO: Self = Self(0);
 
-    /// The index after this one.
+    /// Returns the next index.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The index before this one, or zero.
+    /// Returns the previous index, saturating at zero.
     #[must_use]
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -113,10 +114,10 @@ impl Round {
 }
 
 impl Term {
-    /// Before every election.
+    /// The term before the first election.
     pub const ZERO: Self = Self(0);
 
-    /// The term after this one.
+    /// Returns the next term.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -132,33 +133,34 @@ impl Add<Duration> for Timestamp {
 
 impl Sub<Self> for Timestamp {
     type Output = Duration;
-    /// The time from `earlier` to `self`, zero if it is not earlier.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     fn sub(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The name of an entry: printed `5@2` for index 5, written in term 2.
+/// The index and term of a log entry. Displayed as `5@2` for index 5 in term 2.
+#[doc(alias = "LogId")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EntryId {
-    /// Where it stands in the log.
+    /// The entry's position in the log.
     pub index: Index,
-    /// The term of the leader that wrote it.
+    /// The term in which the entry was created.
     pub term: Term,
 }
 
 impl EntryId {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { index: Index(0), term: Term(0) };
 
-    /// Names the entry at `index` of `term`.
+    /// Creates an entry ID from an index and a term.
     #[must_use]
     pub const fn new(index: u64, term: u64) -> Self {
         Self { index: Index(index), term: Term(term) }
     }
 
-    /// Whether a log that ends here is at least as up-to-date as one that ends at `other`:
-    /// the later term wins, within a term the longer log (§5.4.1).
+    /// Returns whether a log ending at `self` is at least as up-to-date as one ending at `other`.
+    /// Terms are compared first, then indexes (§5.4.1).
     #[must_use]
     pub fn is_up_to_date_with(self, other: Self) -> bool {
         (other.term, other.index) <= (self.term, self.index)

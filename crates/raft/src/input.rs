@@ -1,138 +1,139 @@
-//! What the world tells the core.
+//! Events that the host reports to the core.
 
 use crate::{
     ChangeSet, EntryId, Envelope, Index, Message, NodeId, Proposal, ProposalId, ReadId, Session,
     SnapshotMeta, StoreId, WriteTicket,
 };
 
-/// How it is shown that a read is current.
+/// The method used to make a read linearizable.
+#[doc(alias = "ReadOnlyOption")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a mode must not compile")]
 pub enum ReadMode {
-    /// By one round of heartbeats, which all waiting reads share (thesis §6.4).
+    /// Confirms leadership with one round of heartbeats, shared by all pending reads (thesis §6.4).
     #[default]
     ReadIndex,
-    /// By the leader's lease, while it holds one: no round, but the clocks of the cluster must
-    /// not drift apart faster than
-    /// [`clock_drift_ppm_max`](crate::Config::clock_drift_ppm_max) (thesis §6.4.1). As
-    /// `ReadIndex` otherwise.
+    /// Relies on the leader's lease and skips the heartbeat round (thesis §6.4.1). This is safe
+    /// only if clock drift stays within
+    /// [`clock_drift_ppm_max`](crate::Config::clock_drift_ppm_max). Falls back to `ReadIndex` when
+    /// the leader has no valid lease.
     Lease,
 }
 
-/// Why the entries that were asked for could not be read.
+/// The reason the host could not read the requested log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a reason must not compile")]
 pub enum Unavailable {
-    /// They were purged meanwhile, or too much else was being read. Asking again is right.
+    /// A transient failure: the entries were purged, or too many reads were in progress.
     Retry,
-    /// The disk does not give them back. Another leader may have better luck.
+    /// The entries are corrupt or unreadable. Another leader may be able to supply them.
+    #[doc(alias("corrupt", "corruption"))]
     Damaged,
 }
 
-/// Something that happened. Given to [`RaftCore::step`](crate::RaftCore::step).
+/// An event to pass to [`RaftCore::step`](crate::RaftCore::step).
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// A message arrived. It may come from anyone, late, twice, or never.
+    /// A message was received. Messages may be delayed, duplicated or lost, and may come from
+    /// non-members.
     Message {
-        /// Who sent it, as the transport knows, not as the message claims.
+        /// The sender, as identified by the transport.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// Clients want these commands in the log. Each gets one
-    /// [`ProposalOutcome`](crate::ProposalOutcome).
+    /// Proposes commands. Each produces one [`ProposalOutcome`](crate::ProposalOutcome).
     Propose(Vec<Proposal>),
-    /// A client wants to read what is committed now. Gets one
-    /// [`ReadOutcome`](crate::ReadOutcome).
+    /// Requests a linearizable read. Produces one [`ReadOutcome`](crate::ReadOutcome).
     Read {
-        /// How the host calls it.
+        /// The host's ID for the read.
         id: ReadId,
-        /// What it rests on.
+        /// How leadership is confirmed.
         mode: ReadMode,
     },
-    /// Somebody wants the membership changed. Gets one
-    /// [`ProposalOutcome`](crate::ProposalOutcome): the entry that it names is the first of the
-    /// change, which is joint when voters change; the final one follows by itself.
+    /// Proposes a membership change. Produces one [`ProposalOutcome`](crate::ProposalOutcome),
+    /// which identifies the first entry of the change. If the voters change, that entry is a joint
+    /// membership and the leader appends the final membership automatically.
     ChangeMembership {
-        /// How the host calls it. Shares its numbers with proposals.
+        /// The host's ID for the change, from the same sequence as proposal IDs.
         id: ProposalId,
-        /// What is wanted.
+        /// The requested change.
         change: ChangeSet,
     },
-    /// The write with this ticket and all before it are durable.
+    /// The write with this ticket and all earlier writes are durable.
     Persisted(WriteTicket),
-    /// The write failed. The core stops taking part: what is on the disk is not known any
-    /// more, and to ask again proves nothing (pitfall D4).
+    /// The write failed. The core stops, because the state of the disk is unknown and a successful
+    /// retry would not prove that the data is durable.
     WriteFailed(WriteTicket),
-    /// The state machine has applied everything up to here.
+    /// The state machine has applied more entries.
     Applied {
-        /// The last index that it has applied.
+        /// The last applied index.
         upto: Index,
-        /// Up to here it will still know after power loss. The log may be purged up to here.
-        /// A snapshot beyond `upto` was received and is not installed, and counts for nothing.
+        /// The last applied index that survives power loss. The log may be purged up to this index.
+        /// A value above `upto` refers to a received snapshot that is not installed yet, and is
+        /// ignored.
         durable: Index,
     },
-    /// The entries asked for by [`Outbound::SendStored`](crate::Outbound) could not be read.
+    /// The entries requested by [`Outbound::SendStored`](crate::Outbound) could not be read.
     EntriesUnavailable {
-        /// Whom they were for.
+        /// The intended recipient.
         to: NodeId,
-        /// The session they were for.
+        /// The replication session from the request.
         session: Session,
-        /// Why.
+        /// The cause of the failure.
         why: Unavailable,
     },
-    /// A snapshot from this peer is whole, verified and durable here. It counts for nothing
-    /// until the core says so: [`WriteBatch::reset_to`](crate::WriteBatch::reset_to) and
+    /// A snapshot was completely received, verified and persisted. The host must not install it
+    /// until the core emits [`WriteBatch::reset_to`](crate::WriteBatch::reset_to) and
     /// [`Apply::Snapshot`](crate::Apply::Snapshot).
     SnapshotReceived {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// What it stands for.
+        /// The snapshot's metadata.
         meta: SnapshotMeta,
     },
-    /// The transfer that [`SnapshotEffect::Send`](crate::SnapshotEffect::Send) asked for has
-    /// ended. Only the follower's own reply moves its match index (pitfall M11).
+    /// A transfer requested by [`SnapshotEffect::Send`](crate::SnapshotEffect::Send) has ended. The
+    /// follower's match index advances only when the follower itself replies.
     SnapshotSent {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// The session that was named.
+        /// The replication session from the request.
         session: Session,
-        /// The last entry that it stands for, if it arrived.
+        /// The snapshot's last entry, or `None` if the transfer failed.
         sent: Option<EntryId>,
     },
-    /// The disk under the log has become full, or has space again. While it is full the node
-    /// takes no proposals, and hands its leadership over if it can.
+    /// The log's disk became full or has free space again. While it is full, the node rejects
+    /// proposals and tries to transfer leadership.
     StorageSpace {
-        /// Whether it is full.
+        /// Whether the disk is full.
         is_full: bool,
     },
-    /// The transport has met this peer with this data directory.
+    /// The transport has learned the ID of a peer's data directory.
     PeerStore {
         /// The peer.
         id: NodeId,
-        /// Its data directory.
+        /// The ID of the peer's data directory.
         store: StoreId,
     },
-    /// The log was purged: it starts after this entry.
+    /// The host has compacted the log.
     Purged {
-        /// The last entry that is gone.
+        /// The last entry removed.
         upto: EntryId,
     },
-    /// The connection to this peer is broken. A hint: what was sent may be lost.
+    /// The connection to a peer was lost. This is a hint that recent messages may not have arrived.
     PeerUnreachable {
         /// The peer.
         id: NodeId,
     },
-    /// This message was certainly not sent and will not be: there was no connection. To know it
-    /// is worth something where a client waits for what was passed on to the leader.
+    /// The message was not sent and never will be, because there was no connection. This lets the
+    /// core reject a forwarded request instead of reporting an unknown outcome.
     NotSent(Envelope),
-    /// The operator wants this node to stand for election. It asks first (pre-vote) and
-    /// respects the loyalty that it owes to a leader.
+    /// Starts an election. The node still runs a pre-vote and respects leader stickiness.
     Campaign,
-    /// Hand the leadership over (thesis §3.10): to this node, or to the best follower.
+    /// Starts a leadership transfer (thesis §3.10).
     TransferLeadership {
-        /// The target.
+        /// The target, or `None` to let the leader choose a follower.
         to: Option<NodeId>,
     },
     /// [`next_deadline`](crate::RaftCore::next_deadline) has passed.

@@ -1,15 +1,22 @@
-//! The Raft protocol as a pure value: inputs in, effects out.
+//! A sans-I/O implementation of the Raft consensus protocol.
 //!
-//! [`RaftCore`] is one node's share of Raft ([the paper](https://raft.github.io/raft.pdf), with
-//! the improvements of Ongaro's thesis): election with pre-vote, check-quorum and leader
-//! stickiness, pipelined replication, linearizable reads without the log, leadership transfer.
-//! It does no I/O, reads no clock, starts no thread, and cannot fail. What must wait for the
-//! disk stays inside it until the disk has answered, so that no host, however it batches,
-//! reorders or drops, can break safety:
+//! [`RaftCore`] is the protocol state of one node. It implements [the Raft
+//! paper](https://raft.github.io/raft.pdf) and these extensions from Diego Ongaro's thesis:
+//! pre-vote, check-quorum, leader stickiness, pipelined replication, ReadIndex and lease reads,
+//! learners and leadership transfer. Section numbers such as §5.2 refer to the paper, unless they
+//! are marked "thesis".
 //!
-//! > The core decides, the host acts, and an effect is safe to carry out the moment it is seen.
+//! The core performs no I/O, reads no clock and spawns no threads. The caller, called the *host*,
+//! passes [`Input`]s to [`RaftCore::step`] and executes the [`Effects`] returned by
+//! [`RaftCore::poll`]. The core withholds each message until the state it depends on is durable, so
+//! every effect is safe to execute immediately.
 //!
-//! A cluster of one, driven by hand:
+//! Most applications should use the `kontiki` crate, which adds storage, networking and an async
+//! API.
+//!
+//! # Example
+//!
+//! Driving a single-node cluster manually:
 //!
 //! ```
 //! use kontiki_raft::{
@@ -28,8 +35,8 @@
 //! let mut effects = Effects::default();
 //! let mut applied = Vec::new();
 //!
-//! // Time passes; it stands for election, and every write is durable at once.
-//! let mut now = core.next_deadline().expect("there will be an election");
+//! // Advance to the election timeout. This example treats every write as instantly durable.
+//! let mut now = core.next_deadline().expect("the election timer is set");
 //! core.step(now, Input::Timeout);
 //! for round in 0..4 {
 //!     if round == 2 {
@@ -43,7 +50,7 @@
 //!     }
 //!     now.0 += 1;
 //! }
-//! assert_eq!(applied.len(), 2, "its own blank entry, and the command");
+//! assert_eq!(applied.len(), 2, "the no-op entry and the command");
 //! # Ok::<(), kontiki_raft::RestoreError>(())
 //! ```
 #![warn(clippy::wildcard_enum_match_arm)]

@@ -187,23 +187,24 @@ impl LogView {
     }
 }
 
-/// What a host may ask about the log.
+/// Log queries.
 impl RaftCore {
-    /// The term of the entry at `index`, if the log has it or starts right after it.
+    /// Returns the term of the entry at `index`, if it is in the log or is the last compacted
+    /// entry.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.node.log.term_at(index)
     }
 
-    /// Whether this node was removed from the cluster, by a decision that is committed.
+    /// Returns whether a committed membership change has removed this node.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.node.memberships.current_at().index <= self.node.commit_index
             && self.node.memberships.current().has_removed(self.node.config.id)
     }
 
-    /// The memberships of the log, ascending, with their entries. The first was in force where the
-    /// log starts; the last may not be committed yet.
+    /// Returns the memberships in the log with their entry IDs, in ascending order. The first is
+    /// the membership at the start of the log. The last may be uncommitted.
     pub fn memberships(&self) -> impl Iterator<Item = (EntryId, &Arc<Membership>)> {
         self.node.memberships.iter()
     }

@@ -1,9 +1,8 @@
-//! Who belongs to the cluster, and which sets of them are a quorum (§6, thesis §4).
+//! Cluster membership and quorum calculation (§6, thesis §4).
 //!
-//! A membership stands in the log and is in force from the moment it is appended. It is either
-//! simple, or *joint*: then a quorum is a majority of the old voters and a majority of the new.
-//! This module answers questions about one membership; when one follows another is decided
-//! elsewhere.
+//! A membership is stored in the log and takes effect when it is appended. In a *joint* membership,
+//! a quorum requires a majority of the old voters and a majority of the new voters. Transitions
+//! between memberships are implemented in `change_membership`.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,57 +11,63 @@ use bytes::Bytes;
 use crate::{NodeId, StoreId, core::NUMBER_MAX};
 
 /// The members of a cluster and their roles.
+#[doc(alias("configuration", "ConfState"))]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Sorted by id, each id once.
+    /// The members, sorted by ID and without duplicates.
     pub members: Vec<Member>,
-    /// The voters of the membership that is being left, sorted. Empty unless joint.
+    /// The voters of the previous membership, sorted by ID. Empty unless the membership is joint.
     pub outgoing: Vec<NodeId>,
-    /// The id that the next new member gets. Only grows, so that no id is given twice.
+    /// The ID to assign to the next new member. It only increases, so IDs are never reused.
     pub next_id: NodeId,
 }
 
-/// One server of the cluster.
+/// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its id, for ever.
+    /// The member's permanent ID.
     pub id: NodeId,
-    /// Whether it votes.
+    /// The member's role.
     pub role: MemberRole,
-    /// Where its peers reach it.
+    /// The member's peer address.
     pub address: Arc<str>,
-    /// The data directory that it had when it was first heard of. A server that comes back with
-    /// another one has forgotten what it promised (pitfall M7).
+    /// The ID of the member's data directory, recorded on first contact. A node that returns with a
+    /// different ID has lost its votes and acknowledged entries.
     pub store: Option<StoreId>,
-    /// What the application wants every member to know of this one. Opaque to the protocol.
+    /// Application-defined metadata, replicated to all members. The protocol does not interpret it.
     pub context: Bytes,
 }
 
-/// What a member may do.
+/// The role of a member in the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MemberRole {
-    /// Counts in elections and commitment.
+    /// Counts towards election and commit quorums.
     Voter,
-    /// Receives the log and counts for nothing (thesis §4.2.1).
+    /// Receives the log but does not count towards any quorum (thesis §4.2.1).
+    #[doc(alias = "non-voter")]
     Learner {
-        /// How it becomes a voter.
+        /// How the learner is promoted.
         promotion: Promotion,
     },
-    /// Counts only among the outgoing voters of a joint membership, and goes with them. It is
-    /// named so that its peers still find it.
+    /// An outgoing voter that is removed when the joint membership ends. It remains listed so that
+    /// peers know its address.
     Leaving,
 }
 
-/// How a learner becomes a voter. Stands in the log, so a change of leader does not lose it.
+/// How a learner is promoted to voter. The policy is stored in the log, so it survives leader
+/// changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks one must not compile")]
 pub enum Promotion {
-    /// When somebody asks for it.
+    /// Only on explicit request.
+    #[doc(alias = "manual")]
     ByHand,
-    /// By the leader, once it has caught up.
+    /// Automatically, once the learner has caught up.
+    #[doc(alias = "auto_promote")]
     WhenCaughtUp,
-    /// By the leader, once it has caught up, in one step with the removal of this member.
+    /// Automatically, once the learner has caught up. The given member is removed in the same
+    /// change.
     Replacing(NodeId),
 }
 
@@ -70,7 +75,7 @@ pub enum Promotion {
 pub(crate) const VOTERS_MAX: usize = 7;
 
 impl Membership {
-    /// A simple membership of voters. Ids and addresses as given, sorted by id.
+    /// Creates a non-joint membership of voters from their IDs and addresses.
     #[must_use]
     pub fn of_voters<A: Into<Arc<str>>>(voters: impl IntoIterator<Item = (NodeId, A)>) -> Self {
         let mut members: Vec<Member> = voters
@@ -88,7 +93,7 @@ impl Membership {
         Self { members, outgoing: Vec::new(), next_id }
     }
 
-    /// The member with this id.
+    /// Returns the member with the given ID.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
@@ -112,21 +117,20 @@ impl Membership {
             && self.members.iter().filter(is_leaving).all(|m| self.outgoing.contains(&m.id))
     }
 
-    /// Whether two majorities are needed.
+    /// Returns whether this is a joint consensus membership.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether `id` counts in elections and commitment, in either half of a joint membership.
+    /// Returns whether `id` is a voter. In a joint membership, this includes outgoing voters.
     #[must_use]
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters().any(|voter| voter == id) || self.outgoing.contains(&id)
     }
 
-    /// Whether `id` was a member once and counts for nothing any more. Whoever leaves still
-    /// counts while the membership is joint, and has to go on voting until the next one is
-    /// committed.
+    /// Returns whether `id` is a former member. An outgoing voter of a joint membership is not yet
+    /// removed: it must keep voting until the final membership is committed.
     #[must_use]
     pub fn has_removed(&self, id: NodeId) -> bool {
         // Ids only grow: an older membership has not known a later one yet.
@@ -134,18 +138,18 @@ impl Membership {
         was_known && self.member(id).is_none() && !self.outgoing.contains(&id)
     }
 
-    /// Whether `id` decides everything alone: no other counts, in either half.
+    /// Returns whether `id` is the only voter and the membership is not joint.
     #[must_use]
     pub fn is_lone_voter(&self, id: NodeId) -> bool {
         !self.is_joint() && self.voters().eq([id])
     }
 
-    /// The voters of the membership that is in force or being entered, sorted.
+    /// Returns the voters in ID order. In a joint membership, these are the incoming voters.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|m| m.role == MemberRole::Voter).map(|m| m.id)
     }
 
-    /// Everyone that the leader sends the log to: members and outgoing voters, sorted.
+    /// Returns every node that receives the log: all members and outgoing voters.
     #[must_use]
     pub fn replicas(&self) -> BTreeSet<NodeId> {
         self.members.iter().map(|m| m.id).chain(self.outgoing.iter().copied()).collect()
@@ -158,9 +162,10 @@ impl Membership {
         std::iter::once(incoming).chain(outgoing)
     }
 
-    /// Whether the voters for whom `holds` is true are a quorum (of each half, if joint).
+    /// Returns whether the voters for which `holds` returns true form a quorum.
     ///
-    /// No voters, no quorum: an empty membership decides nothing.
+    /// A joint membership requires a majority of both voter sets. An empty membership never has a
+    /// quorum.
     pub fn has_quorum(&self, mut holds: impl FnMut(NodeId) -> bool) -> bool {
         self.halves().all(|voters| {
             let count = voters.iter().filter(|&&voter| holds(voter)).count();
@@ -168,11 +173,11 @@ impl Membership {
         })
     }
 
-    /// The largest value that a quorum has reached, given what each voter has reached.
+    /// Returns the largest value that a quorum has reached, given each voter's value.
     ///
-    /// With a match index for each voter it is the index that may be committed (§5.3, §5.4);
-    /// with acknowledged rounds it is the newest moment at which a quorum followed the leader.
-    /// Of a joint membership it is the smaller of both halves.
+    /// For match indexes, this is the highest index that may be committed (§5.3, §5.4). For
+    /// acknowledged rounds, it is the latest time at which a quorum confirmed the leader. A joint
+    /// membership yields the minimum over both voter sets.
     pub fn quorum_value<T: Ord + Default>(&self, mut value: impl FnMut(NodeId) -> T) -> T {
         self.halves()
             .map(|voters| {

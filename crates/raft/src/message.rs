@@ -1,89 +1,86 @@
-//! What nodes say to each other (Figure 2).
+//! Messages exchanged between nodes (Figure 2).
 //!
-//! Every message carries the term of its sender in one place, so that one line of the core
-//! settles which term counts (§5.1). A request for a vote names the term it is for beside it:
-//! a pre-vote speaks of a term that nobody has entered, and must not drag anyone there
-//! (thesis §9.6).
+//! Every message carries its sender's term in the same field, so the core compares terms in one
+//! place (§5.1). A vote request carries the proposed term separately, because a pre-vote must not
+//! advance the receiver's term (thesis §9.6).
 //!
-//! Messages may be lost, late, repeated or overtaken. They must not be altered.
+//! The transport may lose, delay, duplicate or reorder messages, but must not alter them.
 
 use crate::{
     ChangeSet, Entry, EntryId, Index, NodeId, ProposalId, Rejection, Round, Session, Term,
 };
 use bytes::Bytes;
 
-/// What one node says to another.
+/// A Raft protocol message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The term the sender was in when it made the message.
+    /// The sender's term when the message was created.
     pub term: Term,
-    /// What it says.
+    /// The message contents.
     pub body: Body,
 }
 
-/// The kinds of messages.
+/// The type and contents of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a kind must not compile")]
 pub enum Body {
-    /// A candidate asks for a vote (§5.2), or whether it would get one (thesis §9.6).
+    /// A vote request (§5.2) or pre-vote request (thesis §9.6).
     RequestVote(RequestVote),
-    /// The answer.
+    /// The response to `RequestVote`.
     RequestVoteReply(RequestVoteReply),
-    /// The leader replicates entries; without entries it is the heartbeat (§5.3).
+    /// A replication request, or a heartbeat if it has no entries (§5.3).
     AppendEntries(AppendEntries),
-    /// The answer.
+    /// The response to `AppendEntries`.
     AppendEntriesReply(AppendEntriesReply),
-    /// The leader asks the receiver to become leader at once (thesis §3.10). It names the end
-    /// of the leader's log, which the receiver must hold.
+    /// Tells the target of a leadership transfer to campaign immediately (thesis §3.10).
     TimeoutNow {
-        /// Where the leader's log ends.
+        /// The leader's last log entry, which the receiver must have.
         last: EntryId,
     },
-    /// A follower passes on what its clients proposed.
+    /// Proposals forwarded from a follower to the leader.
     Propose(Vec<Proposal>),
-    /// A follower passes on a change of the membership that its host wants. Answered by
-    /// `ProposeReply`.
+    /// A membership change forwarded to the leader, which responds with `ProposeReply`.
     ChangeMembership {
-        /// The follower's number for it, out of those of its proposals.
+        /// The follower's ID for the change, from the same sequence as its proposal IDs.
         id: ProposalId,
-        /// What is wanted.
+        /// The requested change.
         change: ChangeSet,
     },
-    /// What became of each: appended under this id, or certainly not appended.
+    /// The result of each forwarded proposal: its entry ID, or the reason it was not appended.
     ProposeReply(Vec<(ProposalId, Result<EntryId, Rejection>)>),
-    /// A follower asks up to where it must have applied before it may serve a batch of reads
-    /// (thesis §6.4).
+    /// A follower's request for the read index of a batch of reads (thesis §6.4).
     ReadIndex {
-        /// The follower's number for the batch. Never used twice (pitfall R2).
+        /// The follower's ID for the batch. IDs are never reused.
         batch: u64,
     },
-    /// The answer to the batch of that number.
+    /// The response to `ReadIndex`.
     ReadIndexReply {
-        /// The number that was asked under.
+        /// The batch ID from the request.
         batch: u64,
-        /// Up to where to apply, or why not.
+        /// The read index, or the reason for the rejection.
         result: Result<Index, Rejection>,
     },
 }
 
-/// What a kind of message is for. Whoever treats some kinds differently asks for this, so that a new
-/// kind is classified in one place.
+/// The category of a message. Code that handles categories differently should use this type, so
+/// that each new message type is classified in one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Purpose {
-    /// To elect a leader, to lead, to hand over.
+    /// An election, replication or leadership transfer request.
     Lead,
-    /// To pass on to the leader what a client here wants appended. Not repeated by itself, for it
-    /// could be appended twice.
+    /// A forwarded proposal. It is never retried automatically, because it could be appended twice.
     Propose,
-    /// To ask the leader something. Repeated until there is an answer.
+    /// A query to the leader. It is retried until a response arrives.
+    #[doc(alias = "query")]
     Ask,
-    /// To answer one of the others.
+    /// A response to any other message.
+    #[doc(alias("response", "reply"))]
     Answer,
 }
 
 impl Body {
-    /// What this kind of message is for.
+    /// Returns the category of this message.
     #[must_use]
     pub fn purpose(&self) -> Purpose {
         match self {
@@ -100,140 +97,146 @@ impl Body {
     }
 }
 
-/// A command on its way into the log.
+/// A command proposed for replication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// How its host calls it.
+    /// The host's ID for the proposal.
     pub id: ProposalId,
-    /// What the state machine will be given.
+    /// The command to pass to the state machine.
     pub command: Bytes,
-    /// Whether it belongs to a client session. The protocol only keeps it so.
+    /// Whether to store the command as a [`Payload::Session`](crate::Payload::Session). The
+    /// protocol does not otherwise interpret this flag.
     pub is_session: bool,
 }
 
-/// A candidate asks for a vote.
+/// A candidate's request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestVote {
-    /// For real, or to find out.
+    /// The type of vote requested.
     pub kind: VoteKind,
-    /// The term to be leader of. For a pre-vote it is one more than the sender's.
+    /// The term of the election. For a pre-vote, this is the sender's term plus one.
     pub for_term: Term,
-    /// Where the candidate's log ends (§5.4.1).
+    /// The candidate's last log entry (§5.4.1).
     pub last: EntryId,
 }
 
-/// What is asked for in [`RequestVote`].
+/// The type of a [`RequestVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a kind must not compile")]
 pub enum VoteKind {
-    /// Would you vote for me? Changes nothing at the receiver (thesis §9.6).
+    /// Asks whether the receiver would grant a vote, without changing its state (thesis §9.6).
     PreVote,
-    /// Vote for me (§5.2).
+    /// A regular vote (§5.2).
     Vote,
-    /// Vote for me: the leader itself asked me to stand, so do not shield it (thesis §4.2.3).
+    /// A vote during a leadership transfer. It overrides leader stickiness (thesis §4.2.3).
     Transfer,
 }
 
-/// The answer to [`RequestVote`].
+/// The response to [`RequestVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestVoteReply {
-    /// The kind that was asked for.
+    /// The vote type from the request.
     pub kind: VoteKind,
-    /// The term that was asked for. The voter's own is in [`Message::term`]; to see a higher
-    /// term there is not to be granted anything (pitfall B4).
+    /// The election term from the request. The voter's own term is in [`Message::term`]; a higher
+    /// term there does not imply a granted vote.
     pub for_term: Term,
-    /// Whether the vote was given.
+    /// Whether the vote was granted.
     pub granted: bool,
 }
 
-/// The leader replicates, or shows that it is alive.
+/// A replication request or heartbeat from the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntries {
-    /// The leader's dealings with this follower, echoed.
+    /// The replication session, echoed in the reply.
     pub session: Session,
-    /// When it was sent, echoed. 0 if no answer is needed.
+    /// The send time, echoed in the reply. 0 if no reply is required.
     pub round: Round,
-    /// The entry before the first of `entries`. In a heartbeat, the last that the follower is
-    /// known to hold.
+    /// The entry that precedes `entries`. In a heartbeat, this is the last entry that the follower
+    /// is known to have.
     pub prev: EntryId,
-    /// The leader's commit index. It may lie beyond the entries sent so far.
+    /// The leader's commit index. It may exceed the last entry sent so far.
     pub commit: Index,
-    /// Every voter holds the log durably up to here, so nobody will ask for it again.
+    /// The highest index that every voter has persisted. No voter will need these entries again.
     pub held_by_all: Index,
-    /// The follower may take part again, if it is damaged and this is about its present life. Or it
-    /// has refused what it had acknowledged: see [`Readmission::LOST`].
+    /// Permission for a follower with a corrupted log to resume voting, or a notice that it has
+    /// lost acknowledged entries (see [`Readmission::LOST`]).
     pub readmission: Option<Readmission>,
     /// Consecutive entries from `prev.index + 1` on.
     pub entries: Vec<Entry>,
 }
 
-/// The answer to [`AppendEntries`].
+/// The response to [`AppendEntries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendEntriesReply {
-    /// The session of the request.
+    /// The replication session from the request.
     pub session: Session,
-    /// The newest round that the follower has seen from this leader.
+    /// The latest round that the follower has received from this leader.
     pub round: Round,
-    /// The logs agree up to here in the follower's memory, perhaps not durably yet. Tells what
-    /// was lost on the way from what waits for the disk; nothing is committed by it.
+    /// The last matching index in the follower's memory, which may not be durable yet. The leader
+    /// uses it to distinguish lost messages from a slow disk, and never to commit entries.
     pub received: Index,
-    /// What came of it.
+    /// The result of the log consistency check.
     pub result: AppendResult,
-    /// What the leader should know of the follower.
+    /// The follower's status.
     pub report: Report,
 }
 
-/// A leader that a quorum has followed *without* the damaged follower, after it heard of the
-/// damage, lets it take part again once it holds the log up to `upto`: whatever it had
-/// acknowledged and lost is in there, if it was committed (Leader Completeness, §5.4.3).
+/// Allows a follower with a corrupted log to resume voting once its log reaches `upto`.
+///
+/// The leader sends this after it has learned of the corruption and a quorum that *excludes* the
+/// follower has confirmed its leadership. Any committed entry that the follower lost is then at or
+/// below `upto` (Leader Completeness, §5.4.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readmission {
-    /// The number of [`Report::damaged`], or [`LOST`](Self::LOST).
+    /// The follower's incarnation ID from [`Report::damaged`], or [`LOST`](Self::LOST).
+    #[doc(alias = "incarnation")]
     pub life: u64,
-    /// Where the leader's log ended when that quorum had answered.
+    /// The leader's last index when the quorum responded.
     pub upto: Index,
 }
 
 impl Readmission {
-    /// No life has this number. It tells a follower that does not know it that its log is damaged:
-    /// it refuses entries up to `upto`, which it had acknowledged to this leader. A follower that
-    /// does not understand that ignores it, as it ignores what is about another life.
+    /// A reserved incarnation ID. It notifies a follower that it has lost entries: it rejected
+    /// entries up to `upto` that it had previously acknowledged to this leader. Versions that do
+    /// not support the notice ignore it, like any readmission for another incarnation.
     pub const LOST: u64 = 0;
 }
 
-/// What a follower says of itself with every reply.
+/// Status that a follower includes in every reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Who should lead if all else is equal: see [`Config::priority`](crate::Config::priority).
+    /// The follower's [election priority](crate::Config::priority).
     pub priority: u8,
-    /// Its disk is full: it could not lead.
+    /// Whether the follower's disk is full, which makes it unsuitable as a leader.
     pub is_full: bool,
-    /// Its log was damaged and is not whole yet. The number is of this life of it, at random.
+    /// A random incarnation ID, present while the follower's log is corrupted and not yet
+    /// resynchronized.
+    #[doc(alias("corrupt", "corruption"))]
     pub damaged: Option<u64>,
-    /// Its state machine lacks what its log no longer has: it applies nothing until it gets a
-    /// snapshot that ends here or later.
+    /// Set if the follower's state machine needs entries that its log no longer has. The follower
+    /// applies nothing until it receives a snapshot that reaches this index.
     pub needs_snapshot: Option<Index>,
 }
 
-/// What came of an [`AppendEntries`].
+/// The result of an [`AppendEntries`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a codec that overlooks a kind must not compile")]
 pub enum AppendResult {
-    /// The follower's log agrees with the leader's up to here, *durably*.
+    /// The follower's log matches the leader's and is *durable* up to this index.
     Match(Index),
-    /// The follower does not hold `prev`. `hint` is its last entry that may agree: the largest
-    /// index whose term is not above that of `prev` (the fast back-up of §5.3).
+    /// The follower's log does not contain `prev`.
     Conflict {
-        /// The `prev` that was refused.
+        /// The `prev` entry from the rejected request.
         prev: EntryId,
-        /// Where to try next.
+        /// The follower's last entry that may match: the highest index whose term does not exceed
+        /// that of `prev`. The leader retries from there (fast backtracking, §5.3).
         hint: EntryId,
     },
 }
 
 impl Message {
-    /// Whether this carries entries or proposals: bulk data, which must not be sent ahead of
-    /// heartbeats and replies.
+    /// Returns whether the message carries entries or proposals. A transport must not let such bulk
+    /// messages delay heartbeats and replies.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         if let Body::AppendEntries(append) = &self.body {
@@ -243,11 +246,11 @@ impl Message {
     }
 }
 
-/// A message and its receiver.
+/// A message and its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// Who is to get it.
+    /// The recipient.
     pub to: NodeId,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }

@@ -1,112 +1,113 @@
-//! What survives a restart: the durable state of Figure 2, as the host read it from its disk.
+//! The persistent state of Figure 2, as read from disk by the host at startup.
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
 use crate::{ConfigError, EntryId, Index, Membership, NodeId, Term};
 
-/// The durable state beside the log (Figure 2), written together with entries in one record:
-/// a term without its vote, or a vote without its term, would be a second vote (pitfall B5).
+/// The persistent state other than the log (Figure 2). The term and vote must be written
+/// atomically; otherwise a node could vote twice in one term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term this node has seen.
     pub term: Term,
-    /// Who got its vote in that term.
+    /// The candidate that this node voted for in `term`.
     pub voted_for: Option<NodeId>,
-    /// Known to be committed when this was written. A hint: it may lag behind, and is written
-    /// only along with something else.
+    /// A lower bound of the commit index. It may lag, because it is only persisted as part of other
+    /// writes.
     pub commit: Index,
 }
 
-/// A snapshot stands for the log up to its last entry (§7).
+/// Metadata of a snapshot, which replaces the log up to its last entry (§7).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last entry that it stands for.
+    /// The last entry included in the snapshot.
     pub last: EntryId,
-    /// The membership in force at `last`.
+    /// The membership as of `last`.
     pub membership: Arc<Membership>,
 }
 
-/// What the host read from its disk before it started the core.
+/// The state that the host reads from disk before it starts the core.
 ///
-/// The core never reads storage: it knows the terms of the whole log from `term_runs`, and
-/// entries that it does not hold in memory are fetched by the host.
+/// The core never accesses storage. It derives the term of every entry from `term_runs` and asks
+/// the host to read entries that are not cached.
+#[doc(alias = "InitialState")]
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// Term, vote, and a lower bound of the commit index.
     pub hard_state: HardState,
-    /// The entry before the first of the log: zero, or the last one compacted away.
+    /// The last compacted entry, or [`EntryId::ZERO`] if the log has never been compacted.
     pub log_start: EntryId,
-    /// The first entry of each term in the log, ascending. Entries themselves are not needed.
+    /// The first entry of each term in the log, in ascending order.
     pub term_runs: Vec<EntryId>,
-    /// The last entry of the log, `log_start` if it is empty.
+    /// The last log entry, or `log_start` if the log is empty.
     pub last: EntryId,
-    /// The memberships in force, ascending: the one that the cluster was born with (or of the
-    /// snapshot), then those of the log.
+    /// The initial membership or the snapshot's membership, followed by those in the log in
+    /// ascending order.
     pub memberships: Vec<(EntryId, Arc<Membership>)>,
-    /// About how many bytes of entries the log holds from an index on, up to the next: one pair a
-    /// segment, ascending.
+    /// The first index and approximate size in bytes of each log segment, in ascending order.
     pub log_sizes: Vec<(Index, u64)>,
-    /// Entries in this range were durable here once, and are damaged or gone: the log ends before
-    /// them. Until a leader has shown that they are whole again, this node neither votes nor
-    /// stands for election.
+    /// A range of previously durable entries that are corrupt or missing. The recovered log ends
+    /// before it. The node neither votes nor campaigns until a leader has resynchronized it.
+    #[doc(alias("corrupt", "corruption"))]
     pub damaged: Option<RangeInclusive<Index>>,
-    /// Up to where the state machine holds the effects of the log. If that is before `log_start`
-    /// the node waits for a snapshot from a leader before it applies anything.
+    /// The state machine's applied index. If it is below `log_start`, the node waits for a snapshot
+    /// from the leader before it applies any entries.
     pub applied: Index,
-    /// No server of this cluster ever ran on this data directory. Then there is no promise of
-    /// an earlier life to wait out.
+    /// Whether the data directory has never been used by a node of this cluster. A new node skips
+    /// the leader stickiness period that follows a restart.
+    #[doc(alias = "fresh")]
     pub is_pristine: bool,
 }
 
-/// Why a node cannot start from what was recovered.
+/// The reason a node cannot start from its recovered state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The settings contradict each other.
+    /// The configuration is invalid.
     Config(ConfigError),
-    /// The state machine is ahead of the log: entries that were acknowledged are gone.
+    /// The state machine is ahead of the log, so acknowledged entries have been lost.
     AppliedBeyondLog {
-        /// What the state machine holds.
+        /// The state machine's applied index.
         applied: Index,
-        /// Where the log ends.
+        /// The last log entry.
         last: EntryId,
     },
-    /// The log starts after what the state machine holds: the entries between are gone, and there
-    /// is nobody to get a snapshot from.
+    /// There is a gap between the applied index and the start of the log, and no peer can supply a
+    /// snapshot.
     LogStartsAfterApplied {
-        /// What the state machine holds.
+        /// The state machine's applied index.
         applied: Index,
-        /// The entry before the first of the log.
+        /// The last compacted entry.
         log_start: EntryId,
     },
-    /// The commit index recorded on disk lies beyond the end of the log.
+    /// The persisted commit index is beyond the end of the log.
     CommitBeyondLog {
-        /// What was recorded.
+        /// The persisted commit index.
         commit: Index,
-        /// Where the log ends.
+        /// The last log entry.
         last: EntryId,
     },
-    /// The terms of the log do not ascend, or one is above the recorded term.
+    /// The terms in the log are not in ascending order, or one exceeds the persisted term.
     TermsOutOfOrder {
-        /// The entry at which it shows.
+        /// The offending entry.
         at: EntryId,
     },
-    /// There is no membership, or it has no voter.
+    /// The membership is missing or has no voters.
     NoVoters,
-    /// A quorum of this size is not supported.
+    /// The membership exceeds the limit of seven voters.
     TooManyVoters {
-        /// How many there are.
+        /// The number of voters.
         count: usize,
     },
-    /// Entries that were acknowledged are damaged, and this node has never met another that it
-    /// could get them back from.
+    /// Acknowledged entries are corrupt, and this node has never had a peer to recover them from.
+    #[doc(alias("corrupt", "corruption"))]
     DamagedAlone {
-        /// Which.
+        /// The corrupted range.
         damaged: RangeInclusive<Index>,
     },
-    /// A membership contradicts itself, or is not where it can be.
+    /// A membership is malformed or inconsistent with the log.
     MembershipImpossible {
-        /// The entry that it is from.
+        /// The entry that contains the membership.
         at: EntryId,
     },
 }
@@ -123,7 +124,7 @@ impl fmt::Display for RestoreError {
             Self::LogStartsAfterApplied { applied, log_start } => write!(
                 f,
                 "the log starts after {log_start}, but the state machine has applied only index \
-                 {applied}: the entries between are missing, and no other server has them"
+                 {applied}: the entries in between are missing, and no peer has them"
             ),
             Self::CommitBeyondLog { commit, last } => write!(
                 f,
@@ -131,21 +132,21 @@ impl fmt::Display for RestoreError {
                  acknowledged entries are missing from the log"
             ),
             Self::TermsOutOfOrder { at } => {
-                write!(f, "the terms of the log are out of order at {at}")
+                write!(f, "the log is corrupt: terms are out of order at entry {at}")
             }
             Self::NoVoters => f.write_str("the membership has no voters"),
             Self::TooManyVoters { count } => {
-                write!(f, "the membership has {count} voters, at most 7 are supported")
+                write!(f, "the membership has {count} voters; at most 7 are supported")
             }
             Self::DamagedAlone { damaged } => write!(
                 f,
-                "the entries from index {} to {} of the log are damaged, and this server has \
-                 never met another one of its cluster that could have them",
+                "log entries {} to {} are corrupt, and this node has never had a peer to recover \
+                 them from",
                 damaged.start(),
                 damaged.end(),
             ),
             Self::MembershipImpossible { at } => {
-                write!(f, "the membership of {at} contradicts itself or the rest of the log")
+                write!(f, "the membership at entry {at} is malformed or inconsistent with the log")
             }
         }
     }

@@ -1,22 +1,22 @@
-//! What a node tells about itself.
+//! Introspection of a node's state.
 
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
 use crate::{EntryId, Index, Membership, Message, NodeId, Report, SoftState, Term, Timestamp};
 
-/// What a node is at the moment (Figure 4, with the pre-vote of thesis §9.6).
+/// The current role of a node (Figure 4, extended with pre-vote from thesis §9.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
-    /// Follows a leader, or waits for one.
+    /// Replicates from a leader, or waits for one to be elected.
     Follower,
-    /// Asks whether it would win an election.
+    /// Runs a pre-vote to check whether it could win an election.
     PreCandidate,
-    /// Stands for election.
+    /// Campaigns for leadership.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates the log.
     Leader,
-    /// Takes part no more: its log failed.
+    /// No longer participates, because a log write failed.
     Stopped,
 }
 
@@ -32,67 +32,69 @@ impl fmt::Display for Role {
     }
 }
 
-/// A node at one moment. Borrowed, so that looking costs nothing.
+/// A point-in-time view of a node's state, borrowed from the core.
 #[derive(Clone, Debug)]
 pub struct Status<'a> {
-    /// Who it is.
+    /// The node's ID.
     pub id: NodeId,
-    /// Role, term, leader.
+    /// The role, term and leader.
     pub soft_state: SoftState,
-    /// Its vote in that term.
+    /// The node's vote in the current term.
     pub voted_for: Option<NodeId>,
-    /// Committed up to here.
+    /// The commit index.
     pub commit_index: Index,
-    /// Applied up to here.
+    /// The applied index.
     pub applied_index: Index,
-    /// The entry before the first of the log.
+    /// The last compacted entry, which precedes the first entry of the log.
     pub log_start: EntryId,
     /// The last entry of the log.
     pub last: EntryId,
-    /// About how many bytes of entries the log holds.
+    /// The approximate size of the log in bytes.
     pub log_bytes: u64,
-    /// Its own disk holds the log up to here.
+    /// The last index persisted on this node.
     pub durable_index: Index,
-    /// The membership in force.
+    /// The current membership.
     pub membership: &'a Membership,
-    /// The entry that it is from.
+    /// The entry that introduced the current membership.
     pub membership_at: EntryId,
-    /// Until when this leader may serve lease reads, if it has a lease.
+    /// The expiry time of the leader's read lease, if it holds one.
     pub lease_until: Option<Timestamp>,
-    /// To whom the leadership is being handed.
+    /// The target of the leadership transfer in progress.
     pub transfer_to: Option<NodeId>,
-    /// What is damaged and not refilled yet.
+    /// The corrupted range of the log, until it has been resynchronized.
+    #[doc(alias("corrupt", "corruption"))]
     pub damaged: Option<RangeInclusive<Index>>,
-    /// The state machine lacks what the log no longer has, and waits for a snapshot that ends
-    /// here or later.
+    /// Set if the state machine needs entries that the log no longer has. The node is waiting for a
+    /// snapshot that reaches this index.
     pub needs_snapshot: Option<Index>,
-    /// Whether the disk under the log is full.
+    /// Whether the log's disk is full.
     pub is_storage_full: bool,
-    /// When the oldest write that is not durable was handed out.
+    /// The time at which the oldest pending write was issued.
     pub oldest_write: Option<Timestamp>,
-    /// What the leader knows of the others, sorted by id. Empty unless this node leads.
+    /// The replication progress of each peer, sorted by ID. Empty unless this node is the leader.
     pub progress: Vec<ProgressStatus>,
 }
 
-/// What the leader knows of the log of one other node.
+/// The leader's view of one follower's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgressStatus {
-    /// Which node.
+    /// The follower's ID.
     pub id: NodeId,
-    /// It surely holds the log up to here, durably.
+    /// The highest index known to be persisted on the follower.
     pub match_index: Index,
     /// The next entry to send.
     pub next_index: Index,
-    /// How entries are being sent.
+    /// The replication mode.
     pub state: ProgressState,
-    /// When the newest message that it has answered was sent.
+    /// The send time of the latest message that the follower acknowledged.
     pub acked_at: Timestamp,
-    /// How long its answers take, smoothed: there and back, and what it and this node have to do
-    /// before. `None` before the first one.
+    /// The smoothed round-trip time, including processing on both nodes. `None` until the first
+    /// reply.
+    #[doc(alias = "rtt")]
     pub round_trip: Option<Duration>,
-    /// Entries on their way to it, in bytes.
+    /// The size of the entries in flight to the follower.
     pub inflight_bytes: usize,
-    /// What it says of itself.
+    /// The status that the follower last reported.
     pub report: Report,
 }
 
@@ -100,34 +102,35 @@ pub struct ProgressStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ProgressState {
-    /// One message at a time, until it is known where the logs agree.
+    /// Sends one message at a time until the last matching index is found.
     Probe,
-    /// As fast as the window allows.
+    /// Pipelines messages up to the in-flight limits.
     Replicate,
-    /// The follower needs entries that are purged, and gets a snapshot.
+    /// Sends a snapshot, because the follower needs purged entries.
     Snapshot,
 }
 
 impl Status<'_> {
-    /// The term it is in.
+    /// Returns the current term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.soft_state.term
     }
 
-    /// Whether entries that were read for [`Outbound::SendStored`](crate::Outbound::SendStored)
-    /// may still leave in this message. Ask when they have been read, and drop the message if not.
+    /// Returns whether a message built for [`Outbound::SendStored`](crate::Outbound::SendStored)
+    /// may still be sent. Call this after reading the entries, and drop the message if it returns
+    /// false.
     ///
-    /// A leader never replaces an entry of its own log (§5.3), but the next one may, while the
-    /// disk takes its time:
+    /// A leader never overwrites its own entries (§5.3), but a new leader can overwrite them while
+    /// the read is in progress:
     ///
     /// ```text
-    ///   n1 leads term 4    reads 3@2 for n4 …
-    ///   n5 leads term 5    n1 holds 3@3 now
-    ///   n1                 … has read 3@3, for a message of term 4
+    ///   n1 leads term 4    starts reading 3@2 for n4
+    ///   n5 leads term 5    n1 replaces it with 3@3
+    ///   n1                 the read returns 3@3 for a message of term 4
     /// ```
     ///
-    /// n4 may still be in term 4, and would take entries that the leader of that term never had.
+    /// If n4 is still in term 4, it would accept entries that the leader of term 4 never had.
     #[must_use]
     pub fn may_send_stored(&self, message: &Message) -> bool {
         self.soft_state.role == Role::Leader && self.soft_state.term == message.term

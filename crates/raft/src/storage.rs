@@ -23,9 +23,10 @@ pub(crate) struct Storage {
 const HAND_OVER_TIMEOUTS: u32 = 10;
 
 impl RaftCore {
-    /// Commands that need no space are proposed though disks are full: deletions, for example, or
-    /// a full state machine could never make room. A disk counts as full while there is still some
-    /// room in its log.
+    /// Sets a predicate for commands that are accepted even when disks are full.
+    ///
+    /// Use it for commands that free space, such as deletions. This works because a disk is
+    /// reported as full while the log still has some space in reserve.
     pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.node.storage.needs_no_space = Some(needs_no_space);
     }

@@ -31,16 +31,19 @@ const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const DEFERENCE_TIMEOUTS: u32 = 3;
 
 impl RaftCore {
-    /// The term in which this node last gave up the leadership because its entries did not arrive
-    /// at a quorum that answered its heartbeats. Large packets are lost on the way from it.
+    /// Returns the last term in which this node stepped down because a quorum acknowledged its
+    /// heartbeats but did not receive its entries. This indicates that large outgoing packets are
+    /// being dropped.
+    #[doc(alias = "mtu")]
     #[must_use]
     pub fn stuck_in(&self) -> Option<Term> {
         self.node.stuck_in
     }
 
-    /// Whether this node leads, and nothing commits because its entries do not arrive at a quorum that
-    /// answers its heartbeats. It gives up if the others can elect one of them; as long as they cannot,
-    /// this stays true.
+    /// Returns whether this node is a leader that cannot commit, because a quorum acknowledges its
+    /// heartbeats but does not receive its entries.
+    ///
+    /// The leader steps down if its peers can elect a replacement. Otherwise this remains true.
     #[must_use]
     pub fn is_stuck(&self) -> bool {
         self.state.leading().is_some_and(|leading| leading.is_stuck(&self.node))
