@@ -1,5 +1,5 @@
-//! A replicated counter. Start it three times, as `counter 1`, `counter 2` and `counter 3`: each
-//! adds one every second. Kill any of them with `kill -9` and start it again: the count goes on.
+//! A replicated counter. Run `counter 1`, `counter 2` and `counter 3`; each increments it once per
+//! second. Kill any process with `kill -9` and restart it to see the count continue.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::{env, error::Error, io, time::Duration};

@@ -1,5 +1,5 @@
-//! A log of one's own: the whole trait, over a vector. Such a node forgets its promises when it
-//! stops, so this is for a cluster of one, or for showing how little a log has to do.
+//! A minimal custom log, backed by a vector. It is not durable, so the node loses its votes and
+//! entries on restart. Use it only as an illustration or in a single-node cluster.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::{
@@ -14,7 +14,7 @@ use kontiki::{
     LogWriter, OpenedLog, Raft, Recovered, StateMachine, WriteBatch,
 };
 
-/// Entry number `i` stands at position `i - 1`.
+/// Stores the entry with index `i` at position `i - 1`.
 #[derive(Clone, Debug, Default)]
 struct VecLog(Arc<Mutex<Vec<Entry>>>);
 
@@ -41,7 +41,7 @@ impl LogWriter for VecLog {
     fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure> {
         let mut log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for batch in batches {
-            // The hard state in the batch belongs on a disk; there is none here.
+            // A real log must also persist the batch's hard state.
             for entry in &batch.entries {
                 log.truncate(usize::try_from(entry.id.index.prev().get())?);
                 log.push(entry.clone());
@@ -99,7 +99,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .bootstrap([(1, "127.0.0.1:0")])
         .start()
         .await?;
-    for word in ["a", "log", "of", "one's", "own"] {
+    for word in ["a", "custom", "log", "in", "memory"] {
         let applied = raft.propose(word).await?;
         println!("entry {}: {} bytes so far", applied.at, applied.response);
     }

@@ -1,12 +1,12 @@
-//! Three nodes in one process. Three times over, the leader is killed; you see who takes over,
-//! what the two that are left can still do, and that the third has it all when it is back.
+//! Runs three nodes in one process and kills the leader three times. In each round, the remaining
+//! nodes elect a leader and commit a write, and the restarted node catches up.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::{error::Error, io, net::TcpListener, path::Path, time::Duration};
 
 use kontiki::{Command, EntryId, LogOptions, Raft, Role, StateMachine};
 
-/// Remembers who said what.
+/// An append-only list of lines.
 #[derive(Default)]
 struct Journal(Vec<String>);
 
@@ -44,22 +44,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let at = leader(&nodes).await;
         let old = nodes.swap_remove(at);
         let id = old.identity().id;
-        println!("round {round}: {id} leads term {}, and is killed", old.watch().borrow().term);
-        drop(old); // no good-bye: the others have to notice
+        println!("round {round}: killing leader {id} (term {})", old.watch().borrow().term);
+        drop(old); // no leadership transfer: the peers must time out
 
         let at = leader(&nodes).await;
         let new = nodes[at].identity().id;
         let term = nodes[at].watch().borrow().term;
         let line = nodes[at].propose(format!("round {round}: {new} took over")).await?.response;
-        println!("         {new} leads term {term} and has written line {line}");
+        println!("         {new} is the leader in term {term} and committed line {line}");
 
         let back = restart(id.get(), dir.path(), &members).await?;
         let lines = back.read(|journal| journal.0.len()).await?;
-        println!("         {id} is back and has {lines} lines");
+        println!("         {id} restarted and has {lines} lines");
         nodes.push(back);
     }
     let journal = nodes[0].read(|journal| journal.0.clone()).await?;
-    println!("all of it: {journal:?}");
+    println!("journal: {journal:?}");
     for node in nodes {
         node.shutdown().await?;
     }
@@ -79,7 +79,7 @@ async fn start(
         .await
 }
 
-/// The earlier life of the node may need a moment to let go of its directory.
+/// Retries until the previous instance has released the data directory lock.
 async fn restart(id: u64, dir: &Path, members: &[(u64, String)]) -> Result<Node, Box<dyn Error>> {
     for _ in 0..100 {
         if let Ok(node) = start(id, dir, members).await {

@@ -1,5 +1,5 @@
-//! A tour of what a cluster can do beside proposing and reading: three nodes in this process,
-//! and a fourth that joins.
+//! Demonstrates batching, read modes, sessions, snapshots, membership changes and leadership
+//! transfer on a cluster in one process.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::{error::Error, io, net::TcpListener, path::Path, time::Duration};
@@ -9,7 +9,7 @@ use kontiki::{
     Role, StateMachine,
 };
 
-/// Remembers lines. The response is how many there are.
+/// An append-only list of lines. The response is the line count.
 #[derive(Default)]
 struct Journal(Vec<String>);
 
@@ -32,7 +32,7 @@ impl StateMachine for Journal {
     }
 }
 
-/// What all nodes have in common.
+/// Applies the settings shared by all nodes.
 fn describe(builder: Builder<Journal>, dir: &Path) -> Builder<Journal> {
     builder
         .data_dir(dir)
@@ -54,27 +54,27 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let leader = leader(&nodes).await;
     let follower = &nodes[(leader + 1) % 3];
 
-    // Many commands at once: one write and one message carry them all.
+    // A batch shares one log write and one message per follower.
     let results = follower.propose_many(["one", "two", "three"]).await;
     println!("{} lines were proposed on a follower", results.iter().flatten().count());
 
-    // Three ways to read, each with its guarantee in its name.
+    // Linearizable, lease-based and stale reads.
     let current = follower.read(|journal| journal.0.len()).await?;
     let leased = nodes[leader].read_with(ReadMode::Lease, |journal| journal.0.len()).await?;
     let stale = follower.read_stale(|journal| journal.0.len()).await?;
-    println!("current: {current}, by lease: {leased}, whatever is here: {stale}");
+    println!("linearizable read: {current}, lease read: {leased}, stale read: {stale}");
 
-    // A session: a command that has to be tried twice is applied once.
+    // A session deduplicates retried commands.
     let session = follower.session().await?;
     let applied = session.propose("exactly once").await?;
     println!("line {} was written in session {}", applied.response, session.id());
     session.close().await?;
 
-    // A snapshot by hand; usually the node knows when.
+    // Snapshots are normally automatic, but can also be requested.
     let snapshot = nodes[leader].snapshot_now().await?;
-    println!("a snapshot stands for the log up to {}", snapshot.last);
+    println!("created a snapshot at {}", snapshot.last);
 
-    // A fourth server: a learner first, a voter as soon as it has caught up.
+    // A new node joins as a learner and is promoted once it has caught up.
     let address = free_address()?;
     let add = Change::AddLearner {
         address: address.as_str().into(),
@@ -89,14 +89,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     status.wait_for(|status| status.membership.voters().count() == 4).await?;
     println!("{} is a voter now", fourth.identity().id);
 
-    // The leader steps aside, in favour of whoever is best prepared.
+    // Transfer leadership to the best-suited follower, then remove the old leader.
     let next = nodes[leader].transfer_leadership(None).await?;
     let gone = Change::Remove(nodes[leader].identity().id);
     let membership = fourth.change_membership(ChangeSet::one(gone)).await?;
-    println!("{next} leads, and {} members are left", membership.members.len());
+    println!("{next} is the leader; {} members remain", membership.members.len());
 
     let lines = fourth.read(|journal| journal.0.clone()).await?;
-    println!("the fourth has it all: {lines:?}");
+    println!("journal on the new node: {lines:?}");
     Ok(())
 }
 

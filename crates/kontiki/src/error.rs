@@ -1,8 +1,7 @@
-//! What can go wrong, one type for each operation and one variant for each thing that a caller
-//! would do about it.
+//! Error types, one per operation.
 //!
-//! What a request is answered with tells its reason itself, for it is printed a line at a time.
-//! [`StartError`] and [`Fault`], which end something, have sources: [`with_causes`] tells all.
+//! Request errors include their cause in their message. [`StartError`] and [`Fault`] expose theirs
+//! as a source; [`with_causes`] formats the whole chain.
 
 use std::{error::Error, io, path::PathBuf, sync::Arc};
 
@@ -10,77 +9,76 @@ use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
 use crate::DiscoverError;
 
-/// A failure of a log. Which one it is depends on the log that is plugged in; the default one
-/// fails with [`kontiki_log::LogError`].
+/// An error from a log implementation. The default log returns [`kontiki_log::LogError`].
 pub type LogFailure = Box<dyn Error + Send + Sync>;
 
-/// Why a node has stopped. All its handles say the same.
+/// The reason a node stopped. All handles of the node report the same fault.
+#[doc(alias = "FatalError")]
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
-    /// It was asked to, or all its handles were dropped.
+    /// The node was shut down, or all its handles were dropped.
     #[error("the node was shut down")]
     Shutdown,
-    /// Its log failed. What is on the disk is not known any more, and to ask again proves
-    /// nothing (pitfall D4): nothing was acknowledged since. Look after the disk, then start
-    /// the node anew; it reads back what is there.
+    /// A log operation failed. The on-disk state is unknown and a retry could hide data loss, so
+    /// the node acknowledges nothing further. Check the disk, then restart the node to recover the
+    /// log.
     #[error("log storage failed; check the disk, then restart the node")]
     Log(#[source] Arc<dyn Error + Send + Sync>),
-    /// Its state machine failed to apply entries up to this one.
+    /// The state machine failed to apply a batch.
     #[error("the state machine failed to apply entries up to {upto}")]
     Machine {
-        /// The last entry of the batch that failed.
+        /// The last entry of the failed batch.
         upto: EntryId,
-        /// Why.
+        /// The underlying error.
         source: Arc<io::Error>,
     },
-    /// Its state machine failed to take the snapshot that the leader sent.
+    /// The state machine failed to restore a snapshot from the leader.
     #[error("the state machine failed to restore the snapshot at {at}")]
     Restore {
-        /// The last entry that the snapshot stands for.
+        /// The last entry that the snapshot covers.
         at: EntryId,
-        /// Why.
+        /// The underlying error.
         source: Arc<io::Error>,
     },
-    /// The state machine did not answer each command of a batch once: a bug in its
-    /// [`apply_batch`](crate::StateMachine::apply_batch).
+    /// [`apply_batch`](crate::StateMachine::apply_batch) did not produce exactly one response per
+    /// command.
     #[error("the state machine returned {responses} responses for {commands} commands")]
     ResponseCount {
-        /// How many commands there were.
+        /// The number of commands.
         commands: usize,
-        /// How many responses came.
+        /// The number of responses.
         responses: usize,
     },
-    /// The log holds a command of a client session, and this node was not started with
-    /// [`Builder::sessions`](crate::Builder::sessions) as the others were.
+    /// The log contains a session command, but this node was started without
+    /// [`Builder::sessions`](crate::Builder::sessions).
     #[error(
         "cannot apply entry {at}: it belongs to a client session, but sessions are disabled on \
          this node; enable them with `Builder::sessions`"
     )]
     SessionsOff {
-        /// Which entry.
+        /// The entry that contains the command.
         at: EntryId,
     },
-    /// A response that was kept for a client session cannot be read back: a bug in its
-    /// [`SessionResponse`](crate::SessionResponse).
+    /// A cached session response cannot be decoded, which indicates a bug in the
+    /// [`SessionResponse`](crate::SessionResponse) implementation.
     #[error("cannot decode the cached session response for entry {at}")]
     ResponseUnreadable {
-        /// The entry that asked for it again.
+        /// The entry that contains the retried command.
         at: EntryId,
     },
-    /// An entry was damaged between the log and the state machine: by the memory of this
-    /// computer, most likely.
+    /// An entry was corrupted between the log and the state machine, most likely by faulty memory.
+    #[doc(alias = "CorruptEntry")]
     #[error("checksum mismatch in entry {at}; check this machine for faulty memory")]
     DamagedEntry {
-        /// Which entry.
+        /// The corrupt entry.
         at: EntryId,
     },
-    /// A quorum of the voters agrees about the state at this index, and this node has come to
-    /// another one: by a bug in the state machine, or by a memory or a disk that is not sound. It
-    /// has stopped, and removed its snapshots, for they may hold that state too.
+    /// This node's state differs from that of a quorum of voters, because of a state machine bug or
+    /// faulty hardware. The node has deleted its snapshots, which may contain the diverged state.
     ///
-    /// Start it anew with an empty state machine: it gets the state from its log, or from a leader,
-    /// and votes meanwhile. A state machine that keeps its state on disk has to be emptied first.
+    /// Restart the node with an empty state machine, deleting any persistent state first. It
+    /// rebuilds the state from its log or from the leader, and can vote in the meantime.
     #[error(
         "state diverged from the other members at index {at}; restart this node with an empty \
          state machine and its existing log. If this recurs, back up its data directory, because \
@@ -88,11 +86,11 @@ pub enum Fault {
          memory"
     )]
     Diverged {
-        /// Where that was found.
+        /// The index at which the divergence was detected.
         at: Index,
     },
-    /// A peer knows this node under another data directory. The one it has is new or another's,
-    /// so votes and acknowledgements that the cluster counts on are forgotten here.
+    /// A peer has recorded a different store ID for this node. The data directory was wiped or
+    /// swapped, so the node may have lost votes and acknowledged entries.
     #[error(
         "data directory mismatch: {peer} expects store ID {known:016x}, but this node has \
          {ours:016x}. Its data was wiped or replaced, so it may have lost votes and acknowledged \
@@ -101,15 +99,15 @@ pub enum Fault {
         ours = ours.get()
     )]
     StoreChanged {
-        /// Who refuses.
+        /// The peer that rejected this node.
         peer: NodeId,
-        /// The store that it remembers.
+        /// The store ID that the peer expects.
         known: StoreId,
-        /// The store of this node.
+        /// This node's store ID.
         ours: StoreId,
     },
-    /// A leader has other entries where some are committed here. More servers than a minority have
-    /// lost what they had acknowledged, and one of them leads.
+    /// The leader's log conflicts with an entry that is committed on this node. Too many members
+    /// have lost acknowledged writes, and one of them is the leader.
     #[error(
         "leader {leader} has entry {theirs}, which conflicts with committed entry {committed}: \
          other members have lost acknowledged writes, and this member may hold the only copy. \
@@ -120,80 +118,78 @@ pub enum Fault {
         at = .committed.index
     )]
     Contradicted {
-        /// Who leads.
+        /// The leader.
         leader: NodeId,
-        /// The entry that is committed here.
+        /// The locally committed entry.
         committed: EntryId,
-        /// The leader's entry in its place.
+        /// The leader's entry at the same index.
         theirs: EntryId,
     },
-    /// The tokio runtime on which the node was started has ended, and the node with it.
+    /// The tokio runtime that ran the node has shut down.
     #[error(
         "the node's tokio runtime has shut down; start the node on a runtime that outlives its \
          handles"
     )]
     RuntimeEnded,
-    /// A part of the node has panicked. Its message was printed by the panic.
+    /// A component of the node panicked. The panic hook has printed the message.
     #[error("node component panicked: {part}")]
     Panicked {
-        /// Which part.
+        /// The name of the component.
         part: &'static str,
     },
 }
 
-/// Why a proposal has no response.
+/// The error returned by proposals and membership changes.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// It was certainly not appended. Safe to try again, here or elsewhere.
+    /// The proposal was not appended to any log. It cannot take effect.
     #[error("proposal rejected: {0}")]
     Rejected(Rejection),
-    /// It was appended, and another leader has put another entry into its place: certainly
-    /// lost. Safe to try again.
+    /// The proposal was appended, but a new leader overwrote it. It is safe to retry.
     #[error("the proposal at {at} was overwritten by a new leader")]
     Superseded {
-        /// Where it stood.
+        /// The overwritten entry.
         at: EntryId,
     },
-    /// It may or may not be applied, now or later. Only a read can tell; try again only what is
-    /// safe to do twice (thesis §6.3).
+    /// The proposal may have been applied, or may be applied later. Only retry idempotent commands
+    /// (Raft thesis §6.3).
     #[error("proposal outcome unknown; the command may still be applied")]
     Unknown {
-        /// Where it stands, if that much is known.
+        /// The proposal's entry, if known.
         at: Option<EntryId>,
     },
-    /// The change of members is committed, and the servers that it adds do not vote yet. The leader
-    /// goes on with it: see that they run and can be reached, and do not ask for it again.
+    /// The membership change is committed, but the new members are not voters yet. Do not resubmit
+    /// it. The leader promotes them once they are reachable and caught up.
     #[error(
         "the membership change at {at} is committed, but the new members are not voters yet; \
          they will be promoted automatically once they are running, reachable and caught up"
     )]
     Unfinished {
-        /// Where it stands.
+        /// The entry of the change.
         at: EntryId,
     },
-    /// The node has stopped. What became of the proposal is not known.
+    /// The node has stopped. The outcome of the proposal is unknown.
     #[error("the node has stopped: {}", with_causes(.0))]
     Stopped(Fault),
-    /// The state machine of this node has proposed it, and would wait for itself. Nothing was
-    /// proposed.
+    /// The call came from this node's state machine and would deadlock. Nothing was proposed.
     #[error("{IN_APPLY}")]
     InApply,
 }
 
-/// Why a state machine gets no answer from its own node.
+/// The message of the `InApply` variants.
 const IN_APPLY: &str = "request would deadlock: a state machine must not wait for its own node \
                         inside `apply`";
 
-/// Whether the same request may be tried again after an error, and at what risk.
+/// Whether a failed request is safe to retry.
 ///
 /// ```
 /// use std::time::Duration;
 ///
 /// use kontiki::{ProposeError, Raft, Retry, StateMachine};
 ///
-/// /// For commands that may be applied twice.
-/// async fn insist<S: StateMachine>(nodes: &[Raft<S>], command: &str) -> Result<(), ProposeError> {
+/// /// Retries an idempotent command.
+/// async fn submit<S: StateMachine>(nodes: &[Raft<S>], command: &str) -> Result<(), ProposeError> {
 ///     for node in nodes.iter().cycle().take(100) {
 ///         match node.propose(command.to_owned()).await {
 ///             Ok(_) => return Ok(()),
@@ -207,14 +203,15 @@ const IN_APPLY: &str = "request would deadlock: a state machine must not wait fo
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retry {
-    /// Nothing was done: try again after a pause, here or on another node.
+    /// The request had no effect. Retry after a backoff, on any node.
     Safe,
-    /// Nothing was done, and this node will not do it: try another one.
+    /// The request had no effect, and this node cannot serve it. Retry on another node.
     Elsewhere,
-    /// It may have been done, or be done yet. Try again only what may be done twice, or use a
-    /// [client session](crate::Raft::session). If this node has stopped, try another one.
+    /// The request may have taken effect, or may do so later. Retry only idempotent commands, or
+    /// use a [client session](crate::Raft::session). If this node has stopped, use another node.
+    #[doc(alias("Ambiguous", "Indeterminate"))]
     AtRisk,
-    /// It would fail again as it is.
+    /// Retrying the same request will not help.
     No,
 }
 
@@ -237,7 +234,7 @@ fn retry_rejected(why: &Rejection) -> Retry {
 }
 
 impl ProposeError {
-    /// Whether to try again.
+    /// Returns whether the proposal is safe to retry.
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
@@ -250,7 +247,8 @@ impl ProposeError {
 }
 
 impl ReadError {
-    /// Whether to try again. A read changes nothing, so it is never at risk.
+    /// Returns whether to retry the read. Reads have no side effects, so this is never
+    /// [`Retry::AtRisk`].
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
@@ -262,8 +260,8 @@ impl ReadError {
 }
 
 impl SessionError {
-    /// Whether to try the same [`NumberedCommand`](crate::NumberedCommand) again: it is applied once
-    /// at most, so it is never at risk.
+    /// Returns whether to retry the same [`NumberedCommand`](crate::NumberedCommand). It is applied
+    /// at most once, so this is never [`Retry::AtRisk`].
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
@@ -275,42 +273,42 @@ impl SessionError {
     }
 }
 
-/// Why a read was not served.
+/// The error returned by reads and status requests.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// It could not be shown in time that the answer would be current. Safe to try again.
+    /// The read was rejected, for example because leadership could not be confirmed before the
+    /// timeout. It is safe to retry.
     #[error("read rejected: {0}")]
     Rejected(Rejection),
     /// The node has stopped.
     #[error("the node has stopped: {}", with_causes(.0))]
     Stopped(Fault),
-    /// The closure that was to read has panicked. The node and its state are well: mend the
-    /// closure, for the same read would panic again.
+    /// The read closure panicked. The node and its state are unaffected.
     #[error("the read closure panicked; the node is still running")]
     Panicked,
-    /// The state machine of this node wants to read, and would wait for itself.
+    /// The call came from this node's state machine and would deadlock.
     #[error("{IN_APPLY}")]
     InApply,
 }
 
-/// Why there is no snapshot.
+/// The error returned by [`Raft::snapshot_now`](crate::Raft::snapshot_now).
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// The state machine could not be frozen, or the file not be written.
+    /// The state machine could not capture its state, or the file could not be written.
     #[error("snapshot failed: {}", with_causes(.0))]
     Failed(Arc<io::Error>),
-    /// Nothing has been applied yet, so there is nothing to save.
+    /// No entries have been applied yet.
     #[error("cannot create a snapshot: no entries have been applied yet")]
     Empty,
-    /// The node has no data directory to keep it in.
+    /// The node has no data directory.
     #[error("cannot create a snapshot: the node has no data directory")]
     Unsupported,
-    /// Too much is on its way. Try again after a pause.
+    /// The request queue is full. Retry after a backoff.
     #[error("too many pending requests; retry later")]
     Busy,
-    /// The state machine of this node has asked, and would wait for itself.
+    /// The call came from this node's state machine and would deadlock.
     #[error("{IN_APPLY}")]
     InApply,
     /// The node has stopped.
@@ -318,50 +316,49 @@ pub enum SnapshotError {
     Stopped(Fault),
 }
 
-/// What became of a command of a client session.
+/// The error returned by client session operations.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
     /// The node was started without [`Builder::sessions`](crate::Builder::sessions).
     #[error("client sessions are disabled on this node; enable them with `Builder::sessions`")]
     Off,
-    /// It was certainly not applied: it never will be as it is.
+    /// This attempt was rejected and will not be applied.
     #[error("command rejected: {0}")]
     Rejected(Rejection),
-    /// The session has expired: others were used more recently, and there is no room for all.
-    /// The command was applied once or not at all.
+    /// The session was evicted or closed. The command was applied at most once.
     #[error("the session has expired; the command may already have been applied")]
     Expired,
-    /// The session has gone on: it has the answer to this command, or has given it up. The
-    /// command was applied once or not at all, and never will be later.
+    /// The session has acknowledged or abandoned this command, so its response is no longer cached.
+    /// The command was applied at most once and will not be applied later.
     #[error(
         "the session has released this command's response; the command may already have been \
          applied"
     )]
     Answered,
-    /// There was no answer in time. The command is applied once or not at all, now or later.
+    /// The request timed out. The command is applied at most once, possibly later.
     #[error("command outcome unknown; the command may still be applied")]
     Unknown,
-    /// The state machine of this node has proposed it, and would wait for itself.
+    /// The call came from this node's state machine and would deadlock.
     #[error("{IN_APPLY}")]
     InApply,
-    /// The node has stopped. The command is applied once or not at all. Another node can be asked
-    /// the same once more if it has a number: [`Raft::propose_numbered`](crate::Raft::propose_numbered).
+    /// The node has stopped. The command is applied at most once. A numbered command can be retried
+    /// on another node with [`Raft::propose_numbered`](crate::Raft::propose_numbered).
     #[error("the node has stopped: {}", with_causes(.0))]
     Stopped(Fault),
 }
 
-/// Why a leadership was not handed over.
+/// The error returned by [`Raft::transfer_leadership`](crate::Raft::transfer_leadership).
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// This node does not lead.
+    /// This node is not the leader.
     #[error("cannot transfer leadership: {}", Rejection::NotLeader { leader: *.leader })]
     NotLeader {
-        /// Who does, as far as it knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The target did not take over in time. This node goes on to lead if it can.
+    /// The target did not become leader before the timeout. This node remains leader if it can.
     #[error("leadership transfer timed out")]
     TimedOut,
     /// The node has stopped.
@@ -369,68 +366,68 @@ pub enum TransferError {
     Stopped(Fault),
 }
 
-/// Why a node did not start.
+/// The error returned by [`Builder::start`](crate::Builder::start).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The builder was not told something that it needs, or was told a contradiction.
+    /// A builder setting is missing or invalid.
     #[error("{what}")]
     Setting {
-        /// What is missing or wrong.
+        /// A description of the problem.
         what: String,
     },
     /// The log cannot be opened.
     #[error("cannot open the log")]
     Log(#[source] LogFailure),
-    /// The file of known peers cannot be read.
+    /// The known peers file cannot be read.
     #[error("cannot read the known peers file in {dir}", dir = dir.display())]
     Peers {
         /// The data directory.
         dir: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: LogFailure,
     },
-    /// What the disk holds contradicts itself or the settings.
+    /// The persisted state is inconsistent, or conflicts with the configuration.
     #[error("cannot restore the node from disk")]
     Restore(#[source] RestoreError),
-    /// The cluster that the node is to join does not answer, or does not know it.
+    /// The cluster to join is unreachable, or this node is not a member.
     #[error("cannot join the cluster")]
     Join(#[source] DiscoverError),
-    /// The log starts after an entry that the state machine has not applied, and there is neither
-    /// a snapshot to fill the gap nor another server that could send one.
+    /// The state machine needs entries that were purged from the log, and no snapshot or peer can
+    /// supply them.
     #[error(
         "cannot recover the state machine: it has applied index {applied}, but the log starts \
          after {log_start} and no snapshot or peer can supply the missing entries; restore from \
          a backup"
     )]
     NoSnapshot {
-        /// The entry before the first of the log.
+        /// The entry that precedes the first retained entry.
         log_start: EntryId,
-        /// What the state machine holds.
+        /// The state machine's applied index.
         applied: Index,
     },
-    /// The newest snapshot cannot be read back.
+    /// The latest snapshot cannot be restored.
     #[error("cannot restore the snapshot at {at}")]
     Snapshot {
-        /// The last entry that it stands for.
+        /// The last entry that the snapshot covers.
         at: EntryId,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The transport cannot be started: most often, the address is in use.
+    /// The transport failed to start, usually because the address is in use.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The listen address.
         address: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The operating system gave no thread or no random number.
+    /// The operating system failed to spawn a thread or provide a random number.
     #[error("cannot spawn a thread or generate a random number")]
     System(#[source] io::Error),
 }
 
-/// An error and its causes on one line, as the log lines have them.
+/// Formats an error and its chain of sources on one line.
 ///
 /// ```
 /// use kontiki::{StartError, with_causes};
@@ -439,6 +436,7 @@ pub enum StartError {
 /// let error = StartError::Listen { address: "127.0.0.1:7001".to_owned(), source };
 /// assert_eq!(with_causes(&error), "cannot listen on 127.0.0.1:7001: address in use");
 /// ```
+#[doc(alias("error_chain", "display_chain"))]
 #[must_use]
 pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();

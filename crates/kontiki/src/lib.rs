@@ -1,9 +1,9 @@
-//! Raft to embed: a replicated, durable, fault-tolerant state.
+//! An embeddable Raft library for replicated, durable, fault-tolerant state machines.
 //!
-//! Write a [`StateMachine`]; every node of the cluster then holds the same state, as long as a
-//! majority of them is alive, and what was acknowledged survives the loss of power on all of
-//! them at once. [`Raft::propose`] changes the state, [`Raft::read`] reads it; both can be called
-//! on any node.
+//! Implement [`StateMachine`] and run one [`Raft`] node per server. The cluster stays available
+//! while a majority of its voters are running, and acknowledged writes survive a simultaneous power
+//! failure on all nodes. [`Raft::propose`] replicates a command and [`Raft::read`] performs a
+//! linearizable read. Both work on any node.
 //!
 //! ```
 //! use std::io;
@@ -37,7 +37,7 @@
 //!     let dir = tempfile::tempdir()?;
 //!     let raft = Raft::builder(1, Counter::default())
 //!         .data_dir(dir.path())
-//!         .bootstrap([(1, "127.0.0.1:0")]) // one line for each node of the cluster
+//!         .bootstrap([(1, "127.0.0.1:0")]) // one entry per initial voter
 //!         .log_options(LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() })
 //!         .start()
 //!         .await?;
@@ -51,24 +51,24 @@
 //! }
 //! ```
 //!
-//! # Inside
+//! # Architecture
 //!
-//! What a node decides is a value without I/O; at its heart is a [`Replica`], the protocol and the
-//! bookkeeping of requests. [`Raft`] is the shell around it: one tokio task that owns the node, one
-//! thread for the log, one for the state machine, and tasks that move bytes. The simulator runs the
-//! same node. What the shell rests on can be swapped: the log ([`LogStore`]), the network
-//! ([`Transport`]), the clock ([`Clock`]), the file system ([`Disk`]).
+//! The node logic is deterministic and performs no I/O. Its core is [`Replica`], which combines the
+//! Raft protocol with request tracking. [`Raft`] drives that logic from one tokio task, with
+//! dedicated threads for the log and the state machine. The deterministic simulator runs the same
+//! logic. You can replace the log ([`LogStore`]), the network ([`Transport`]), the clock
+//! ([`Clock`]) and the file system ([`Disk`]).
 //!
-//! # More
+//! # Further reading
 //!
-//! Snapshots, changes of members, leases, sessions, damaged logs, full disks: `docs/library.md`
-//! says of each what it guarantees, what it costs and when it fails. What a node measures of
-//! itself is in `docs/metrics.md`.
+//! The guides in `docs/library` cover retries, snapshots, membership changes, client sessions,
+//! recovery and upgrades. `docs/metrics.md` lists the metrics.
 //!
-//! # Limits
+//! # Limitations
 //!
-//! One group of nodes for each [`Raft`]. Peers are not authenticated, and nothing is encrypted:
-//! the network between them belongs to you alone.
+//! Each [`Raft`] belongs to one Raft group; a process can run several. By default, peer traffic is
+//! neither encrypted nor authenticated. Enable the `tls` feature and call `Builder::tls` to use
+//! mutual TLS, or keep the peer port on a private network.
 
 mod api;
 pub mod codec;
@@ -122,7 +122,29 @@ pub use transport::{
     SnapshotTransfer, StoreCheck, Transport, message_bytes,
 };
 
-/// The snippets of the page are compiled.
+/// Compiles the code blocks of the library guides as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/library.md")]
-struct Page;
+mod guides {
+    #[doc = include_str!("../../../docs/library/state-machines.md")]
+    struct StateMachines;
+    #[doc = include_str!("../../../docs/library/reads-and-writes.md")]
+    struct ReadsAndWrites;
+    #[doc = include_str!("../../../docs/library/errors-and-retries.md")]
+    struct ErrorsAndRetries;
+    #[doc = include_str!("../../../docs/library/snapshots.md")]
+    struct Snapshots;
+    #[doc = include_str!("../../../docs/library/membership.md")]
+    struct Membership;
+    #[doc = include_str!("../../../docs/library/leadership.md")]
+    struct Leadership;
+    #[doc = include_str!("../../../docs/library/client-sessions.md")]
+    struct ClientSessions;
+    #[doc = include_str!("../../../docs/library/storage-and-transports.md")]
+    struct StorageAndTransports;
+    #[doc = include_str!("../../../docs/library/recovery.md")]
+    struct Recovery;
+    #[doc = include_str!("../../../docs/library/upgrades.md")]
+    struct Upgrades;
+    #[doc = include_str!("../../../docs/library/monitoring.md")]
+    struct Monitoring;
+}

@@ -1,9 +1,8 @@
 //! A SQLite database as a replicated state machine.
 //!
-//! Every server has a whole database in a file, and carries out the same statements in the same
-//! order. Three things need care, and each has its place below: a statement must have the same
-//! effect everywhere, the database must know how far it has come, and a copy for a server that was
-//! away too long must be of one moment.
+//! Every node stores the full database and executes the same statements in the same order. This
+//! requires deterministic statements, an applied index that is committed with the data, and
+//! consistent snapshots.
 
 use std::{
     fs::{self, File},
@@ -22,26 +21,26 @@ use rusqlite::{
 };
 use tempfile::NamedTempFile;
 
-/// What a statement has returned, a line for each row, or why it was refused.
+/// The result rows of a statement, one per line, or an error message.
 pub type Answer = Result<String, String>;
 
-/// The database of one server.
+/// One node's copy of the database.
 pub struct Database {
     path: PathBuf,
     connection: Connection,
-    /// The log is applied up to here, durably.
+    /// The last durably applied index.
     applied: u64,
-    /// How often a snapshot has replaced the state since the process has started.
+    /// The number of snapshots restored since the process started.
     pub restores: u64,
 }
 
 // ANCHOR: open
 impl Database {
-    /// Opens the database in this file, or makes it.
+    /// Opens or creates the database at `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         remove_unfinished_copies(&parent(path))?;
         let connection = Connection::open(path).map_err(failed)?;
-        // With `full`, a transaction is on the disk when its COMMIT returns.
+        // With `synchronous = full`, a transaction is durable when COMMIT returns.
         let setup = "PRAGMA journal_mode = wal; PRAGMA synchronous = full;
                      CREATE TABLE IF NOT EXISTS raft (applied INTEGER NOT NULL);
                      INSERT INTO raft SELECT 0 WHERE NOT EXISTS (SELECT * FROM raft);";
@@ -51,12 +50,12 @@ impl Database {
         Ok(Self { path: path.to_owned(), connection, applied, restores: 0 })
     }
 
-    /// Answers a statement that only reads.
+    /// Runs a read-only statement.
     pub fn query(&self, sql: &str) -> Answer {
         let is_read = self.connection.prepare(sql).map(|statement| statement.readonly());
         match is_read {
             Ok(true) => rows(&self.connection, sql).map_err(|error| error.to_string()),
-            Ok(false) => Err("this statement writes: it has to be proposed".to_owned()),
+            Ok(false) => Err("this statement modifies data and must be proposed".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -69,7 +68,7 @@ impl StateMachine for Database {
     type Snapshot = Copy;
 
     fn apply(&mut self, _: Command<'_>) -> Answer {
-        unreachable!("apply_batch carries out every command")
+        unreachable!("apply_batch handles every command")
     }
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Answer)) -> io::Result<()> {
@@ -77,7 +76,7 @@ impl StateMachine for Database {
             let sql = String::from_utf8_lossy(command.data);
             respond(self.execute(&sql, command.id.index)?);
         }
-        // Not every entry has a command: the log may have gone on without one.
+        // Entries without a command also advance the applied index.
         if self.applied < batch.upto.index.get() {
             self.transaction(batch.upto.index, |_| Ok(()))?;
         }
@@ -90,7 +89,7 @@ impl StateMachine for Database {
 
     fn snapshot(&mut self) -> io::Result<Copy> {
         let connection = Connection::open(&self.path).map_err(failed)?;
-        // An open transaction goes on seeing the database as it is now.
+        // A read transaction keeps a consistent view of the current state.
         connection.execute_batch("BEGIN").map_err(failed)?;
         applied(&connection).map_err(failed)?;
         Ok(Copy { connection, dir: parent(&self.path) })
@@ -101,7 +100,7 @@ impl StateMachine for Database {
         io::copy(from, &mut file)?;
         let copy = Connection::open(file.path()).map_err(failed)?;
         copy.execute("UPDATE raft SET applied = ?1", [at.index.get()]).map_err(failed)?;
-        // SQLite writes a backup in one transaction: after a crash there is the old state or the new.
+        // The backup runs in one transaction, so a crash leaves the old or the new state.
         Backup::new(&copy, &mut self.connection)
             .and_then(|backup| backup.run_to_completion(i32::MAX, Duration::ZERO, None))
             .map_err(failed)?;
@@ -114,10 +113,10 @@ impl StateMachine for Database {
 
 // ANCHOR: execute
 impl Database {
-    /// Carries out a statement and notes in the same transaction that it was.
+    /// Executes a statement and updates the applied index in the same transaction.
     ///
-    /// What is wrong with the statement is wrong on every server, and is its answer. An error of
-    /// this disk is none of the others': it stops this server.
+    /// An invalid statement fails on every node, so its error is the response. A local error,
+    /// such as a disk failure, stops this node.
     fn execute(&mut self, sql: &str, at: Index) -> io::Result<Answer> {
         self.transaction(at, |connection| {
             connection.authorizer(Some(is_allowed));
@@ -139,7 +138,7 @@ impl Database {
         let commit = || {
             connection.execute_batch("BEGIN IMMEDIATE")?;
             let result = work(connection)?;
-            // `INSERT OR ROLLBACK` and its like end the transaction.
+            // Statements such as `INSERT OR ROLLBACK` can end the transaction.
             if connection.is_autocommit() {
                 connection.execute_batch("BEGIN IMMEDIATE")?;
             }
@@ -153,8 +152,8 @@ impl Database {
     }
 }
 
-/// Takes the place of functions that return something else on each server, also where they stand in
-/// the default of a column or in a trigger.
+/// Overrides nondeterministic functions with ones that fail, including in column defaults and
+/// triggers.
 fn refuse_what_differs(connection: &Connection) -> rusqlite::Result<()> {
     const NAMES: [&str; 12] = [
         "random",
@@ -172,13 +171,13 @@ fn refuse_what_differs(connection: &Connection) -> rusqlite::Result<()> {
     ];
     NAMES.iter().try_for_each(|name| {
         connection.create_scalar_function(*name, -1, FunctionFlags::SQLITE_UTF8, move |_| {
-            let what = format!("{name} differs from server to server");
+            let what = format!("{name} is not allowed because it is nondeterministic");
             Err::<i64, _>(rusqlite::Error::UserFunctionError(what.into()))
         })
     })
 }
 
-/// Refuses what would end our transaction, change how the database is kept, or hide how far it is.
+/// Denies transaction control, storage settings and changes to the applied index.
 fn is_allowed(context: AuthContext<'_>) -> Authorization {
     let is_denied = match context.action {
         AuthAction::Update { table_name: "raft", .. }
@@ -221,7 +220,7 @@ fn is_of_this_machine(error: &rusqlite::Error) -> bool {
     )
 }
 
-/// A copy for a server that was away for so long that the log does not reach back that far.
+/// A snapshot of the database, for a follower that needs purged entries.
 pub struct Copy {
     connection: Connection,
     dir: PathBuf,
@@ -229,14 +228,14 @@ pub struct Copy {
 
 // ANCHOR: copy
 impl SnapshotWriter for Copy {
-    /// Runs on a thread of its own, while the database goes on.
+    /// Runs on a separate thread while statements continue to apply.
     fn write_to(self, to: &mut dyn Write) -> io::Result<()> {
         let file = new_copy(&self.dir)?;
         let mut copy = Connection::open(file.path()).map_err(failed)?;
         Backup::new(&self.connection, &mut copy)
             .and_then(|backup| backup.run_to_completion(i32::MAX, Duration::ZERO, None))
             .map_err(failed)?;
-        // A single file, without a log of its own beside it.
+        // Produce a single file, without a separate WAL.
         copy.pragma_update(None, "journal_mode", "delete").map_err(failed)?;
         copy.close().map_err(|(_, error)| failed(error))?;
         io::copy(&mut File::open(file.path())?, to)?;
@@ -245,14 +244,14 @@ impl SnapshotWriter for Copy {
 }
 // ANCHOR_END: copy
 
-/// How the names of files begin that are gone when their work is done.
+/// The name prefix of temporary snapshot files.
 const COPY: &str = "copy-";
 
 fn new_copy(dir: &Path) -> io::Result<NamedTempFile> {
     tempfile::Builder::new().prefix(COPY).tempfile_in(dir)
 }
 
-/// A process that was killed has left them.
+/// Deletes temporary files left by a killed process.
 fn remove_unfinished_copies(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -267,7 +266,7 @@ fn applied(connection: &Connection) -> rusqlite::Result<u64> {
     connection.query_row("SELECT applied FROM raft", [], |row| row.get(0))
 }
 
-/// Where a file can be made that is on the same disk.
+/// Returns the database's directory, so that temporary files use the same file system.
 fn parent(path: &Path) -> PathBuf {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
 }
@@ -294,7 +293,7 @@ fn shown(value: ValueRef<'_>) -> String {
     }
 }
 
-/// A full disk has a kind of its own: the node then waits for space.
+/// Maps a full disk to `StorageFull`, so that the node retries a snapshot restore.
 fn failed(error: rusqlite::Error) -> io::Error {
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => io::ErrorKind::StorageFull,

@@ -1,4 +1,4 @@
-//! One of three servers with the same SQLite database. Each line of its input is a statement.
+//! One node of a three-node replicated SQLite database. Each line of stdin is a SQL statement.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     while let Some(sql) = lines.next_line().await? {
         let is_read = sql.trim_start().get(..6).is_some_and(|it| it.eq_ignore_ascii_case("select"));
         let answer = if is_read {
-            // The answer holds all that anybody was told of before, on whatever server.
+            // A linearizable read observes all writes acknowledged by any node.
             raft.read(move |database| database.query(&sql)).await.map_err(|error| error.to_string())
         } else {
             let applied = raft.propose(sql).await;

@@ -12,7 +12,7 @@ use crate::{
     transport::tcp::Encryption,
 };
 
-/// Everything that a node is told before it starts. Made by [`Raft::builder`].
+/// Configures and starts a node. Created by [`Raft::builder`] or [`Raft::joiner`].
 #[must_use = "call `start` to run the node"]
 pub struct Builder<S: StateMachine> {
     pub(crate) config: Config,
@@ -40,7 +40,7 @@ pub struct Builder<S: StateMachine> {
 }
 
 impl<S: StateMachine> Raft<S> {
-    /// Starts to describe the node `id`, which replicates `machine`.
+    /// Returns a builder for node `id`, which replicates `machine`.
     pub fn builder(id: u64, machine: S) -> Builder<S> {
         Builder {
             config: Config::new(NodeId(id), 0),
@@ -69,31 +69,31 @@ impl<S: StateMachine> Raft<S> {
 }
 
 impl<S: StateMachine> Raft<S> {
-    /// Starts to describe a node that is to join a cluster: it has no id yet. Where the others are
-    /// is said with [`Builder::join`].
+    /// Returns a builder for a node that joins an existing cluster, which assigns its ID. Pass the
+    /// peer addresses to [`Builder::join`].
     pub fn joiner(machine: S) -> Builder<S> {
         Self::builder(0, machine)
     }
 }
 
 impl<S: StateMachine> Builder<S> {
-    /// Where the node keeps its data. Each node has a directory of its own, and it must survive
-    /// for as long as the node is a member.
+    /// Sets the data directory. Each node needs its own, and must keep it for as long as the node
+    /// is a member.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
         self
     }
 
-    /// Where the node listens for its peers. If this is not said, at its own address in
+    /// Sets the listen address for peer connections. Defaults to this node's address in
     /// [`bootstrap`](Self::bootstrap).
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
     }
 
-    /// Listens for the peers on this socket, which is bound already: for programs that are given
-    /// their sockets, and for tests that let the system choose a port before any node knows it.
-    /// Takes the place of [`listen`](Self::listen) and of [`transport`](Self::transport).
+    /// Accepts peer connections on a socket that is already bound. Use this for socket activation,
+    /// or in tests that let the operating system choose the ports. Overrides
+    /// [`listen`](Self::listen) and [`transport`](Self::transport).
     ///
     /// ```
     /// use std::net::TcpListener;
@@ -125,9 +125,11 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// The first members, with the addresses under which they reach each other. The same on
-    /// every one of them and at every start: it makes the identity of the cluster, and nodes
-    /// of different clusters refuse each other.
+    /// Sets the initial voters and their peer addresses.
+    ///
+    /// The list must be identical on all of these nodes and on every start. The cluster ID is
+    /// derived from it, and nodes with different cluster IDs reject each other.
+    #[doc(alias = "initial_cluster")]
     pub fn bootstrap<A: Into<String>>(
         mut self,
         voters: impl IntoIterator<Item = (u64, A)>,
@@ -136,37 +138,40 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Joins a cluster that exists, instead of making one. `peers` are addresses of some of its
-    /// members; a node with a data directory needs them only if others have moved while it was down.
-    /// The node has to be a member already, or to become one within a minute: see
-    /// [`Raft::change_membership`]. The cluster knows it by the address where it listens, or that of
-    /// [`advertise`](Self::advertise), and gives it its id.
+    /// Joins an existing cluster. `peers` lists the addresses of some of its members. After the
+    /// first start, the list is only used to find members that moved while this node was down.
+    ///
+    /// Add the node with [`Raft::change_membership`] before it starts, or within one minute
+    /// afterwards. The cluster identifies the node by its [`advertise`](Self::advertise) or listen
+    /// address, and assigns its ID.
     pub fn join<A: Into<String>>(mut self, peers: impl IntoIterator<Item = A>) -> Self {
         self.join = Some(peers.into_iter().map(Into::into).collect());
         self
     }
 
-    /// The address by which the members know a node that joins, if it is not the one where it
-    /// listens. One that has moved is found there, too, though the membership has its old address
-    /// still: by those that it can reach itself.
+    /// Sets the peer address of a joining node, if it differs from the listen address.
+    ///
+    /// The node also announces this address when it connects to a peer. A node that has moved is
+    /// therefore reachable by those peers even if the membership still has its old address.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self
     }
 
-    /// Tells two clusters apart that would have the same members at the same addresses.
+    /// Sets a token that distinguishes clusters with the same initial members and addresses.
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();
         self
     }
 
-    /// Changes the times and bounds of the protocol.
+    /// Modifies the protocol's timeouts and limits.
+    #[doc(alias("config", "configure"))]
     pub fn tune(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
         self
     }
 
-    /// When the state machine is saved, and how much of the log is kept.
+    /// Sets the snapshot threshold and log retention.
     pub fn compaction(mut self, compaction: Compaction) -> Self {
         self.config.log_keep_bytes = compaction.keep_bytes;
         self.config.log_bytes_max = compaction.slow_follower_bytes_max;
@@ -174,12 +179,11 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Keeps client sessions, so that [`Raft::session`] can be used: commands that are applied
-    /// exactly once, however often they are tried. To be said on every node, before the first
-    /// session is opened on any.
+    /// Enables client sessions, which deduplicate retried commands. See [`Raft::session`]. Enable
+    /// them on every node before the first session is opened.
     ///
-    /// For state machines in memory only: the table of sessions is a part of every snapshot, and
-    /// one that keeps its state on disk would have to keep the table in the same transaction.
+    /// Requires an in-memory state machine. The session table is stored in snapshots, so it cannot
+    /// be committed atomically with on-disk state.
     pub fn sessions(mut self) -> Self
     where
         S::Response: SessionResponse,
@@ -188,87 +192,94 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// How much the table of client sessions remembers. The table is a part of the replicated state,
-    /// so say the same on every node that bootstraps, and never anything else: such nodes with
-    /// different limits refuse each other, and one that bootstrapped with others refuses to start. A
-    /// node that joins has the limits of the cluster, whatever is said here.
+    /// Sets the capacity of the session table.
+    ///
+    /// The table is replicated state, so all bootstrap nodes must use the same limits and never
+    /// change them. Bootstrap nodes with different limits reject each other, and a node fails to
+    /// start if its limits have changed. A joining node ignores this setting and uses the cluster's
+    /// limits.
     pub fn session_limits(mut self, limits: SessionLimits) -> Self {
         self.session_limits = limits;
         self
     }
 
-    /// Names the group of nodes that this one belongs to, for programs that run several groups.
-    /// What the node logs is then in a span `kontiki` with the field `group`, and each of its
-    /// figures has the label `group`.
+    /// Names this node's Raft group, for processes that run several groups. Log events are emitted
+    /// in a `kontiki` span with a `group` field, and metrics get a `group` label.
     pub fn group(mut self, name: impl Into<Arc<str>>) -> Self {
         self.group = Some(name.into());
         self
     }
 
-    /// Lets [`ReadMode::Lease`](crate::ReadMode::Lease) do without a round of messages while the
-    /// leader holds a lease. The clocks of the cluster must not drift apart faster than by
-    /// `drift_ppm_max` millionths. Less than 100,000 counts as that, since Linux lets a time service
-    /// correct a clock by a tenth; it leaves 0.82 of the lease. Virtual machines that are paused
-    /// without noticing break it. Where clocks do drift faster a read may be stale. 0 is no lease.
+    /// Enables leader leases, so that [`ReadMode::Lease`](crate::ReadMode::Lease) reads skip the
+    /// heartbeat round while the leader holds a lease.
+    ///
+    /// `drift_ppm_max` bounds the clock drift between nodes, in parts per million. 0 disables
+    /// leases. Other values are raised to at least 100,000, because Linux lets a time service slew
+    /// the clock by 10%. That bound leaves 82% of the lease duration usable.
+    ///
+    /// Reads can be stale if the drift exceeds the bound, or if a virtual machine is paused and its
+    /// clock does not account for the pause.
     pub fn lease_reads(mut self, drift_ppm_max: u32) -> Self {
         self.config.clock_drift_ppm_max = lease_drift(drift_ppm_max);
         self
     }
 
-    /// Who should lead if all else is equal: the higher, the sooner. Never part of a vote.
+    /// Sets the election priority. A node with a higher priority campaigns sooner. Priority never
+    /// affects how nodes vote.
     pub fn priority(mut self, priority: u8) -> Self {
         self.config.priority = priority;
         self
     }
 
-    /// Proposals, changes of members and read barriers are answered within this time; the closure of
-    /// a read begins to wait for the state machine within it. Five seconds and two election
-    /// timeouts, if this is not said: long enough to find a new leader.
+    /// Sets the timeout for proposals, membership changes and read barriers. For a closure read, it
+    /// covers the time until the closure is queued for the state machine.
+    ///
+    /// The default is five seconds plus two election timeouts, which allows for a leader election.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = Some(timeout);
         self
     }
 
-    /// How the log keeps its files.
+    /// Sets the options of the default file-based log.
     pub fn log_options(mut self, options: LogOptions) -> Self {
         self.log_options = options;
         self
     }
 
-    /// The file system under the data directory.
+    /// Sets the file system implementation for the data directory.
     pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = disk;
         self
     }
 
-    /// Keeps the log elsewhere than in segment files in the data directory. A data directory is
-    /// then needed only to remember the peers.
+    /// Replaces the default log with a custom implementation. The data directory then holds only
+    /// snapshots and the known peers file.
     pub fn log_store(mut self, log: impl LogStore) -> Self {
         self.log_store = Some(Box::new(log));
         self
     }
 
-    /// Reaches the peers by other means than TCP.
+    /// Replaces the default TCP transport with a custom implementation.
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Box::new(transport));
         self
     }
 
-    /// Has a switch that cuts this node off from its peers, for demonstrations and tests.
+    /// Installs a switch that partitions this node from its peers, for demonstrations and tests.
     pub fn isolation(mut self, isolation: &Isolation) -> Self {
         self.isolation = Some(isolation.clone());
         self
     }
 
-    /// Encrypts the connections of the default transport, and lets in nobody but nodes with a
-    /// certificate. Needs the feature `tls`.
+    /// Enables mutual TLS on the default transport. Peers must present a trusted certificate.
+    /// Requires the `tls` feature.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
         self.encryption.tls = Some(tls);
         self
     }
 
-    /// Takes the time from elsewhere.
+    /// Replaces the default monotonic clock.
     pub fn clock(mut self, clock: impl Clock) -> Self {
         self.clock = Some(Arc::new(clock));
         self

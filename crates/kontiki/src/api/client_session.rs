@@ -19,18 +19,18 @@ use crate::{
     StateMachine, host::Reply,
 };
 
-/// A client whose commands are applied exactly once, however often they have to be tried.
+/// A client session, which deduplicates retried commands for exactly-once semantics.
 ///
-/// Made by [`Raft::session`]. Clones share the session. Commands may be proposed at the same
-/// time: each is applied once, in no particular order among them.
+/// Created by [`Raft::session`]. Clones share the session. Commands may be proposed concurrently;
+/// each is applied once, in no guaranteed order.
 ///
-/// A session that is not used expires when the cluster has too many: see
-/// [`SessionLimits`](crate::SessionLimits). Nothing is sent to keep it alive.
+/// There is no keepalive. The least recently used session expires when the cluster exceeds its
+/// [`SessionLimits`](crate::SessionLimits).
 ///
-/// A command that must not be lost with this node, or with this process, is numbered first
-/// ([`number`](Self::number)) and can then be tried through any node, as often as it takes
-/// ([`Raft::propose_numbered`]). For other commands another process opens a session of its own:
-/// a session promises nothing about the order of its commands, so two are as good as one.
+/// To retry a command after this node or process fails, assign its sequence number with
+/// [`number`](Self::number) and submit it through any node with [`Raft::propose_numbered`]. A
+/// replacement process opens its own session for new commands. This loses nothing, because a
+/// session does not order its commands.
 pub struct ClientSession<S: StateMachine> {
     raft: Raft<S>,
     id: SessionId,
@@ -52,17 +52,18 @@ struct SequenceGuard {
     sequence: u64,
 }
 
-/// A command with its place in a session: applied at most once, whoever tries it, how often, and
-/// through which node.
+/// A command bound to a session and a sequence number. It is applied at most once, even if it is
+/// retried from other nodes or processes.
 ///
-/// Made by [`ClientSession::number`]. As [bytes](Self::to_bytes) it outlives this process: write
-/// it down before you [propose it](Raft::propose_numbered), and after a crash propose it again
-/// through any node. Several may try the same one at the same time.
+/// Created by [`ClientSession::number`]. To recover from a crash, persist its
+/// [bytes](Self::to_bytes) before you [propose it](Raft::propose_numbered), then propose it again
+/// through any node. Concurrent retries are safe.
 ///
-/// Keep it, or a clone of it, until you have the answer: when the last one in the process of its
-/// session is dropped the session gives it up, and from its next command on the cluster refuses
-/// it with [`SessionError::Answered`]. While it is kept, the answers to all later commands of the
-/// session are kept, too.
+/// Keep the value, or a clone, until you have the response. Dropping the last clone in the
+/// session's process releases the command: after the session's next command, retries fail with
+/// [`SessionError::Answered`]. While you keep it, the cluster also caches the responses to all
+/// later commands of the session.
+#[doc(alias = "idempotent")]
 #[derive(Clone)]
 pub struct NumberedCommand {
     session: SessionId,
@@ -80,31 +81,32 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 impl<S: StateMachine> Raft<S> {
-    /// Opens a client session: commands proposed through it are applied exactly once, for it
-    /// tries again by itself what may have been lost, and every node knows what it has applied
-    /// already. Needs [`Builder::sessions`](crate::Builder::sessions) on every node.
+    /// Opens a client session. The session retries commands automatically, and every node
+    /// deduplicates them, so each is applied exactly once. Requires
+    /// [`Builder::sessions`](crate::Builder::sessions) on every node.
     ///
     /// # Errors
     ///
-    /// When sessions are off, or no leader took it in time.
+    /// Fails if sessions are disabled or the request times out.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped a session may be open that nobody uses. It expires.
+    /// Dropping the future may leave an unused session open until it expires.
     pub async fn session(&self) -> Result<ClientSession<S>, SessionError> {
         self.session_within(DEFAULT_TIMEOUT).await
     }
 
-    /// As [`session`](Self::session), and it is tried for so long, as are the commands of the
-    /// session: 30 seconds are the default.
+    /// Like [`session`](Self::session), with a custom timeout for opening the session and for its
+    /// commands. The default is 30 seconds.
     ///
     /// # Errors
     ///
-    /// As [`session`](Self::session).
+    /// See [`session`](Self::session).
     ///
     /// # Cancel safety
     ///
-    /// As [`session`](Self::session).
+    /// See [`session`](Self::session).
+    #[doc(alias = "session_with_timeout")]
     pub async fn session_within(
         &self,
         patience: Duration,
@@ -120,21 +122,20 @@ impl<S: StateMachine> Raft<S> {
         Ok(ClientSession { raft: self.clone(), id, numbers, patience })
     }
 
-    /// Has `command` applied exactly once, by this call or by another one, and returns what the
-    /// state machine said to it when it was. Any node will do. After an error that is not
-    /// certain, and after a crash, call it again, here or on another node, until there is an
-    /// answer. It is tried for 30 seconds.
+    /// Proposes `command` with deduplication, retrying for up to 30 seconds.
+    ///
+    /// If the command was already applied, returns the original response. After an unknown outcome
+    /// or a crash, call this method again on any node.
     ///
     /// # Errors
     ///
-    /// [`SessionError::Rejected`] is certain of this call only: an earlier one may have had it
-    /// applied. After [`SessionError::Expired`] and [`SessionError::Answered`] it is not applied
-    /// any more, and whether it was before is not remembered: to try again is in vain.
+    /// [`SessionError::Rejected`] only describes this call; an earlier call may have applied the
+    /// command. After [`SessionError::Expired`] or [`SessionError::Answered`], do not retry: the
+    /// command can no longer be applied, and the cluster has no record of whether it was.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the command is applied once or not at all, and can be tried
-    /// again.
+    /// If the future is dropped, the command is applied at most once and can be retried.
     pub async fn propose_numbered(
         &self,
         command: &NumberedCommand,
@@ -142,15 +143,15 @@ impl<S: StateMachine> Raft<S> {
         self.propose_numbered_within(DEFAULT_TIMEOUT, command).await
     }
 
-    /// As [`propose_numbered`](Self::propose_numbered), and it is tried for so long.
+    /// Like [`propose_numbered`](Self::propose_numbered), with a custom timeout.
     ///
     /// # Errors
     ///
-    /// As [`propose_numbered`](Self::propose_numbered).
+    /// See [`propose_numbered`](Self::propose_numbered).
     ///
     /// # Cancel safety
     ///
-    /// As [`propose_numbered`](Self::propose_numbered).
+    /// See [`propose_numbered`](Self::propose_numbered).
     pub async fn propose_numbered_within(
         &self,
         patience: Duration,
@@ -216,37 +217,41 @@ impl<S: StateMachine> Raft<S> {
 }
 
 impl<S: StateMachine> ClientSession<S> {
-    /// Commands are tried for so long, 30 seconds if nothing is said.
+    /// Sets how long each command is retried. The default is 30 seconds.
+    #[doc(alias("with_timeout", "timeout"))]
     #[must_use]
     pub fn with_patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
 
-    /// The same session through another node of the cluster: when the first one has stopped,
-    /// for example.
+    /// Returns a handle to the same session that uses another node, for example after the original
+    /// node has stopped.
+    #[doc(alias("with_node", "failover"))]
     #[must_use]
     pub fn through(&self, raft: Raft<S>) -> Self {
         Self { raft, ..self.clone() }
     }
 
-    /// Which session it is.
+    /// Returns the session ID.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Has `command` applied exactly once, and returns what the state machine said to it.
-    /// [`Applied::at`] is where it stood when it was answered: if it had to be tried again, it may
-    /// have been applied further up.
+    /// Replicates `command` exactly once and returns the state machine's response.
+    ///
+    /// [`Applied::at`] identifies the entry of the attempt that returned the response. After a
+    /// retry, the command may have been applied at an earlier index.
     ///
     /// # Errors
     ///
-    /// Only [`SessionError::Rejected`] and [`SessionError::Off`] are certain.
+    /// [`SessionError::Rejected`] and [`SessionError::Off`] guarantee that the command was not
+    /// applied. After other errors, it may have been.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the command is applied once or not at all.
+    /// If the future is dropped, the command is applied at most once.
     pub async fn propose(
         &self,
         command: impl Into<Bytes>,
@@ -255,9 +260,10 @@ impl<S: StateMachine> ClientSession<S> {
         self.raft.propose_until(deadline, &self.number(command)).await
     }
 
-    /// Gives `command` the next number of the session, and proposes nothing yet:
-    /// [`Raft::propose_numbered`] does, on any node. For commands that have to be tried again
-    /// when this node or this process is gone.
+    /// Assigns the next sequence number to `command` without proposing it. Submit the result on any
+    /// node with [`Raft::propose_numbered`]. Use this for commands that must be retried after a
+    /// node or process failure.
+    #[doc(alias = "prepare")]
     #[must_use]
     pub fn number(&self, command: impl Into<Bytes>) -> NumberedCommand {
         let (turn, lowest_unanswered) = self.begin();
@@ -268,15 +274,15 @@ impl<S: StateMachine> ClientSession<S> {
         NumberedCommand { session, sequence, content, _guard: Some(Arc::new(turn)) }
     }
 
-    /// Ends the session: its answers need not be kept any more.
+    /// Closes the session and discards its cached responses.
     ///
     /// # Errors
     ///
-    /// When no leader took it in time. The session expires some time.
+    /// Fails if the request times out. The session then remains open until it expires.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the session may or may not have ended.
+    /// If the future is dropped, the session may or may not be closed.
     pub async fn close(self) -> Result<(), SessionError> {
         let deadline = Instant::now() + self.patience;
         let close = SessionCommand::Close { session: self.id }.encode();
@@ -295,26 +301,26 @@ impl<S: StateMachine> ClientSession<S> {
 }
 
 impl NumberedCommand {
-    /// The session that it belongs to.
+    /// Returns the ID of the command's session.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.session
     }
 
-    /// Its number in the session, from 1 on.
+    /// Returns the sequence number. Numbering starts at 1.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// All of it as bytes, the command included, for [`from_bytes`](Self::from_bytes): those of
-    /// [`SessionCommand::encode`].
+    /// Serializes the command with its session ID and sequence number, in the format of
+    /// [`SessionCommand::encode`]. The inverse is [`from_bytes`](Self::from_bytes).
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         self.content.clone()
     }
 
-    /// Reads what [`to_bytes`](Self::to_bytes) wrote. `None` if it is anything else.
+    /// Deserializes the output of [`to_bytes`](Self::to_bytes). Returns `None` for invalid input.
     #[must_use]
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Option<Self> {
         let content = bytes.into();

@@ -5,18 +5,17 @@ use tokio::sync::oneshot;
 
 use crate::SnapshotError;
 
-/// What is kept of the log, and when the state machine is saved so that the rest can go. Set
-/// with [`Builder::compaction`](crate::Builder::compaction).
+/// Snapshot and log retention settings. See [`Builder::compaction`](crate::Builder::compaction).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
-    /// A state machine in memory is saved when so many bytes of log were applied since the last
-    /// time. 64 MiB: a start reads back as much at most.
+    /// Bytes of applied log that trigger a snapshot of an in-memory state machine. This bounds log
+    /// replay at startup. Defaults to 64 MiB.
     pub snapshot_after_bytes: u64,
-    /// The newest entries are kept, up to this many bytes, so that a server that was away for a
-    /// moment needs no snapshot. 16 MiB.
+    /// Bytes of recent entries that are always retained, so that a briefly disconnected follower
+    /// needs no snapshot. Defaults to 16 MiB.
     pub keep_bytes: u64,
-    /// Entries that a slow or absent server still needs are kept up to this many bytes. Beyond
-    /// it that one gets a snapshot. 1 GiB.
+    /// Maximum bytes retained for a slow or unreachable follower. A follower that lags further
+    /// receives a snapshot. Defaults to 1 GiB.
     pub slow_follower_bytes_max: u64,
 }
 

@@ -19,15 +19,16 @@ use kontiki_raft::{Index, NodeId};
 /// The level of the first version, and of members that report no level.
 const FIRST: u64 = 1;
 
-/// The feature level of a cluster: the lowest that its members know.
+/// Tracks the cluster's feature level during rolling upgrades.
 ///
-/// A state machine whose commands change from version to version counts its versions: a node says
-/// what it knows, and a command that is newer than the cluster's [`level`](Self::level) is not
-/// proposed. The level only rises, once all members know the next one and none of them can be one
-/// that was stopped to go back.
+/// Assign a level to each version of your command set. Nodes report the highest level they support,
+/// and you propose a command only if the cluster's [`level`](Self::level) allows it. The level
+/// never decreases. It rises only after a moment at which all members supported the new level, so a
+/// member that was stopped for a downgrade blocks the increase.
 ///
-/// It is a value without I/O that belongs to the state machine. See `docs/library.md` for how the
-/// statements travel and where the level is kept.
+/// This type performs no I/O and belongs in your state machine. `docs/library/upgrades.md` shows
+/// how to replicate the reports and store the level.
+#[doc(alias = "cluster_version")]
 #[derive(Clone, Debug)]
 pub struct FeatureLevels {
     known: u64,
@@ -38,37 +39,37 @@ pub struct FeatureLevels {
     said: BTreeMap<NodeId, LevelStatement>,
 }
 
-/// What a member says of itself, in a command of its own.
+/// A member's report of its supported level, replicated as an application command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LevelStatement {
-    /// The highest level that it knows. 0 is said by versions from before there were levels.
+    /// The highest level that the member supports. Versions that predate feature levels report 0.
     pub level: u64,
-    /// The newest question that it had applied.
+    /// The index of the latest query that the member had applied.
     pub answers: Index,
-    /// It asks all others to say the same: the first thing that a process says, and the first
-    /// after a snapshot.
+    /// Whether this report also queries the other members. Set it in the first report after a
+    /// process starts or restores a snapshot.
     pub is_question: bool,
 }
 
 impl LevelStatement {
-    /// A statement as it was read from a command.
+    /// Creates a statement from the fields of a decoded command.
     #[must_use]
     pub const fn new(level: u64, answers: Index, is_question: bool) -> Self {
         Self { level, answers, is_question }
     }
 }
 
-/// Something is not used yet, for not all members know it.
+/// The error returned when an operation requires a higher feature level than the cluster has.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub struct FeatureLevelTooLow {
-    /// What is needed.
+    /// The required level.
     pub needed: u64,
-    /// What the cluster has.
+    /// The cluster's current level.
     pub level: u64,
-    /// The members that do not know it, and what they have said that they know. `None`: nothing
-    /// yet.
+    /// The members that block the required level, with the levels they reported. `None` means that
+    /// the member has not reported yet.
     pub lagging: Vec<(NodeId, Option<u64>)>,
 }
 
@@ -88,7 +89,7 @@ impl fmt::Display for FeatureLevelTooLow {
 }
 
 impl FeatureLevels {
-    /// Of a program that knows everything up to the level `known`.
+    /// Creates a tracker for a program that supports levels up to `known`.
     #[must_use]
     pub fn new(known: u64) -> Self {
         Self {
@@ -100,21 +101,23 @@ impl FeatureLevels {
         }
     }
 
-    /// What this program knows.
+    /// Returns the highest level that this program supports.
+    #[doc(alias = "supported")]
     #[must_use]
     pub const fn known(&self) -> u64 {
         self.known
     }
 
-    /// What the cluster uses. If that is more than this program [knows](Self::known) it must stop
-    /// before it applies anything else.
+    /// Returns the cluster's level. If it exceeds [`known`](Self::known), the node must stop before
+    /// applying further entries.
     #[must_use]
     pub const fn level(&self) -> u64 {
         self.level
     }
 
-    /// These are the members since the entry `at`, and what is kept with them says this level. To
-    /// be called from [`StateMachine::membership_changed`](crate::StateMachine::membership_changed).
+    /// Records the membership at entry `at` and the level stored with it. Call this from
+    /// [`StateMachine::membership_changed`](crate::StateMachine::membership_changed).
+    #[doc(alias = "on_membership")]
     pub fn follow(&mut self, at: Index, members: impl IntoIterator<Item = NodeId>, level: u64) {
         self.level = self.level.max(level);
         let members: Vec<NodeId> = members.into_iter().collect();
@@ -127,7 +130,8 @@ impl FeatureLevels {
         self.members = members;
     }
 
-    /// A member has said this, in the entry `at`.
+    /// Records a member's statement from the entry at index `at`.
+    #[doc(alias("on_statement", "record"))]
     pub fn hear(&mut self, at: Index, from: NodeId, statement: LevelStatement) {
         if statement.is_question {
             self.asked_at = self.asked_at.max(at);
@@ -138,26 +142,27 @@ impl FeatureLevels {
         }
     }
 
-    /// What this node is to say. Made when it is proposed, not earlier.
+    /// Returns this node's statement. Create it immediately before proposing it.
     #[must_use]
     pub const fn statement(&self, is_question: bool) -> LevelStatement {
         LevelStatement { level: self.known, answers: self.asked_at, is_question }
     }
 
-    /// Whether `me`, this node, has something to say: it has not answered the newest question.
+    /// Returns whether this node, `me`, has yet to respond to the latest query.
     #[must_use]
     pub fn owes_answer(&self, me: NodeId) -> bool {
         self.members.contains(&me) && self.answer_of(me).is_none()
     }
 
-    /// What a member has said last that it knows.
+    /// Returns the level that a member last reported.
     #[must_use]
     pub fn known_by(&self, id: NodeId) -> Option<u64> {
         self.said.get(&id).map(|statement| statement.level)
     }
 
-    /// The level to which the cluster can rise now, if that is more than it has. `members` are
-    /// those of the membership that is changed by it.
+    /// Returns the level that the cluster can move to, if it is higher than the current one.
+    /// `members` must list the membership that will store the new level.
+    #[doc(alias = "next_level")]
     #[must_use]
     pub fn due(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         if !members.into_iter().eq(self.members.iter().copied()) {
@@ -168,11 +173,11 @@ impl FeatureLevels {
         (self.level < lowest).then_some(lowest)
     }
 
-    /// Whether something may be used that is known from this level on.
+    /// Checks that the cluster's level is at least `needed`.
     ///
     /// # Errors
     ///
-    /// When the cluster has not reached it: who keeps it back.
+    /// If the level is too low, the error lists the members that block the increase.
     pub fn require(&self, needed: u64) -> Result<(), FeatureLevelTooLow> {
         if needed <= self.level {
             return Ok(());

@@ -27,10 +27,10 @@ use crate::{
     targets,
 };
 
-/// A node of a cluster, and with it the replicated state.
+/// A handle to a running Raft node and its state machine.
 ///
-/// Cheap to clone; all clones are the same node. It runs until [`shutdown`](Self::shutdown), or
-/// until the last clone is dropped, or until it fails.
+/// Cloning is cheap, and all clones refer to the same node. The node runs until
+/// [`shutdown`](Self::shutdown) is called, the last handle is dropped, or a fatal error occurs.
 pub struct Raft<S: StateMachine> {
     requests: mpsc::Sender<Request<S>>,
     room: Arc<QueueBudget>,
@@ -40,77 +40,82 @@ pub struct Raft<S: StateMachine> {
     session_limits: Option<SessionLimits>,
 }
 
-/// Whom a handle speaks for.
+/// The node, cluster and store IDs of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// Its id.
+    /// The node ID.
     pub id: NodeId,
-    /// Its cluster: a hash of the members that it was born with.
+    /// The cluster ID, a hash of the initial membership.
     pub cluster: u64,
-    /// Its data directory.
+    /// The ID of the node's data directory.
     pub store: StoreId,
 }
 
-/// A command that was applied, and what the state machine said to it.
+/// The result of an applied command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applied<R> {
-    /// Its place in the log.
+    /// The command's log entry.
     pub at: EntryId,
-    /// What the state machine returned, on this node.
+    /// The local state machine's response.
     pub response: R,
 }
 
-/// A node at one moment.
+/// A point-in-time view of a node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// Who it is.
+    /// The node's IDs.
     pub identity: NodeIdentity,
-    /// Role, term, leader.
+    /// The role, term and known leader.
     pub soft_state: SoftState,
-    /// Its vote in that term.
+    /// The node's vote in the current term.
     pub voted_for: Option<NodeId>,
-    /// Committed up to here.
+    /// The index of the last committed entry.
     pub commit_index: Index,
-    /// Applied up to here.
+    /// The index of the last applied entry.
     pub applied_index: Index,
-    /// Its own disk holds the log up to here.
+    /// The index of the last entry that is durable on this node.
     pub durable_index: Index,
-    /// The entry before the first of the log.
+    /// The entry that precedes the first retained entry.
     pub log_start: EntryId,
-    /// The last entry of the log, for [`ChangeSet::expect`]: [`membership`](Self::membership) is
-    /// in force there.
+    /// The last log entry. Pass it as [`ChangeSet::expect`] to make a change conditional on the
+    /// current [`membership`](Self::membership).
     pub last: EntryId,
-    /// What was cut from the end of its log last, since it started: another leader has other entries
-    /// there, and none of these was committed (§5.3).
+    /// The most recent range of uncommitted entries that was truncated because it conflicted with
+    /// the leader's log (§5.3). Reset on restart.
+    #[doc(alias = "truncated")]
     pub last_cut: Option<RangeInclusive<Index>>,
-    /// What the entries of the log take, about, in bytes.
+    /// The approximate size of the log entries in bytes.
     pub log_bytes: u64,
-    /// The membership in force.
+    /// The current membership.
     pub membership: Membership,
-    /// The entry that it is from, or that of the snapshot in which it came.
+    /// The entry that set the membership, or the last entry of the snapshot that contained it.
     pub membership_at: EntryId,
-    /// When this was said, by the clock of the node.
+    /// The time of this status on the node's clock.
     pub now: Timestamp,
-    /// Until when this leader may serve lease reads, by the same clock, if it has a lease.
+    /// The expiry time of the leader's read lease, if it holds one.
     pub lease_until: Option<Timestamp>,
-    /// To whom the leadership is being handed.
+    /// The target of the leadership transfer in progress.
     pub transfer_to: Option<NodeId>,
-    /// What of its log is damaged and not refilled yet: until then it neither votes nor leads.
+    /// The corrupt log range that awaits repair. The node does not vote or campaign until it is
+    /// repaired.
+    #[doc(alias = "corrupt")]
     pub damaged: Option<RangeInclusive<Index>>,
-    /// Its state machine has lost what the log no longer has, and applies nothing until a snapshot
-    /// has come that ends here or later.
+    /// Set if the state machine is missing purged entries. It applies nothing until it receives a
+    /// snapshot that covers this index.
     pub needs_snapshot: Option<Index>,
-    /// The newest place at which a quorum of the voters was found to have the state of this node. 0
-    /// until then, and for as long as too few members compare themselves.
+    /// The latest index at which this node's state hash matched a quorum of voters. 0 until enough
+    /// members have exchanged hashes.
     pub agreed_index: Index,
-    /// The members have different states here, and no quorum of the voters agrees.
+    /// An index at which members have diverged and no quorum of voters agrees.
+    #[doc(alias = "divergence")]
     pub conflict: Option<Index>,
-    /// The disk under its log or its state machine is full: as a leader it takes no proposals.
+    /// Whether the disk of the log or the state machine is full. A leader with a full disk rejects
+    /// proposals that need space.
     pub is_storage_full: bool,
-    /// Since when the oldest write waits for the disk, by the clock of the node.
+    /// The submission time of the oldest write that is not yet durable.
     pub oldest_write: Option<Timestamp>,
-    /// What the leader knows of the others. Empty unless this node leads.
+    /// The replication progress of each peer. Empty unless this node is the leader.
     pub progress: Vec<ProgressStatus>,
 }
 
@@ -144,15 +149,15 @@ impl Status {
         }
     }
 
-    /// How many entries this node surely lacks, as the leader knows: its own are not counted.
-    /// `None` unless this node leads and `id` is another one.
+    /// Returns the replication lag of peer `id` in entries. Returns `None` unless this node is the
+    /// leader and `id` is one of its peers.
     #[must_use]
     pub fn lag(&self, id: NodeId) -> Option<u64> {
         let progress = self.progress.iter().find(|progress| progress.id == id)?;
         Some(self.last.index.get().saturating_sub(progress.match_index.get()))
     }
 
-    /// Whether this node was removed from the cluster, by a decision that is committed.
+    /// Returns whether this node's removal from the cluster is committed.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.membership_at.index <= self.commit_index
@@ -309,18 +314,20 @@ impl<S: StateMachine> Raft<S> {
         response.await.unwrap_or_else(|_| Err(ProposeError::Stopped(self.fault())))
     }
 
-    /// Has `command` applied by every node, and returns what the state machine of this one said
-    /// to it. Can be called on any node: the command is passed on to the leader.
+    /// Replicates `command` and returns the response once the local state machine has applied it. A
+    /// follower forwards the command to the leader.
     ///
     /// # Errors
     ///
-    /// [`Rejected`](ProposeError::Rejected) and [`Superseded`](ProposeError::Superseded) are
-    /// certain, [`Unknown`](ProposeError::Unknown) is not. When too much waits already the
-    /// answer is `Rejected(Busy)`, at once.
+    /// [`Rejected`](ProposeError::Rejected) and [`Superseded`](ProposeError::Superseded) guarantee
+    /// that the command will not be applied. After [`Unknown`](ProposeError::Unknown), it may be.
+    /// If the request queue is full, the call fails immediately with `Rejected(Busy)`. Use
+    /// [`ProposeError::retry`] to decide whether to retry.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the command may or may not be applied.
+    /// If the future is dropped, the command may or may not be applied.
+    #[doc(alias("write", "submit"))]
     pub async fn propose(&self, command: impl Into<Bytes>) -> ProposeResult<S> {
         let (reply, response) = oneshot::channel();
         let command = command.into();
@@ -331,13 +338,16 @@ impl<S: StateMachine> Raft<S> {
         response.await.unwrap_or_else(|_| Err(ProposeError::Stopped(self.fault())))
     }
 
-    /// As [`propose`](Self::propose) for many commands, which reach the log together: one write
-    /// and one message to each follower, as far as they fit. They are applied in the order given,
-    /// perhaps with others between; each has a result of its own, in the same order.
+    /// Proposes a batch of commands, using one log write and one message per follower where size
+    /// limits allow.
+    ///
+    /// The commands are applied in order, but other commands may be interleaved. Returns one result
+    /// per command, as [`propose`](Self::propose) does.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped each of the commands may or may not be applied.
+    /// If the future is dropped, each command may or may not be applied.
+    #[doc(alias = "batch")]
     pub async fn propose_many<C: Into<Bytes>>(
         &self,
         commands: impl IntoIterator<Item = C>,
@@ -364,47 +374,49 @@ impl<S: StateMachine> Raft<S> {
         results
     }
 
-    /// Changes the members of the cluster, and returns the membership when the last step of the
-    /// change is committed. It does not wait for what the leader does later: to promote a new server
-    /// that has caught up, and to remove the one that it replaces. For that there is
-    /// [`change_membership_and_wait`](Self::change_membership_and_wait).
+    /// Changes the cluster membership and returns the new membership once the change is committed.
     ///
-    /// Can be called on any node. Changes of voters go through joint consensus (§6); while another
-    /// change is under way this one waits for its turn.
+    /// This does not wait for the leader to promote a new learner or remove the member it replaces.
+    /// Use [`change_membership_and_wait`](Self::change_membership_and_wait) for that.
     ///
-    /// A server that is to be added has its address in the change, and is started with
-    /// nothing else than where the others are; it may be started before or after. Ids are given
-    /// by the cluster and never used twice.
+    /// Works on any node. Voter changes use joint consensus (§6). Concurrent changes run one at a
+    /// time.
+    ///
+    /// A new node can start before or after the change that adds its address, and only needs the
+    /// addresses of existing members. The cluster assigns node IDs and never reuses them.
     ///
     /// # Errors
     ///
-    /// As [`propose`](Self::propose). [`Rejection::InvalidChange`] says what makes no sense;
-    /// [`Rejection::MembershipChanged`] that [`ChangeSet::expect`] is not met;
-    /// [`Rejection::MembershipInProgress`] that another change took all the time there was.
+    /// Returns the errors of [`propose`](Self::propose), and these rejections:
+    ///
+    /// - [`Rejection::InvalidChange`] if the change is invalid.
+    /// - [`Rejection::MembershipChanged`] if [`ChangeSet::expect`] does not match.
+    /// - [`Rejection::MembershipInProgress`] if another change is still in progress at the timeout.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the change may or may not take place.
+    /// If the future is dropped, the change may or may not take effect.
+    #[doc(alias("add_member", "remove_member", "conf_change"))]
     pub async fn change_membership(&self, change: ChangeSet) -> ChangeResult {
         self.change_members(change, None).await
     }
 
-    /// As [`change_membership`](Self::change_membership), and returns when nothing is left to be
-    /// done: a server that replaces another votes, and that one is out; one that is added with
-    /// `auto_promote` votes. So the new servers have to run meanwhile, and `timeout` has to last
-    /// until they have caught up.
+    /// Like [`change_membership`](Self::change_membership), but also waits until replacements and
+    /// `auto_promote` learners are voters and replaced members are removed. The new nodes must be
+    /// running, and `timeout` must allow them to catch up.
     ///
-    /// Should another change remove a new server, or the one that it replaces, there is nothing left
-    /// to wait for: the membership that is returned shows it.
+    /// The wait also ends if another change removes a new node or the member it replaces. Check the
+    /// returned membership for that case.
     ///
     /// # Errors
     ///
-    /// As [`change_membership`](Self::change_membership), and [`ProposeError::Unfinished`] if the
-    /// change is committed and the new servers do not vote in time. The leader goes on with it.
+    /// Returns the errors of [`change_membership`](Self::change_membership), or
+    /// [`ProposeError::Unfinished`] if the change is committed but promotion times out. The leader
+    /// still completes the change.
     ///
     /// # Cancel safety
     ///
-    /// As [`change_membership`](Self::change_membership).
+    /// See [`change_membership`](Self::change_membership).
     pub async fn change_membership_and_wait(
         &self,
         change: ChangeSet,
@@ -424,20 +436,20 @@ impl<S: StateMachine> Raft<S> {
         response.await.unwrap_or_else(|_| Err(ProposeError::Stopped(self.fault())))
     }
 
-    /// Reads the state as of now or later: everything that was acknowledged to anyone before
-    /// this call is in it. Can be called on any node.
+    /// Performs a linearizable read, which observes every write acknowledged before this call.
+    /// Works on any node.
     ///
-    /// `read` runs on the thread of the state machine, between two batches: the state machine
-    /// waits for it. Machines that can be read concurrently are better served by
-    /// [`read_barrier`](Self::read_barrier).
+    /// The closure runs on the state machine's thread between batches and blocks it. If your state
+    /// supports concurrent reads, prefer [`read_barrier`](Self::read_barrier).
     ///
     /// # Errors
     ///
-    /// When it cannot be shown in time that the answer is current, or `read` panics.
+    /// Fails if leadership cannot be confirmed before the timeout, or if the closure panics.
     ///
     /// # Cancel safety
     ///
-    /// A read changes nothing, so the future can be dropped at any time. `read` may run yet.
+    /// This method is cancel safe. The closure may still run after the future is dropped.
+    #[doc(alias("read_index", "linearizable"))]
     pub async fn read<R: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> R + Send + 'static,
@@ -445,16 +457,16 @@ impl<S: StateMachine> Raft<S> {
         self.read_with(ReadMode::ReadIndex, read).await
     }
 
-    /// As [`read`](Self::read), and the caller chooses how it is shown that the answer is
-    /// current. [`ReadMode::Lease`] needs [`Builder::lease_reads`](crate::Builder::lease_reads).
+    /// Like [`read`](Self::read), with a choice of read mode. [`ReadMode::Lease`] requires
+    /// [`Builder::lease_reads`](crate::Builder::lease_reads).
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     pub async fn read_with<R: Send + 'static>(
         &self,
         mode: ReadMode,
@@ -463,16 +475,17 @@ impl<S: StateMachine> Raft<S> {
         self.run_on_machine(|serve| Request::Read { mode, serve }, read).await
     }
 
-    /// Reads whatever is here, which may be older than what was acknowledged elsewhere. Needs no
-    /// leader.
+    /// Reads the local state without contacting the leader. The result may be stale.
     ///
     /// # Errors
     ///
-    /// When the node has stopped or has too much to do.
+    /// Fails if the node has stopped, is overloaded, or is waiting for a snapshot to replace lost
+    /// state.
     ///
     /// # Cancel safety
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
+    #[doc(alias("serializable", "local_read"))]
     pub async fn read_stale<R: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> R + Send + 'static,
@@ -480,31 +493,30 @@ impl<S: StateMachine> Raft<S> {
         self.run_on_machine(Request::ReadStale, read).await
     }
 
-    /// Returns when the state machine of this node has applied everything that was acknowledged
-    /// to anyone before this call: what is then read from it, by whatever way, is linearizable.
-    /// Returns the index that had to be applied.
+    /// Waits until the local state machine has applied every write acknowledged before this call,
+    /// and returns the read index. A subsequent direct read of the state is linearizable.
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn read_barrier(&self) -> Result<Index, ReadError> {
         self.read_barrier_with(ReadMode::ReadIndex).await
     }
 
-    /// As [`read_barrier`](Self::read_barrier), and the caller chooses how it is shown that the
-    /// answer is current, as in [`read_with`](Self::read_with).
+    /// Like [`read_barrier`](Self::read_barrier), with a choice of read mode. See
+    /// [`read_with`](Self::read_with).
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn read_barrier_with(&self, mode: ReadMode) -> Result<Index, ReadError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::ReadBarrier { mode, reply }, 0)
@@ -512,32 +524,34 @@ impl<S: StateMachine> Raft<S> {
         response.await.unwrap_or_else(|_| Err(ReadError::Stopped(self.fault())))
     }
 
-    /// What this node would say of itself.
+    /// Returns the node's current status.
     ///
     /// # Errors
     ///
-    /// When it has stopped or has too much to do.
+    /// Fails if the node has stopped or is overloaded.
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn status(&self) -> Result<Status, ReadError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::Status(reply), 0).map_err(|refused| self.read_error(&refused))?;
         response.await.map_err(|_| ReadError::Stopped(self.fault()))
     }
 
-    /// When the entry at `index` was written, durable, committed and applied at this node: where the
-    /// time of a request has gone, asked when it took long. Entries that are read only, as a read
-    /// [barrier](Self::read_barrier) returns them, tell what the read has waited for.
+    /// Returns when the entry at `index` was written, persisted, committed and applied on this
+    /// node.
+    ///
+    /// Use this to diagnose a slow request. For a slow read, pass the index returned by
+    /// [`read_barrier`](Self::read_barrier).
     ///
     /// # Errors
     ///
-    /// As [`status`](Self::status).
+    /// See [`status`](Self::status).
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn entry_times(&self, index: Index) -> Result<EntryTimes, ReadError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::EntryTimes { index, reply }, 0)
@@ -545,50 +559,51 @@ impl<S: StateMachine> Raft<S> {
         response.await.map_err(|_| ReadError::Stopped(self.fault()))
     }
 
-    /// As [`status`](Self::status), kept up to date: at once when role, term or leader change,
-    /// and otherwise ten times a second at most. Ends when the node stops.
+    /// Subscribes to status updates. Changes of role, term or leader are published immediately, and
+    /// other changes at most ten times per second. The channel closes when the node stops.
     ///
     /// # Errors
     ///
-    /// As [`status`](Self::status).
+    /// See [`status`](Self::status).
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn watch_status(&self) -> Result<watch::Receiver<Status>, ReadError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::WatchStatus(reply), 0).map_err(|refused| self.read_error(&refused))?;
         response.await.map_err(|_| ReadError::Stopped(self.fault()))
     }
 
-    /// Returns when this node has heard that it was removed from the cluster: nobody counts on it
-    /// any more, and it can be [shut down](Self::shutdown). One that could not be reached at that
-    /// time does not hear of it.
+    /// Waits until this node learns that it was removed from the cluster, after which it is safe to
+    /// [shut down](Self::shutdown). A node that is unreachable during its removal may not be
+    /// notified.
     ///
     /// # Errors
     ///
-    /// When the node stops before.
+    /// Fails if the node stops first.
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn removed(&self) -> Result<(), ReadError> {
         let mut statuses = self.watch_status().await?;
         let heard = statuses.wait_for(Status::is_removed).await;
         heard.map(|_| ()).map_err(|_| ReadError::Stopped(self.fault()))
     }
 
-    /// Saves the state machine now, and returns what the snapshot stands for when it is durable:
-    /// everything that was applied before this call. The log can then be purged up to there, and
-    /// followers that need more than is left of it get this snapshot.
+    /// Creates a snapshot of everything applied before this call, and returns its metadata once it
+    /// is durable. The log can then be purged up to the snapshot, and followers that need purged
+    /// entries receive it.
     ///
     /// # Errors
     ///
-    /// When the state machine or the disk refuse, there is no data directory, or nothing to save yet.
+    /// Fails if the state machine or the disk returns an error, the node has no data directory, or
+    /// no entries have been applied.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the snapshot is made all the same.
+    /// The snapshot is created even if the future is dropped.
     pub async fn snapshot_now(&self) -> Result<SnapshotMeta, SnapshotError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::Snapshot(reply), 0).map_err(|refused| match refused {
@@ -599,28 +614,28 @@ impl<S: StateMachine> Raft<S> {
         response.await.unwrap_or_else(|_| Err(SnapshotError::Stopped(self.fault())))
     }
 
-    /// Whom this handle speaks for.
+    /// Returns the node, cluster and store IDs.
     #[must_use]
     pub fn identity(&self) -> NodeIdentity {
         self.identity
     }
 
-    /// Role, term and leader as this node sees them, now and whenever they change.
+    /// Subscribes to this node's role, term and known leader.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<SoftState> {
         self.soft_state.clone()
     }
 
-    /// Hands the leadership over, to `to` or to the follower that is best prepared, and returns
-    /// the new leader.
+    /// Transfers leadership to `to`, or to the best-suited follower if `to` is `None`. Returns the
+    /// new leader.
     ///
     /// # Errors
     ///
-    /// When this node does not lead, or nobody has taken over in time.
+    /// Fails if this node is not the leader or the transfer times out.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the leadership may or may not be handed over.
+    /// If the future is dropped, the transfer may or may not complete.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let mut soft_state = self.soft_state.clone();
         let before = *soft_state.borrow_and_update();
@@ -643,26 +658,26 @@ impl<S: StateMachine> Raft<S> {
         }
     }
 
-    /// Has this node stand for election, if no other node leads.
+    /// Starts an election on this node, unless another node is the leader.
     ///
     /// # Errors
     ///
-    /// When it has stopped or has too much to do.
+    /// Fails if the node has stopped or is overloaded.
     pub fn campaign(&self) -> Result<(), ReadError> {
         self.submit(Request::Campaign, 0).map_err(|refused| self.read_error(&refused))
     }
 
-    /// Stops this node: takes nothing new, hands the leadership over where it can, makes durable
-    /// what was written, and joins every thread. What was proposed and not answered is answered
-    /// with [`ProposeError::Stopped`].
+    /// Shuts the node down gracefully. It stops accepting requests, transfers leadership if
+    /// possible, syncs the log and joins its threads. Pending proposals fail with
+    /// [`ProposeError::Stopped`].
     ///
     /// # Errors
     ///
-    /// The fault, if the node had failed before.
+    /// Returns the fault if the node had already failed.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the node stops all the same.
+    /// Once shutdown has started, it completes even if the future is dropped.
     pub async fn shutdown(self) -> Result<(), Fault> {
         // Waits for queue capacity: a full queue must not prevent shutdown.
         drop(self.requests.send(Request::Shutdown).await);
@@ -672,12 +687,12 @@ impl<S: StateMachine> Raft<S> {
         }
     }
 
-    /// Returns when the node has stopped, by itself or by [`shutdown`](Self::shutdown), and
-    /// nothing is left of it: no thread, no open file, no port.
+    /// Waits until the node has stopped and released its threads, files and ports. Returns the
+    /// cause, which is [`Fault::Shutdown`] after [`shutdown`](Self::shutdown).
     ///
     /// # Cancel safety
     ///
-    /// The future can be dropped at any time.
+    /// This method is cancel safe.
     pub async fn stopped(&self) -> Fault {
         let mut phase = self.phase.clone();
         match phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))).await {

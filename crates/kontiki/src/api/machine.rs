@@ -4,81 +4,84 @@ use std::io;
 
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 
-/// A replicated state. Every node applies the same commands in the same order, and so holds the
-/// same state.
+/// The application state that Raft replicates. Every node applies the same commands in the same
+/// order.
 ///
-/// It runs alone on a thread of its own, but for what [is brief](Self::is_brief): it may block, and it
-/// need not be `Sync`. A newcomer
-/// writes [`apply`](Self::apply), [`snapshot`](Self::snapshot) and [`restore`](Self::restore); a
-/// machine that keeps its state on disk overrides the others.
+/// The state machine runs on a dedicated thread, except for [brief](Self::is_brief) commands. It
+/// may block and does not need to be `Sync`. An in-memory state machine only implements
+/// [`apply`](Self::apply), [`snapshot`](Self::snapshot) and [`restore`](Self::restore). A
+/// persistent one also overrides [`durable_applied`](Self::durable_applied) and
+/// [`apply_batch`](Self::apply_batch).
+#[doc(alias = "FSM")]
 pub trait StateMachine: Send + 'static {
-    /// What [`Raft::propose`](crate::Raft::propose) returns to the one who asked. It is not
+    /// The value that [`Raft::propose`](crate::Raft::propose) returns to the caller. It is not
     /// replicated.
     type Response: Send + 'static;
 
-    /// The state at one moment, to be written to a file while the machine goes on. A vector of
-    /// bytes will do while the state is small.
+    /// A point-in-time view of the state, written to a file while commands continue to apply.
+    /// `Vec<u8>` is sufficient for a small state.
     type Snapshot: SnapshotWriter;
 
-    /// Carries out one command. Must depend on nothing but the state and the command: no clock,
-    /// no chance, no order of a hash map.
+    /// Applies one command. The result must be deterministic: do not use clocks, random numbers or
+    /// hash map iteration order.
     ///
-    /// It must not wait for a proposal or a read of its own node, which come after it.
+    /// Waiting here for a proposal or read on the same node would deadlock.
     ///
     /// # Panics
     ///
-    /// A panic stops the node with [`Fault::Panicked`](crate::Fault::Panicked), for the state may
-    /// be half changed. The command is committed, so the other nodes panic as well, and so does a
-    /// node that starts again, until the program is mended. What a client may send is no reason
-    /// to panic: say what is wrong with it in the response.
+    /// A panic stops the node with [`Fault::Panicked`](crate::Fault::Panicked), because the state
+    /// may be partially updated. The command is committed, so it causes the same panic on every
+    /// node and every restart until the bug is fixed. Report invalid client input in the response
+    /// instead.
     fn apply(&mut self, command: Command<'_>) -> Self::Response;
 
-    /// Takes a frozen view of the whole state. Nothing is applied until this returns, so it
-    /// should be quick: copy what is small, share what is not. What takes time belongs into
-    /// [`SnapshotWriter::write_to`], which runs on another thread.
+    /// Captures a point-in-time view of the state.
+    ///
+    /// No commands are applied during this call, so copy small data and share large data. Do slow
+    /// work in [`SnapshotWriter::write_to`], which runs on another thread.
     ///
     /// # Errors
     ///
-    /// When there can be no view now. The node goes on, and tries again later.
+    /// After an error, the node keeps running and retries later.
     fn snapshot(&mut self) -> io::Result<Self::Snapshot>;
 
-    /// Replaces the whole state by what a [`Snapshot`](Self::Snapshot) has written, perhaps on
-    /// another node. It stands for the log up to `at`. `from` ends where the writer ended.
+    /// Replaces the entire state with a [`Snapshot`](Self::Snapshot), which may come from another
+    /// node. The snapshot covers the log up to `at`. `from` yields exactly the bytes that were
+    /// written.
     ///
-    /// A machine that keeps its state on disk has it there when this returns, with `at` as
-    /// [`durable_applied`](Self::durable_applied), and after a crash in between holds either the
-    /// old state or the new one.
+    /// A persistent state machine must restore atomically, so that a crash leaves either the old or
+    /// the new state. On return, the new state must be durable and
+    /// [`durable_applied`](Self::durable_applied) must return the index of `at`.
     ///
     /// # Errors
     ///
-    /// When the state cannot be read or kept: the node stops with
-    /// [`Fault::Restore`](crate::Fault::Restore). But if the kind of the error is
-    /// [`StorageFull`](io::ErrorKind::StorageFull) or
-    /// [`QuotaExceeded`](io::ErrorKind::QuotaExceeded), and the node runs already, it is tried
-    /// again until there is space; meanwhile reads are of the state that was, so it must be there
-    /// still.
+    /// An error stops the node with [`Fault::Restore`](crate::Fault::Restore). The exceptions are
+    /// [`StorageFull`](io::ErrorKind::StorageFull) and
+    /// [`QuotaExceeded`](io::ErrorKind::QuotaExceeded), which a running node retries until space is
+    /// available. Reads use the old state in the meantime, so it must remain intact.
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
 
-    /// The last index whose effects will still be here after power loss.
+    /// Returns the last applied index whose effects survive a power failure.
     ///
-    /// `None` is for machines in memory: they are restored from the newest snapshot at every
-    /// start, and given the log after it. A machine that keeps its state on disk must store
-    /// [`Batch::upto`] *in one transaction with the data* and return it here (pitfall D9); it
-    /// is then given what comes after.
+    /// An in-memory state machine returns `None`. On each start, it is restored from the latest
+    /// snapshot and replays the remaining log. A persistent state machine must store
+    /// [`Batch::upto`] *in the same transaction as its data* and return it here. Replay resumes
+    /// after that index.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
 
-    /// Whether the machine cannot write because its disk is full. Asked after each batch, and every
-    /// second of a machine that keeps its state on disk. While it says so the node takes no
-    /// proposals but those that [need no space](Self::needs_no_space), and hands its leadership
-    /// over; when it does no more, all goes on by itself.
+    /// Returns whether the state machine's disk is full. Called after each batch, and once per
+    /// second for a persistent state machine.
+    ///
+    /// While this returns `true`, the node transfers leadership and only accepts commands that
+    /// [need no space](Self::needs_no_space). It resumes automatically once this returns `false`.
     fn is_storage_full(&self) -> bool {
         false
     }
 
-    /// Whether a command can be carried out without more space, as one that deletes can. Such
-    /// commands are taken while disks are full: without them a full machine could not make room.
+    /// Returns whether a command needs no additional disk space, such as a deletion. These commands
+    /// are accepted when the disk is full, so that the application can free space.
     #[must_use]
     fn needs_no_space(command: &Bytes) -> bool
     where
@@ -88,23 +91,25 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Whether a command can be carried out within some microseconds: it waits for no disk, no lock
-    /// and no other thread. The node carries out a few such commands itself, for to wake up the thread
-    /// of this machine takes longer. While it does that it does nothing else, so say no when in doubt.
+    /// Returns whether a command completes within a few microseconds, without waiting for I/O,
+    /// locks or other threads.
+    ///
+    /// The event loop applies small batches of these commands inline, which avoids waking the state
+    /// machine's thread. This blocks the event loop, so return `false` if in doubt.
+    #[doc(alias("inline", "non_blocking"))]
     #[must_use]
     fn is_brief(&self, command: &Bytes) -> bool {
         let _ = command;
         false
     }
 
-    /// Carries out a batch, for machines that commit transactions. `respond` must be called
-    /// once for each command, in order.
+    /// Applies a batch of commands. Override this to commit a batch in one transaction. Call
+    /// `respond` exactly once per command, in order.
     ///
     /// # Errors
     ///
-    /// When the state cannot be kept: the node stops with
-    /// [`Fault::Machine`](crate::Fault::Machine). A command that makes no sense is not an error
-    /// here, but a response.
+    /// An error stops the node with [`Fault::Machine`](crate::Fault::Machine). Return one only if
+    /// the state cannot be stored. Report invalid commands through `respond`.
     fn apply_batch(
         &mut self,
         batch: Batch<'_>,
@@ -116,66 +121,65 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// A hash of the state as it is now, by which members find that one of them has come to
-    /// another state than the others: see [`Fault::Diverged`](crate::Fault::Diverged). `None` has
-    /// them compare only what was applied.
+    /// Returns a hash of the current state, which members compare to detect divergence. See
+    /// [`Fault::Diverged`](crate::Fault::Diverged). With `None`, members only compare the applied
+    /// entries.
     ///
-    /// Asked on the thread that applies, after every thousand entries and when nothing is applied
-    /// for a while: keep it up to date with each change instead of reading the whole state. It must
-    /// depend on nothing but the state: neither on the way that led there, nor on this process.
+    /// Called on the apply thread every 1,024 entries and when the log is idle, so maintain the
+    /// hash incrementally. It must depend only on the state, not on its history or on the process.
     fn state_hash(&self) -> Option<StateHash> {
         None
     }
 
-    /// Told that the members of the cluster are these from `at` on, in order with the commands.
-    /// The membership is in force already: there is nothing to decide here.
+    /// Called in log order when the membership entry `at` is applied. This is only a notification:
+    /// the membership is already in effect.
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
         let (_, _) = (at, membership);
     }
 }
 
-/// What a state machine says of its state, in a few numbers.
+/// A state machine's hash of its state, used to detect divergence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateHash {
-    /// How the other numbers are made. Those of different schemes are never compared: a program
-    /// that makes them in another way than its last version takes another scheme, or members of
-    /// both versions would take each other for damaged. Not 0.
+    /// The nonzero version of the hash algorithm. Hashes of different schemes are never compared.
+    /// Change it whenever the algorithm changes, or a rolling upgrade will report divergence.
     pub scheme: u32,
-    /// Of the whole state. Equal on all nodes that have applied the same log, also on one that was
-    /// restored from a snapshot.
+    /// The hash of the entire state. It must be equal on all nodes that have applied the same log,
+    /// including nodes restored from a snapshot.
     pub state: u64,
-    /// A sum over the changes since this value was made, for what `state` does not cover. Only the
-    /// difference between two moments is compared, so it may start anywhere.
+    /// A running sum of change hashes, for data that `state` does not cover. Only differences
+    /// between two indexes are compared, so the initial value is arbitrary.
     pub changes: u64,
 }
 
 impl StateHash {
-    /// A hash of the whole state.
+    /// Creates a state hash.
     ///
     /// # Panics
     ///
-    /// If the scheme is 0.
+    /// Panics if `scheme` is 0.
     #[must_use]
     pub fn new(scheme: u32, state: u64) -> Self {
         assert!(scheme != 0, "hash scheme 0 is reserved");
         Self { scheme, state, changes: 0 }
     }
 
-    /// Adds a wrapping sum over the hashes of all changes so far.
+    /// Sets the wrapping sum of the hashes of all changes so far.
     #[must_use]
     pub fn with_changes(self, changes: u64) -> Self {
         Self { changes, ..self }
     }
 }
 
-/// A frozen state that can be written to a file, once.
+/// A point-in-time view of the state that can be serialized once.
 pub trait SnapshotWriter: Send + 'static {
-    /// Writes the state, as [`StateMachine::restore`] reads it. Runs beside the state machine.
+    /// Serializes the state in the format that [`StateMachine::restore`] reads. Runs concurrently
+    /// with the state machine.
     ///
     /// # Errors
     ///
-    /// Those of `to`, and any of its own: there is no snapshot then.
+    /// Any error discards the snapshot.
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()>;
 }
 
@@ -188,18 +192,18 @@ impl SnapshotWriter for Vec<u8> {
 /// A committed command.
 #[derive(Clone, Copy, Debug)]
 pub struct Command<'a> {
-    /// Its place in the log. The same on every node, and never used again.
+    /// The command's log entry. The ID is unique and identical on all nodes.
     pub id: EntryId,
-    /// What was proposed.
+    /// The proposed bytes.
     pub data: &'a Bytes,
 }
 
-/// Committed commands, in order. There may be none of them: then only `upto` moves.
+/// Committed commands in log order. An empty batch only advances `upto`.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
-    /// What to carry out.
+    /// The commands to apply.
     pub commands: &'a [Command<'a>],
-    /// With this batch the machine has seen the log up to here. It may be after the last
-    /// command, for not every entry carries one.
+    /// The last entry that this batch covers. It may come after the last command, because not every
+    /// entry contains a command.
     pub upto: EntryId,
 }

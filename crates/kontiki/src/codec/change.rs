@@ -1,4 +1,4 @@
-//! Changes of the membership, and why they are refused, as bytes.
+//! Encoding of membership changes and their errors.
 
 use std::sync::Arc;
 

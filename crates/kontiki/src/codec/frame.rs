@@ -16,19 +16,19 @@ const COPIED_BYTES_MAX: usize = 16 << 10;
 /// Bytes before the payload.
 pub(crate) const HEADER_BYTES: usize = 8;
 
-/// Why a connection carries no more frames.
+/// An invalid frame on a peer connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// Its length is that of no message.
+    /// The frame exceeds the size limit.
     #[error("frame of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLarge {
-        /// Its length.
+        /// The frame's length in bytes.
         bytes: usize,
-        /// The largest that there is.
+        /// The size limit in bytes.
         bytes_max: usize,
     },
-    /// Its bytes are not what was sent.
+    /// The frame's checksum does not match its contents.
     #[error("frame checksum mismatch")]
     Checksum,
 }

@@ -1,17 +1,17 @@
-//! What members tell each other of their state ([`AppliedHash`]), as bytes.
+//! Encoding of the state hashes ([`AppliedHash`]) that members exchange.
 //!
 //! ```text
 //!   version │ kind 11 │ count │ { at │ scheme │ state │ 0, or 1 and history } …
 //! ```
 //!
-//! The hashes themselves are fixed little-endian: their numbers are large.
+//! Hashes use fixed-width little-endian encoding, because varints would not make them smaller.
 
 use kontiki_raft::{Bytes, Index};
 
 use super::{DecodeError, Reader, VERSION, put, put_len, tag};
 use crate::AppliedHash;
 
-/// Appends the encoding of `hashes`, for transports that carry them.
+/// Appends the encoding of `hashes` to `buf`, for use by custom transports.
 pub fn encode_hashes(hashes: &[AppliedHash], buf: &mut Vec<u8>) {
     buf.extend_from_slice(&[VERSION, tag::APPLIED_HASHES]);
     put_len(buf, hashes.len());
@@ -31,11 +31,11 @@ pub(crate) fn is_hashes(bytes: &[u8]) -> bool {
     bytes.starts_with(&[VERSION, tag::APPLIED_HASHES])
 }
 
-/// Decodes what [`encode_hashes`] has made.
+/// Decodes the output of [`encode_hashes`].
 ///
 /// # Errors
 ///
-/// When `bytes` is something else.
+/// Fails if `bytes` is not exactly one valid hash message.
 pub fn decode_hashes(bytes: Bytes) -> Result<Vec<AppliedHash>, DecodeError> {
     let mut reader = Reader(bytes);
     let version = reader.u8()?;

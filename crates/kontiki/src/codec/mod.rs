@@ -1,16 +1,16 @@
-//! The peers' language as bytes: one [`Message`], compact, versioned, checked.
+//! The versioned binary encoding of peer [`Message`]s.
 //!
 //! ```text
-//!   version │ kind │ term │ what the kind has …
+//!   version │ kind │ term │ body …
 //! ```
 //!
-//! Numbers are LEB128, but for checksums and store ids, which are fixed little-endian. The
-//! indexes of entries are not sent: they follow `prev`. Whole frames have a checksum of their
-//! own in the transport; here each entry's checksum is compared with its command, so that damage
-//! in the sender's memory does not reach our log.
+//! Integers use LEB128, except checksums and store IDs, which are fixed-width little-endian. Entry
+//! indexes are omitted, because they follow from `prev`. The transport checksums whole frames. The
+//! decoder also verifies each entry's checksum, so that corruption in the sender's memory does not
+//! reach the receiver's log.
 //!
-//! Decoding takes bytes from anyone: nothing in it panics, and it allocates no more than a small
-//! multiple of what it was given. Commands are slices of the buffer that came in, not copies.
+//! Decoding is safe for untrusted input: it never panics, and it allocates at most a small multiple
+//! of the input size. Decoded commands share the input buffer.
 #![warn(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
 use std::sync::Arc;
@@ -35,46 +35,46 @@ pub use hashes::{decode_hashes, encode_hashes};
 /// The first byte of every message. The handshake checks that both peers use this version.
 const VERSION: u8 = 3;
 
-/// Why bytes are no message.
+/// The error returned when a message cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// Made by another version of this code.
+    /// The message uses an unsupported protocol version.
     #[error("unsupported peer protocol version {found}")]
     Version {
-        /// What the bytes say.
+        /// The version in the message.
         found: u8,
     },
-    /// The bytes end in the middle.
+    /// The input ends before the message is complete.
     #[error("truncated message")]
     Truncated,
-    /// There is something after the end.
+    /// The input continues after the end of the message.
     #[error("message has {bytes} trailing bytes")]
     TrailingBytes {
-        /// How many.
+        /// The number of extra bytes.
         bytes: usize,
     },
-    /// A tag that names nothing.
+    /// A tag has an unknown value.
     #[error("unknown {what} {tag}")]
     Tag {
-        /// What the tag is of.
+        /// The name of the tagged field.
         what: &'static str,
-        /// The tag.
+        /// The tag value.
         tag: u8,
     },
-    /// A number beyond what its place can hold.
+    /// A number is out of range for its field.
     #[error("number out of range")]
     Range,
-    /// An address that is not UTF-8.
+    /// An address is not valid UTF-8.
     #[error("address is not valid UTF-8")]
     Text,
-    /// Bytes that are no membership.
+    /// A membership is malformed.
     #[error("malformed membership")]
     Membership,
-    /// The command is not what the leader took: it was damaged on its way.
+    /// An entry's payload does not match its checksum.
     #[error("checksum mismatch in entry {at}")]
     Checksum {
-        /// The damaged entry.
+        /// The corrupt entry.
         at: EntryId,
     },
 }
@@ -98,8 +98,7 @@ mod tag {
 ///
 /// # Panics
 ///
-/// When the entries of an `AppendEntries` do not follow its `prev`: a hole in the log is never
-/// sent (pitfall M14).
+/// Panics if the entries of an `AppendEntries` are not contiguous with its `prev`.
 pub fn encode(message: &Message, buf: &mut Vec<u8>) {
     buf.push(VERSION);
     let kind_at = buf.len();
@@ -338,7 +337,7 @@ pub(crate) fn put(buf: &mut Vec<u8>, mut number: u64) {
 ///
 /// # Errors
 ///
-/// When `bytes` is not exactly one intact message.
+/// Fails if `bytes` is not exactly one valid message.
 pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
     let mut reader = Reader(bytes);
     let version = reader.u8()?;
@@ -352,8 +351,8 @@ pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
     Ok(Message { term, body })
 }
 
-/// Appends the encoding of what is said of a snapshot before it is sent, for transports that carry
-/// snapshots. Its chunks need none: they are bytes.
+/// Appends the encoding of a snapshot offer to `buf`, for use by custom transports. Snapshot chunks
+/// are raw bytes and need no encoding.
 pub fn encode_offer(offer: &SnapshotOffer, buf: &mut Vec<u8>) {
     buf.push(VERSION);
     put_offer(buf, offer);
@@ -369,11 +368,11 @@ pub(crate) fn put_offer(buf: &mut Vec<u8>, offer: &SnapshotOffer) {
     put(buf, u64::from(offer.checksum));
 }
 
-/// Decodes what [`encode_offer`] has made.
+/// Decodes the output of [`encode_offer`].
 ///
 /// # Errors
 ///
-/// When `bytes` is not exactly one offer, or is one that no snapshot fits.
+/// Fails if `bytes` is not exactly one offer, or if its size and chunk count are inconsistent.
 pub fn decode_offer(bytes: Bytes) -> Result<SnapshotOffer, DecodeError> {
     let mut reader = Reader(bytes);
     let version = reader.u8()?;

@@ -1,33 +1,33 @@
-//! What a node has made of the log, in a few numbers that members compare.
+//! Hashes of the applied log and state, which members compare to detect divergence.
 //!
-//! Entries are hashed in windows that end at fixed indexes, so that members compare what they have
-//! in common though they have started from different snapshots:
+//! Entries are hashed in windows that end at fixed indexes, so members can compare hashes even if
+//! they started from different snapshots:
 //!
 //! ```text
-//!   n1   0 ├──────────┼──────────┼──────────┼────►      its first window is whole
-//!   n2            snapshot ├─────┼──────────┼────►      its first window is not: no history
+//!   n1   0 ├──────────┼──────────┼──────────┼────►      complete first window
+//!   n2            snapshot ├─────┼──────────┼────►      partial first window: no history hash
 //! ```
 //!
-//! The state itself is the same at an index whatever way has led there.
+//! The state hash at an index does not depend on how the node reached it.
 
 use kontiki_raft::{Entry, Index, Payload};
 
 use crate::StateHash;
 
-/// What a node has made of the log up to an index. Members that have applied the same log to the
-/// same state say the same.
+/// A node's hashes at one applied index. Members with the same log and state produce the same
+/// hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "a codec that overlooks a field must not compile")]
 pub struct AppliedHash {
-    /// The last entry that was applied.
+    /// The last applied index.
     pub at: Index,
-    /// How the state machine hashes: [`StateHash::scheme`], or 0 if it does not. Hashes of
-    /// different schemes say nothing about each other.
+    /// The state machine's [`StateHash::scheme`], or 0 if it provides no hash. Hashes of different
+    /// schemes are not comparable.
     pub scheme: u32,
-    /// Of the state.
+    /// The hash of the state.
     pub state: u64,
-    /// Of the entries of this window, and of what they have changed. `None` if this node has not
-    /// applied the window from its beginning.
+    /// The hash of the current window's entries and their changes. `None` if this node did not
+    /// apply the window from its start.
     pub history: Option<u64>,
 }
 

@@ -1,8 +1,7 @@
-//! The state machine of a node, and everything that is done to it.
+//! Applies committed entries, reads and snapshots to the state machine.
 //!
-//! The [`Applier`] collects what is committed, hands the state machine as few batches as it can,
-//! and reports the responses of a whole batch at once: one wake-up for all of them. Reads by
-//! closure run between two batches; so does the freezing of the state for a snapshot.
+//! The [`Applier`] groups committed entries into as few batches as possible and reports each
+//! batch's responses in one event. Closure reads and snapshot captures run between batches.
 
 use std::{collections::VecDeque, fmt, io, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -18,27 +17,27 @@ use crate::{
     storage::snapshots::{Frozen, Sessions, is_no_space, restore},
 };
 
-/// A read by closure. Called with the machine, or with the reason why not.
+/// A read closure. It receives the state machine, or the error that prevented the read.
 pub type ReadFn<S> = Box<dyn FnOnce(Result<&S, ReadError>) + Send>;
 
-/// What is asked of the state machine, in order. The bound of the protocol on entries that are not
-/// applied yet bounds how many wait.
+/// A job for the state machine. Jobs run in order, and the protocol's limit on unapplied entries
+/// bounds the queue.
 #[expect(clippy::exhaustive_enums, reason = "only this crate and its simulator have a use for it")]
 pub enum ApplyJob<S> {
-    /// Apply these entries, or take over the state of this snapshot.
+    /// Apply entries or restore a snapshot.
     Apply {
-        /// Which.
+        /// The entries or snapshot.
         what: Apply,
-        /// Which of them answer a request of this host, ascending.
+        /// The entries that belong to local requests, in index order.
         waiters: Vec<(Index, RequestId)>,
     },
-    /// Read by closure.
+    /// Run a read closure.
     Read(ReadFn<S>),
-    /// The members are these since that entry, which was applied before: a repaired log tells.
+    /// Report the membership of an already applied entry, recovered by log repair.
     Membership(EntryId, Arc<Membership>),
-    /// Freeze the state, to be written to a file: see [`Applier::take_frozen`].
+    /// Capture the state for a snapshot. See [`Applier::take_frozen`].
     Freeze,
-    /// Say what the state is, though no window ends here.
+    /// Hash the state now, before the end of the current window.
     Hash,
 }
 
@@ -54,74 +53,73 @@ impl<S> fmt::Debug for ApplyJob<S> {
     }
 }
 
-/// What came of the jobs.
+/// The result of an [`ApplyJob`].
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
 pub enum ApplyEvent<R> {
     /// Entries were applied.
     Applied {
-        /// The last of them.
+        /// The last applied index.
         upto: Index,
-        /// What the state machine itself will still know after power loss.
+        /// The last index that the state machine has made durable.
         durable: Index,
-        /// What the entries take in the log.
+        /// The size of the entries in the log.
         bytes: u64,
-        /// What the state machine said to those who wait.
+        /// The responses to local requests.
         responses: Vec<(RequestId, EntryId, Reply<R>)>,
     },
-    /// The state is that of a snapshot that was received.
+    /// A received snapshot was restored.
     Restored {
-        /// Which.
+        /// The snapshot's metadata.
         meta: SnapshotMeta,
-        /// As above.
+        /// The last index that the state machine has made durable.
         durable: Index,
     },
-    /// What was made of the log, for a comparison with the other members.
+    /// The state was hashed for comparison with other members.
     Hashed(AppliedHash),
-    /// The state cannot be frozen.
+    /// The state could not be captured for a snapshot.
     NotFrozen(io::Error),
-    /// The state machine cannot go on, and does nothing any more.
+    /// The state machine failed and accepts no more jobs.
     Failed(Fault),
 }
 
-/// What applying an entry says to the one who proposed it.
+/// The result of applying an entry, returned to its proposer.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a reply must not compile")]
 pub enum Reply<R> {
-    /// The state machine has answered, now or when the command came first.
+    /// The state machine's response, which is cached for a duplicate command.
     Response(R),
-    /// There is a new session.
+    /// A session was opened.
     Opened(SessionId),
-    /// There is no such session any more.
+    /// The session was closed.
     Closed,
     /// The command was not applied.
     Refused(SessionRefusal),
 }
 
-/// Where a state machine is in the log.
+/// The position of a state machine in the log.
 #[derive(Clone, Debug)]
 pub struct Position {
-    /// The last entry that it has applied. Its term is 0 if that is not known.
+    /// The last applied entry. Its term is 0 if unknown.
     pub applied: EntryId,
-    /// The membership in force there. `None` while nothing that this node holds tells: the log was
-    /// damaged, and the state machine is past the damage. A snapshot would carry it, so there is
-    /// none.
+    /// The membership at that entry. `None` if log corruption before the entry makes it unknown. No
+    /// snapshots can be created until it is known.
     pub membership: Option<Arc<Membership>>,
-    /// False if the state machine lacks what the log no longer has, until a snapshot is restored:
-    /// what it holds then was never the state of the cluster.
+    /// `false` if the state machine is missing purged entries. Its contents are invalid until a
+    /// snapshot is restored.
     pub has_state: bool,
 }
 
-/// What an [`Applier`] is made of.
+/// The constructor arguments of an [`Applier`].
 #[derive(Debug)]
 pub struct ApplierParts<S: StateMachine> {
     /// The state machine.
     pub machine: S,
-    /// Where it is.
+    /// The state machine's position in the log.
     pub position: Position,
-    /// For entries that are too old to be handed over.
+    /// Reads entries that are no longer in memory.
     pub log: Arc<dyn LogReader>,
-    /// `None` if this cluster keeps none.
+    /// `None` if client sessions are disabled.
     pub sessions: Option<Sessions<S::Response>>,
     /// `None` if there is no data directory.
     pub snapshots: Option<Snapshots>,
@@ -137,7 +135,7 @@ const SPACE_PAUSE: Duration = Duration::from_secs(1);
 /// … up to this.
 const SPACE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The state machine, and what feeds it.
+/// Owns the state machine and executes its jobs.
 pub struct Applier<S: StateMachine> {
     parts: ApplierParts<S>,
     /// Collected, not yet applied.
@@ -165,13 +163,14 @@ struct Stalled {
 type Events<S> = Vec<ApplyEvent<<S as StateMachine>::Response>>;
 
 impl<S: StateMachine> Applier<S> {
-    /// An applier that has done nothing yet.
+    /// Creates an idle applier.
     #[must_use]
     pub fn new(parts: ApplierParts<S>) -> Self {
         Self::with_window(parts, HashWindow::LENGTH)
     }
 
-    /// As [`new`](Self::new), with windows of so many entries. All members need the same.
+    /// Like [`new`](Self::new), with a custom hash window length. All members must use the same
+    /// length.
     #[must_use]
     pub fn with_window(parts: ApplierParts<S>, length: u64) -> Self {
         let applied = parts.position.applied.index;
@@ -189,44 +188,44 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// The state machine. What was collected and not [flushed](Self::flush) is not in it.
+    /// Returns the state machine. Buffered entries are not visible until [`flush`](Self::flush).
     pub fn machine(&self) -> &S {
         &self.parts.machine
     }
 
-    /// As [`machine`](Self::machine).
+    /// Returns the state machine mutably. See [`machine`](Self::machine).
     pub fn machine_mut(&mut self) -> &mut S {
         &mut self.parts.machine
     }
 
-    /// The client sessions as of the last entry that was applied.
+    /// Returns the session table as of the last applied entry.
     pub fn sessions(&self) -> Option<&SessionTable> {
         self.parts.sessions.as_ref().map(|sessions| &sessions.table)
     }
 
-    /// Where the state machine is.
+    /// Returns the state machine's position in the log.
     pub fn position(&self) -> &Position {
         &self.parts.position
     }
 
-    /// Whether the disk of the state machine is full.
+    /// Returns whether the state machine's disk is full.
     pub fn is_storage_full(&self) -> bool {
         self.stalled.is_some() || self.parts.machine.is_storage_full()
     }
 
-    /// A snapshot found no space, and waits: call [`retry`](Self::retry) after this time. Until
-    /// then reads are of the state that was, and all other jobs are put off.
+    /// Returns the delay before the next [`retry`](Self::retry) if a snapshot restore is waiting
+    /// for disk space. Until it succeeds, reads use the old state and other jobs are deferred.
     pub fn retry_after(&self) -> Option<Duration> {
         self.stalled.as_ref().map(|stalled| stalled.pause)
     }
 
-    /// What [`ApplyJob::Freeze`] has frozen.
+    /// Takes the state captured by [`ApplyJob::Freeze`].
     pub fn take_frozen(&mut self) -> Option<Frozen<S::Snapshot>> {
         self.frozen.take()
     }
 
-    /// Takes the next job. Entries are collected first, and applied by the [`flush`](Self::flush)
-    /// that has to follow when no more jobs wait.
+    /// Processes one job. Entries are buffered, so call [`flush`](Self::flush) once the job queue
+    /// is empty.
     pub fn step(&mut self, job: ApplyJob<S>, events: &mut Events<S>) {
         if self.has_failed {
             return;
@@ -239,7 +238,7 @@ impl<S: StateMachine> Applier<S> {
         self.note_end(done, events);
     }
 
-    /// Applies what was collected.
+    /// Applies the buffered entries.
     pub fn flush(&mut self, events: &mut Events<S>) {
         if !self.has_failed {
             let done = self.apply_collected(events);
@@ -247,7 +246,7 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// Tries once more to restore the snapshot that has found no space, then does what was put off.
+    /// Retries a snapshot restore that failed on a full disk, then runs the deferred jobs.
     pub fn retry(&mut self, events: &mut Events<S>) {
         let Some(mut stalled) = self.stalled.take() else { return };
         stalled.pause = SPACE_PAUSE_MAX.min(stalled.pause * 2);

@@ -1,14 +1,14 @@
-//! Whether the members have come to the same state.
+//! Divergence detection.
 //!
-//! Each node hashes what it applies ([`AppliedHash`]), tells all others, and judges for itself what
-//! it hears, with the membership in force. What a quorum of the voters says is true:
+//! Each node broadcasts its [`AppliedHash`]es and compares them with those of the current members.
+//! A hash reported by a quorum of voters is authoritative:
 //!
 //! ```text
-//!   at 4096      n1 7f3a   n2 7f3a   n3 01c9      n3 has diverged: it gives its state up
-//!   at 4096      n1 7f3a   n2 down   n3 01c9      nobody knows who is right: a conflict
+//!   at 4096      n1 7f3a   n2 7f3a   n3 01c9      n3 has diverged and discards its state
+//!   at 4096      n1 7f3a   n2 down   n3 01c9      no quorum: unresolved conflict
 //! ```
 //!
-//! Called once a second, by production and by the simulator.
+//! The runtime and the simulator run the comparison once per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,19 +31,20 @@ const REPEAT_CALLS: u32 = 10;
 /// decide it.
 const CONFLICT_CALLS: u32 = 5;
 
-/// What a node finds when it compares.
+/// An action or result of a hash comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
 pub enum Finding {
-    /// Have the state hashed where it is: [`ApplyJob::Hash`](super::ApplyJob::Hash).
+    /// Hash the current state with [`ApplyJob::Hash`](super::ApplyJob::Hash).
     Hash,
-    /// Tell all other members.
+    /// Broadcast these hashes.
     Tell(Vec<AppliedHash>),
-    /// A quorum of the voters agrees about the state at this index, and this node has another.
+    /// This node's state at this index differs from that of a quorum of voters.
     Diverged(Index),
 }
 
-/// What members have said about their state, and what follows.
+/// Collects the members' state hashes and detects divergence.
+#[doc(alias = "DivergenceDetector")]
 #[derive(Clone, Debug)]
 pub struct Comparison {
     id: NodeId,
@@ -87,7 +88,7 @@ enum Verdict {
 }
 
 impl Comparison {
-    /// Of the node `id`, which has heard nothing yet.
+    /// Creates an empty comparison for node `id`.
     #[must_use]
     pub fn new(id: NodeId) -> Self {
         Self {
@@ -102,7 +103,8 @@ impl Comparison {
         }
     }
 
-    /// A member says this of its state; this node says it of its own.
+    /// Records hashes from a member, which may be this node.
+    #[doc(alias = "on_hashes")]
     pub fn hear(&mut self, from: NodeId, hashes: impl IntoIterator<Item = AppliedHash>) {
         let said = self.said.entry(from).or_default();
         for hash in hashes {
@@ -117,20 +119,21 @@ impl Comparison {
         }
     }
 
-    /// The newest index at which a quorum was found to agree, and this node with it.
+    /// Returns the latest index at which this node matched a quorum.
     #[must_use]
     pub fn agreed(&self) -> Index {
         self.agreed
     }
 
-    /// Where members have different states while no quorum agrees, if that is so.
+    /// Returns an index at which members have diverged and no quorum agrees, if any.
     #[must_use]
     pub fn conflict(&self) -> Option<Index> {
         let conflict = self.conflict.filter(|conflict| CONFLICT_CALLS <= conflict.calls);
         conflict.map(|conflict| conflict.at)
     }
 
-    /// To be called once a second. This node has applied the log up to `applied`.
+    /// Compares the recorded hashes. Call this once per second with the local applied index.
+    #[doc(alias = "tick")]
     pub fn turn(&mut self, applied: Index, membership: &Membership) -> Vec<Finding> {
         let members = membership.replicas();
         self.said.retain(|id, _| members.contains(id) || *id == self.id);

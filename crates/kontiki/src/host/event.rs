@@ -8,226 +8,225 @@ use kontiki_raft::{
     WriteTicket,
 };
 
-/// A request, as its host calls it. Unique in the life of a process.
+/// A request ID, assigned by the host and unique within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
 impl RequestId {
-    /// Stands for the request that an entry answers while it is not known which one, if any: see
-    /// [`Replica::keep_responses`](crate::Replica::keep_responses). No request has this number.
+    /// A placeholder for an entry that may belong to a forwarded request. See
+    /// [`Replica::keep_responses`](crate::Replica::keep_responses). No request uses this ID.
     pub const UNCLAIMED: Self = Self(u64::MAX);
 }
 
-/// Something that happened. There is no other way in.
+/// An input to a [`Replica`](crate::Replica).
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a simulator that overlooks an event must not compile")]
 pub enum Event {
     /// A message arrived.
     Message {
-        /// Who sent it, as the transport knows.
+        /// The sender, as identified by the transport.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// A client wants this command applied. If this node applies it, the answer is a waiter of
-    /// [`Action::Apply`]; otherwise an [`Action::Answer`].
+    /// A client proposed a command. If this node applies it, the request is listed in the waiters
+    /// of [`Action::Apply`]. Otherwise it completes with [`Action::Answer`].
     Propose {
-        /// How the host calls it.
+        /// The request ID.
         id: RequestId,
-        /// What the state machine will be given.
+        /// The command for the state machine.
         command: Bytes,
-        /// Whether it is for the [`SessionTable`](crate::SessionTable) rather than the state
-        /// machine.
+        /// Whether the command is addressed to the [`SessionTable`](crate::SessionTable).
         is_session: bool,
-        /// When to give up waiting.
+        /// The request's deadline.
         deadline: Timestamp,
     },
-    /// A client wants to read what is committed now. Gets one [`Action::Answer`].
+    /// A client requested a linearizable read. Completes with one [`Action::Answer`].
     Read {
-        /// How the host calls it.
+        /// The request ID.
         id: RequestId,
-        /// What it rests on.
+        /// How leadership is confirmed.
         mode: ReadMode,
-        /// When to give up waiting.
+        /// The request's deadline.
         deadline: Timestamp,
     },
-    /// Somebody wants the membership changed. Gets one [`Action::Answer`]. While another change
-    /// is under way it waits for its turn.
+    /// A client requested a membership change. It waits for any change in progress and completes
+    /// with one [`Action::Answer`].
     ChangeMembership {
-        /// How the host calls it.
+        /// The request ID.
         id: RequestId,
-        /// What is wanted.
+        /// The requested change.
         change: ChangeSet,
-        /// When to give up waiting.
+        /// The request's deadline.
         deadline: Timestamp,
     },
-    /// The write with this ticket and all before it are durable.
+    /// The write with this ticket and all earlier writes are durable.
     Persisted(WriteTicket),
-    /// The write failed. The node takes part no more (pitfall D4).
+    /// The write failed. The node stops participating in the protocol.
     WriteFailed(WriteTicket),
     /// The state machine has applied everything up to `upto`.
     Applied {
-        /// The last index that it has applied.
+        /// The last applied index.
         upto: Index,
-        /// Up to here it will still know after power loss.
+        /// The last index that the state machine has made durable.
         durable: Index,
     },
-    /// The entries asked for by [`Action::SendStored`] could not be read.
+    /// The entries requested by [`Action::SendStored`] could not be read.
     EntriesUnavailable {
-        /// Whom they were for.
+        /// The destination peer.
         to: NodeId,
-        /// The session they were for.
+        /// The replication session.
         session: Session,
-        /// Why.
+        /// The reason for the failure.
         why: Unavailable,
     },
-    /// A snapshot from this peer is whole, verified and durable here. It counts for nothing
-    /// until [`Action::Apply`] says so.
+    /// A snapshot from a peer is complete, verified and durable. It takes effect only through
+    /// [`Action::Apply`].
     SnapshotReceived {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// What it stands for.
+        /// The snapshot's metadata.
         meta: SnapshotMeta,
     },
-    /// What [`Action::SendSnapshot`] asked for has ended, well or not.
+    /// A transfer requested by [`Action::SendSnapshot`] succeeded or failed.
     SnapshotSent {
-        /// To whom.
+        /// The receiver.
         to: NodeId,
-        /// The session that was named.
+        /// The session from the action.
         session: Session,
-        /// The last entry that it stands for, if it arrived.
+        /// The snapshot's last entry, if the transfer succeeded.
         sent: Option<EntryId>,
     },
-    /// The disk under the log has become full, or has space again.
+    /// The log's disk became full, or space became available.
     StorageSpace {
-        /// Whether it is full.
+        /// Whether the disk is full.
         is_full: bool,
     },
-    /// The transport has met this peer with this data directory.
+    /// The transport learned a peer's store ID.
     PeerStore {
         /// The peer.
         id: NodeId,
-        /// Its data directory.
+        /// The ID of the peer's data directory.
         store: StoreId,
     },
-    /// The log was purged: it starts after this entry.
+    /// The log was purged.
     Purged {
-        /// The last entry that is gone.
+        /// The last purged entry.
         upto: EntryId,
     },
-    /// The connection to this peer is broken, or a message to it was dropped.
+    /// The connection to a peer failed, or a message to it was dropped.
     PeerUnreachable {
         /// The peer.
         id: NodeId,
     },
-    /// This message was certainly not sent and will not be.
+    /// This message was not sent and never will be.
     NotSent(Envelope),
-    /// The operator wants this node to stand for election.
+    /// The operator requested an election on this node.
     Campaign,
-    /// Hand the leadership over, to this node or to the best follower.
+    /// The operator requested a leadership transfer.
     TransferLeadership {
-        /// The target.
+        /// The target, or `None` for the best-suited follower.
         to: Option<NodeId>,
     },
     /// [`next_deadline`](crate::Replica::next_deadline) has passed.
     Timeout,
 }
 
-/// Something that the host must do. Safe to carry out the moment it is seen; writes and
-/// applies keep their order, and only messages may be dropped.
+/// An instruction for the host, which can execute it immediately. Writes and applies must keep
+/// their order. Only messages may be dropped.
 #[derive(Debug)]
 #[must_use = "actions do nothing unless the host executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
 pub enum Action {
-    /// Send this.
+    /// Send a message.
     Send(Envelope),
-    /// Read entries of `range` from the log, as many as fit `bytes_max` but at least one, put
-    /// them into the `AppendEntries` of `envelope`, and send it. If they cannot be read, say
-    /// [`Event::EntriesUnavailable`].
+    /// Read entries of `range` from the log, add them to the `AppendEntries` in `envelope`, and
+    /// send it. Include at least one entry, and otherwise at most `bytes_max` bytes. Report a
+    /// failed read with [`Event::EntriesUnavailable`].
     SendStored {
         /// The message, without its entries.
         envelope: Envelope,
-        /// Which entries.
+        /// The entries to read.
         range: RangeInclusive<Index>,
-        /// At most this many bytes.
+        /// The size limit in bytes.
         bytes_max: usize,
-        /// The session to name if they cannot be read.
+        /// The session to report if the read fails.
         session: Session,
     },
-    /// Make this durable, then hand its ticket back.
+    /// Persist the write, then report its ticket with [`Event::Persisted`].
     Write(LogWrite),
-    /// Apply these entries, or replace the whole state by that of a snapshot, then say
-    /// [`Event::Applied`].
+    /// Apply entries or restore a snapshot, then report [`Event::Applied`].
     Apply {
-        /// Which entries, or which snapshot.
+        /// The entries or snapshot.
         what: Apply,
-        /// Which of them answer a request of this host, ascending by index. What the state
-        /// machine returns for them is the answer; there is no other, unless the host
-        /// [keeps responses](crate::Replica::keep_responses).
+        /// The entries that belong to local requests, in index order. The state machine's responses
+        /// complete those requests. No [`Action::Answer`] follows unless the host
+        /// [caches responses](crate::Replica::keep_responses).
         waiters: Vec<(Index, RequestId)>,
     },
-    /// The one answer to a request.
+    /// Complete a request. Emitted at most once per request.
     Answer {
-        /// Which request.
+        /// The request ID.
         id: RequestId,
-        /// What became of it.
+        /// The outcome.
         answer: Answer,
     },
-    /// The log may be purged up to here. If it is, say [`Event::Purged`].
+    /// Optionally purge the log, then report [`Event::Purged`].
     Purge {
-        /// The last entry that nobody needs.
+        /// The last entry that is no longer needed.
         upto: EntryId,
     },
-    /// Send the newest snapshot to this follower; make one if there is none that reaches
-    /// `at_least`. Say [`Event::SnapshotSent`] when it has ended, well or not.
+    /// Send the latest snapshot to a follower, first creating one if none covers `at_least`. Report
+    /// success or failure with [`Event::SnapshotSent`].
     SendSnapshot {
         /// The follower.
         to: NodeId,
-        /// To be named when it has ended.
+        /// The session to report when the transfer ends.
         session: Session,
-        /// It must stand for the log up to here or more.
+        /// The minimum index that the snapshot must cover.
         at_least: Index,
     },
-    /// The transfer of a snapshot to this follower has become pointless.
+    /// Cancel a snapshot transfer that is no longer needed.
     CancelSnapshot {
         /// The follower.
         to: NodeId,
         /// The session of the transfer.
         session: Session,
     },
-    /// The membership in force has changed to that of this entry: whom to connect to.
+    /// The membership changed at this entry. Update the peer connections.
     Membership(EntryId, Arc<Membership>),
-    /// Role, term or known leader have changed to this.
+    /// The role, term or known leader changed.
     SoftState(SoftState),
 }
 
-/// What became of a request.
+/// The outcome of a request.
+#[doc(alias("Response", "Outcome"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an answer must not compile")]
 pub enum Answer {
-    /// The read may be served from the state machine as it is here and now.
+    /// The read can now be served from the local state machine.
     ReadReady {
-        /// Up to here the state machine had to be, and is.
+        /// The read index, which has been applied.
         index: Index,
     },
-    /// The membership was changed as asked: this one is committed, and not joint.
+    /// The membership change is committed and has left joint consensus.
     MembershipChanged {
-        /// Its entry.
+        /// The entry of the new membership.
         at: EntryId,
-        /// The membership.
+        /// The new membership.
         membership: Arc<Membership>,
     },
-    /// The proposal is certainly not in any log; the read was not served. Safe to try again.
+    /// The proposal was not appended to any log, or the read was not served.
     Rejected(Rejection),
-    /// The proposal was appended here and another entry has taken its place: certainly lost.
+    /// The proposal was appended, but another entry overwrote it. It will not be applied.
     Superseded {
-        /// Where it stood.
+        /// The overwritten entry.
         at: EntryId,
     },
-    /// The proposal may or may not be applied, now or later. A host that
-    /// [keeps responses](crate::Replica::keep_responses) may know more.
+    /// The proposal may have been applied, or may be applied later. A host that
+    /// [caches responses](crate::Replica::keep_responses) may have its response.
     Unknown {
-        /// Where it stands, if that much is known.
+        /// The proposal's entry, if known.
         at: Option<EntryId>,
     },
 }

@@ -1,11 +1,9 @@
-//! What the log thread does with its jobs, without the thread.
+//! The logic of the log thread, independent of threading.
 //!
-//! It takes everything that waits, writes it as one record and makes it durable with one sync
-//! (group commit): however many writes came while the last sync was under way, the next one pays
-//! for all of them.
+//! The worker uses group commit: it writes all queued batches as one record and syncs once.
 //!
-//! On a full disk entries wait for space. Terms and votes need none and are made durable at once:
-//! the leader may be dead, and the cluster may need this vote to elect another.
+//! When the disk is full, entries wait for space. Terms and votes need no space and are persisted
+//! immediately, because the cluster may need this node's vote to elect a leader.
 
 use std::{error::Error, ops::RangeInclusive, time::Duration};
 
@@ -14,64 +12,63 @@ use kontiki_raft::{Entry, EntryId, Index, LogWrite, WriteBatch, WriteTicket};
 
 use crate::{LogFailure, LogWriter, Upkeep};
 
-/// What the log is asked to do. The bounds of the protocol on entries in flight bound the jobs as
-/// well.
+/// A job for the log. The protocol's limit on in-flight entries bounds the queue.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a job must not compile")]
 pub enum LogJob {
-    /// Write this.
+    /// Write a batch.
     Write(LogWrite),
-    /// These entries were acknowledged here and are gone: remember it.
+    /// Record that these acknowledged entries were lost.
     Lost(RangeInclusive<Index>),
-    /// Nothing up to here is needed any more.
+    /// Purge entries up to this one.
     Purge(EntryId),
 }
 
-/// What became of the jobs.
+/// The result of a [`LogJob`].
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
 pub enum LogEvent {
     /// Writes are durable.
     Persisted {
-        /// Says which, and how much of them.
+        /// Identifies the durable writes.
         ticket: WriteTicket,
-        /// The last entry that was written, if there was one.
+        /// The last written index, if any entries were written.
         last: Option<Index>,
     },
-    /// The log takes no more.
+    /// The log failed and accepts no more jobs.
     Failed {
-        /// Of the write that failed, if it was one.
+        /// The ticket of the failed write, if a write failed.
         ticket: Option<WriteTicket>,
-        /// Why.
+        /// The underlying error.
         error: LogFailure,
     },
-    /// The log begins after this entry.
+    /// The log was purged.
     Purged {
-        /// The last entry that is gone.
+        /// The last purged entry.
         upto: EntryId,
     },
-    /// The disk has become full, or has space again.
+    /// The disk became full, or space became available.
     Space {
-        /// Whether it is full.
+        /// Whether the disk is full.
         is_full: bool,
     },
 }
 
-/// What the caller of [`LogWorker::step`] does next.
+/// The next step for the caller of [`LogWorker::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
 pub enum LogNext {
     /// Wait for a job.
     Wait,
-    /// Step again: that syncs what was written.
+    /// Step again to sync the written data.
     Sync,
-    /// The disk is full: step again with the next job, or after [`FULL_RETRY`].
+    /// The disk is full. Step again on the next job, or after [`FULL_RETRY`].
     Retry,
-    /// The log has failed: not one step more.
+    /// The log has failed. Do not step again.
     Stop,
 }
 
-/// A full disk is tried again after this time. Somebody has to free space, which takes longer.
+/// The retry interval for writes to a full disk.
 pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// Entries that are written at once, in bytes: more waits for the next write, so that no sync takes
@@ -112,7 +109,7 @@ struct Unsynced {
 struct Failed(Option<WriteTicket>, LogFailure);
 
 impl<L: LogWriter> LogWorker<L> {
-    /// Nothing waits yet.
+    /// Creates an idle worker.
     pub fn new(log: L) -> Self {
         Self {
             log,
@@ -124,12 +121,12 @@ impl<L: LogWriter> LogWorker<L> {
         }
     }
 
-    /// The log itself. What is written past the worker is not accounted for.
+    /// Returns the underlying log. The worker does not track writes made through it.
     pub fn log(&mut self) -> &mut L {
         &mut self.log
     }
 
-    /// Takes in a job for the next step.
+    /// Queues a job for the next step.
     pub fn add(&mut self, job: LogJob) {
         let waiting = &mut self.waiting;
         match job {
@@ -149,18 +146,18 @@ impl<L: LogWriter> LogWorker<L> {
         }
     }
 
-    /// Whether more jobs may be added to the next write.
+    /// Returns whether the next write has room for more jobs.
     pub fn has_room(&self) -> bool {
         self.waiting.bytes < WRITE_BYTES_MAX
     }
 
-    /// Whether the log takes no more.
+    /// Returns whether the log has failed.
     pub fn has_failed(&self) -> bool {
         self.has_failed
     }
 
-    /// Whether so many bytes were written since this was last true: it is time to make segments
-    /// for what comes.
+    /// Returns whether at least `after_bytes` were written since this last returned `true`, which
+    /// means that segment preallocation is due.
     pub fn takes_upkeep(&mut self, after_bytes: usize) -> bool {
         let is_due = after_bytes <= self.unkept_bytes;
         if is_due {
@@ -169,8 +166,8 @@ impl<L: LogWriter> LogWorker<L> {
         is_due
     }
 
-    /// Does the next thing that may take long: syncs what was written, or else writes all that
-    /// waits. Purges beside it.
+    /// Performs one blocking operation: syncs written data if there is any, or writes all queued
+    /// batches. Also runs pending purges.
     pub fn step(&mut self, events: &mut Vec<LogEvent>) -> LogNext {
         if self.has_failed {
             return LogNext::Stop;
@@ -283,23 +280,22 @@ impl<L: LogWriter> LogWorker<L> {
     }
 }
 
-/// What the caller of [`upkeep_step`] does next.
+/// The next step for the caller of [`upkeep_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
 pub enum UpkeepNext {
-    /// There is more to do.
+    /// More work remains.
     Again,
-    /// Nothing is left to do until more was written.
+    /// No work remains until more data is written.
     Wait,
-    /// The disk is full: try again after [`UPKEEP_RETRY`].
+    /// The disk is full. Retry after [`UPKEEP_RETRY`].
     Retry,
 }
 
-/// Upkeep of a full disk is tried again after this time. To make a segment takes longer than to find
-/// out that there is no room for it.
+/// The retry interval for log maintenance on a full disk.
 pub const UPKEEP_RETRY: Duration = Duration::from_secs(1);
 
-/// Does one piece of what makes later writes cheaper. The log works without.
+/// Performs one unit of optional log maintenance.
 pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
     match upkeep.run() {
         Ok(true) => UpkeepNext::Again,

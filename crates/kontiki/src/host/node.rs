@@ -1,13 +1,13 @@
-//! A whole node, still without I/O: the [`Replica`], and what its parts are told to do.
+//! A complete node without I/O: a [`Replica`] and the coordination of its workers.
 //!
 //! ```text
-//!   requests ──►┌──────┐──► jobs of the log, of the state machine, of the reader of old entries
-//!   messages ──►│ Node │──► messages and snapshots to be sent
-//!   reports  ──►└──────┘──► the one answer to each request
+//!   requests ──►┌──────┐──► jobs for the log, the state machine and the log reader
+//!   messages ──►│ Node │──► outgoing messages and snapshots
+//!   reports  ──►└──────┘──► one response per request
 //! ```
 //!
-//! Take in all that waits, [`poll`](Node::poll) once, and carry out the actions. A report of what
-//! came of an action is the way in for all that follows.
+//! Submit all pending inputs, call [`poll`](Node::poll) once, and execute the actions. Report each
+//! action's result back to the node.
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
@@ -34,12 +34,12 @@ const STORED_READS_MAX: usize = 64;
 /// The states of the members are compared this often.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What its host does for a node. Safe to carry out the moment it is seen; the jobs of one worker
-/// keep their order, and only messages may be dropped. `W` is how whoever asks is answered.
+/// An instruction for the host, which can execute it immediately. Each worker's jobs must keep
+/// their order. Only messages may be dropped. `W` is the reply handle of a request.
 ///
-/// [`Node::on_log`], [`on_apply`](Node::on_apply) and [`on_stored`](Node::on_stored) hear what
-/// came of the jobs, [`on_snapshot`](Node::on_snapshot) of a frozen state, and an
-/// [`Event::SnapshotSent`] tells how a transfer has ended. After `Stop` there is nothing to do.
+/// Report job results with [`Node::on_log`], [`on_apply`](Node::on_apply),
+/// [`on_stored`](Node::on_stored) and [`on_snapshot`](Node::on_snapshot), and transfer results with
+/// [`Event::SnapshotSent`]. No actions follow `Stop`.
 #[must_use = "actions do nothing unless the host executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
 pub enum NodeAction<S: StateMachine, W> {
@@ -67,7 +67,7 @@ pub enum NodeAction<S: StateMachine, W> {
         waiter: W,
         answer: Answer,
     },
-    /// A change of members is committed there, and its new servers do not vote in time: it goes on.
+    /// The membership change is committed, but promotion timed out. The leader continues it.
     Unfinished {
         id: RequestId,
         waiter: W,
@@ -80,23 +80,23 @@ pub enum NodeAction<S: StateMachine, W> {
     Stop(Fault),
 }
 
-/// What a node goes by.
+/// The timeouts and limits of a [`Node`].
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::exhaustive_structs, reason = "only the simulator has a use for it, too")]
 pub struct NodeSettings {
-    /// A request is answered within this time.
+    /// The request timeout.
     pub request_timeout: Duration,
-    /// A leadership is handed over within this time, or not at all.
+    /// The leadership transfer timeout.
     pub transfer_timeout: Duration,
-    /// So many reads may wait for the state machine.
+    /// The maximum number of reads queued for the state machine.
     pub reads_max: usize,
-    /// There is a place for snapshots.
+    /// Whether snapshot storage is available.
     pub can_save: bool,
-    /// A state machine in memory is saved after so many bytes of log.
+    /// Bytes of applied log that trigger a snapshot of an in-memory state machine.
     pub snapshot_after_bytes: u64,
 }
 
-/// A whole node, still without I/O: reports and requests in, actions out.
+/// A complete node without I/O. It turns requests and job results into actions.
 pub struct Node<S: StateMachine, W> {
     replica: Replica,
     settings: NodeSettings,
@@ -138,7 +138,7 @@ enum Waiter<S, W> {
 }
 
 impl<S: StateMachine, W> Node<S, W> {
-    /// A node that begins with this replica, whose state machine begins as `start` says.
+    /// Creates a node from a replica and the recovered position of its state machine.
     pub fn new(mut replica: Replica, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
         replica.keep_responses();
         replica.take_without_space(S::needs_no_space);
@@ -175,22 +175,22 @@ impl<S: StateMachine, W> Node<S, W> {
         node
     }
 
-    /// What this node would say of itself.
+    /// Returns the node's current status.
     pub fn status(&self) -> Status<'_> {
         self.replica.status()
     }
 
-    /// The protocol, and how far each request has come.
+    /// Returns the replica, which holds the protocol and request state.
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// What is known of the states of the members.
+    /// Returns the divergence detector.
     pub fn comparison(&self) -> &Comparison {
         &self.comparison
     }
 
-    /// Who waits for the answer to this request, unless it is a read by closure.
+    /// Returns the reply handle of a pending request. Closure reads have none.
     pub fn waiter(&self, id: RequestId) -> Option<&W> {
         match self.waiters.get(&id)? {
             Waiter::Host(waiter) => Some(waiter),
@@ -198,17 +198,17 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Requests without an answer.
+    /// Returns the number of pending requests.
     pub fn waiter_count(&self) -> usize {
         self.waiters.len()
     }
 
-    /// Whether the node has been told to stop: it takes no more proposals.
+    /// Returns whether the node is shutting down and rejects new proposals.
     pub fn is_stopping(&self) -> bool {
         self.stop_at.is_some()
     }
 
-    /// [`poll`](Self::poll) at or after this moment.
+    /// Returns the time at which [`poll`](Self::poll) is next due.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let due = self.is_poll_due.then_some(Timestamp(0));
         due.into_iter()
@@ -220,7 +220,8 @@ impl<S: StateMachine, W> Node<S, W> {
 
     // ------------------------------------------------------------------------ requests
 
-    /// Takes in a request. `event` is told its number and its deadline.
+    /// Submits a request. `event` receives the assigned request ID and deadline.
+    #[doc(alias = "submit")]
     pub fn ask(
         &mut self,
         now: Timestamp,
@@ -230,8 +231,8 @@ impl<S: StateMachine, W> Node<S, W> {
         self.enter(now, Waiter::Host(waiter), event)
     }
 
-    /// Changes the members, and answers when nothing is left to be done: the servers that are added
-    /// with a promotion vote, and whom they replace is out.
+    /// Submits a membership change that completes once the new members are promoted and the members
+    /// they replace are removed.
     pub fn change_and_wait(
         &mut self,
         now: Timestamp,
@@ -246,12 +247,12 @@ impl<S: StateMachine, W> Node<S, W> {
         id
     }
 
-    /// Reads the state machine when it has applied what was acknowledged before.
+    /// Submits a linearizable read.
     pub fn read(&mut self, now: Timestamp, mode: ReadMode, serve: ReadFn<S>) {
         self.enter(now, Waiter::Read(serve), |id, deadline| Event::Read { id, mode, deadline });
     }
 
-    /// Reads the state machine as it is.
+    /// Submits a read of the local state, which may be stale.
     pub fn read_stale(&mut self, serve: ReadFn<S>) {
         self.is_poll_due = true;
         match self.status().needs_snapshot {
@@ -261,14 +262,15 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Saves the state machine as it is now.
+    /// Requests a snapshot of the current state.
+    #[doc(alias = "snapshot")]
     pub fn save(&mut self, waiter: W) {
         self.is_poll_due = true;
         self.scheduler.ask(waiter);
     }
 
-    /// Stops the node. A leader hands its leadership over first, so that the others need not miss
-    /// it.
+    /// Starts a graceful shutdown. A leader transfers leadership first, to avoid an election
+    /// timeout.
     pub fn shut_down(&mut self, now: Timestamp) {
         if self.stop_at.is_some() {
             return;
@@ -282,7 +284,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Stops the node at once. The first fault is the cause; what follows from it is noise.
+    /// Stops the node immediately. Only the first fault is reported.
     pub fn fail(&mut self, fault: Fault) {
         self.is_poll_due = true;
         self.fault.get_or_insert(fault);
@@ -303,7 +305,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     // ------------------------------------------------------------------------- reports
 
-    /// What comes from peers, from the transport and from operators.
+    /// Handles an event from a peer, the transport or an operator.
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         self.is_poll_due = true;
         if let Event::SnapshotReceived { meta, .. } = &event {
@@ -312,7 +314,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.replica.handle(now, event);
     }
 
-    /// What came of the jobs of the log.
+    /// Handles the result of a log job.
     pub fn on_log(&mut self, now: Timestamp, event: LogEvent) {
         match event {
             LogEvent::Persisted { ticket, .. } => {
@@ -336,7 +338,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// What came of a read of old entries.
+    /// Handles the result of a stored read.
     pub fn on_stored(&mut self, now: Timestamp, event: StoredEvent) {
         self.stored_reads = self.stored_reads.saturating_sub(1);
         match event {
@@ -353,7 +355,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// What came of the jobs of the state machine.
+    /// Handles the result of a state machine job.
     pub fn on_apply(&mut self, now: Timestamp, event: ApplyEvent<S::Response>) {
         match event {
             ApplyEvent::Applied { upto, durable, bytes, responses } => {
@@ -377,12 +379,12 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// What a member has made of the log.
+    /// Handles state hashes from a member.
     pub fn on_hashes(&mut self, from: NodeId, hashes: Vec<AppliedHash>) {
         self.comparison.hear(from, hashes);
     }
 
-    /// The frozen state is durable in a file, or there is none.
+    /// Handles the result of writing a snapshot.
     pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
         self.scheduler.on_written(now, result);
         self.tell_applied(now);
@@ -403,7 +405,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     // ------------------------------------------------------------------------- actions
 
-    /// Appends to `actions` everything that has to be done since the last call.
+    /// Appends all pending actions to `actions`.
     pub fn poll(&mut self, now: Timestamp, actions: &mut Vec<NodeAction<S, W>>) {
         self.is_poll_due = false;
         if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {

@@ -1,11 +1,11 @@
-//! The state machine of a node that starts, and the log that it finds.
+//! Reconciles the state machine with the log at startup.
 //!
 //! ```text
 //!   log            ├ start ─────────── last ┤
-//!   in memory      snapshot ──► applied                     restored, then given the log after it
-//!   on disk                    applied                      given the log after it
-//!   lost its state  applied │                               restored, or waits for a leader's
-//!   damaged log    ├ start ── last ┤ ─ ─ applied            past what is left; refilled by a leader
+//!   in memory      snapshot ──► applied                     restore, then replay
+//!   on disk                    applied                      replay
+//!   lost its state  applied │                               restore a local or leader's snapshot
+//!   corrupt log    ├ start ── last ┤ ─ ─ applied            the leader repairs the log
 //! ```
 
 use std::{io, sync::Arc};
@@ -19,26 +19,25 @@ use crate::{
     storage::snapshots::{Sessions, is_no_space, restore},
 };
 
-/// How a state machine begins.
+/// The state machine's status after recovery.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Where it is.
+    /// Its position in the log.
     pub position: Position,
-    /// It keeps nothing by itself: what a snapshot holds is all that survives.
+    /// Whether it is in-memory, so that only snapshots are durable.
     pub is_in_memory: bool,
-    /// The newest snapshot that can be sent.
+    /// The latest snapshot that can be sent to followers.
     pub newest: Option<SnapshotMeta>,
 }
 
-/// Brings the state machine to where the log goes on: restores it from the newest snapshot, if it
-/// needs that, and says in `recovered` where it is. That is before the start of the log if it has
-/// lost its state and there is a leader to be asked for a snapshot.
+/// Prepares the state machine for log replay, restoring the latest snapshot if necessary, and
+/// records the applied index in `recovered`. That index precedes the log if the state was lost and
+/// must come from the leader.
 ///
 /// # Errors
 ///
-/// When a gap remains that nobody else can fill, or a snapshot cannot be read or restored. The
-/// kind of the error tells a full disk, for which this node may not wait: a start after there is
-/// space will succeed.
+/// Fails if entries are missing and no peer can supply them, or if a snapshot cannot be read or
+/// restored. If the error kind indicates a full disk, free space and start the node again.
 pub fn recover<S: StateMachine>(
     id: NodeId,
     recovered: &mut Recovered,
@@ -95,8 +94,8 @@ pub fn recover<S: StateMachine>(
     Ok(Start { position, is_in_memory, newest })
 }
 
-/// Removes all snapshots of a node that has diverged: they may hold the state that it has come to.
-/// One that stays is compared again after the next start.
+/// Deletes all snapshots of a diverged node, because they may contain the diverged state. If a
+/// deletion fails, the state is compared again after the next start.
 pub fn remove_snapshots(snapshots: &Snapshots) {
     for SnapshotInfo { meta, .. } in snapshots.list() {
         if let Err(error) = snapshots.remove(meta.last) {

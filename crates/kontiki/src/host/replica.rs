@@ -21,7 +21,7 @@ use crate::{
     host::requests::{Answers, Operation, Requests},
 };
 
-/// A whole node, still without I/O: events in, actions out.
+/// The Raft core with request tracking. It turns events into actions and performs no I/O.
 #[derive(Debug)]
 pub struct Replica {
     id: NodeId,
@@ -50,22 +50,21 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Restores a node from what its disk holds. [`Config::seed`] must differ from one life of
-    /// the process to the next.
+    /// Creates a replica from its recovered state. [`Config::seed`] must differ on every start.
     ///
     /// # Errors
     ///
-    /// When the settings or what was recovered contradict themselves.
+    /// Fails if the configuration or the recovered state is inconsistent.
     pub fn new(config: Config, recovered: Recovered, now: Timestamp) -> Result<Self, RestoreError> {
         Self::restore(config, recovered, false, now)
     }
 
-    /// As [`new`](Self::new); `has_had_peers` if this node has met others of its cluster. See
-    /// [`RaftCore::restore`].
+    /// Like [`new`](Self::new). Set `has_had_peers` if this node has previously connected to other
+    /// members. See [`RaftCore::restore`].
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// See [`new`](Self::new).
     pub fn restore(
         config: Config,
         recovered: Recovered,
@@ -92,36 +91,37 @@ impl Replica {
         })
     }
 
-    /// The host keeps what its state machine says to entries that may be those of its own clients.
+    /// Declares that the host caches responses to entries that may belong to forwarded proposals.
     ///
-    /// A follower can apply an entry before it hears from the leader that this entry is what a
-    /// proposal of its own has become. Without this call such a proposal is answered with
-    /// [`Answer::Unknown`], though it was applied. With it:
+    /// A follower can apply an entry before the leader's reply matches it to a local proposal. By
+    /// default, that proposal completes with [`Answer::Unknown`] even though it was applied. After
+    /// this call:
     ///
-    /// - [`Action::Apply`] names [`RequestId::UNCLAIMED`] as the waiter of each entry that may be
-    ///   such a one. The host keeps the response by the id of the entry, as long as
-    ///   [`has_forwarded`](Self::has_forwarded).
-    /// - When [`Answer::Unknown`] names an entry whose response is kept, that response is the
-    ///   answer.
-    /// - A request keeps its deadline while its entry is with the state machine: it may be answered
-    ///   with [`Answer::Unknown`] then, and what the state machine says later has no one to go to.
+    /// - [`Action::Apply`] lists [`RequestId::UNCLAIMED`] as the waiter of each candidate entry.
+    ///   The host caches the response by entry ID while [`has_forwarded`](Self::has_forwarded) is
+    ///   true.
+    /// - If [`Answer::Unknown`] refers to an entry with a cached response, the host returns that
+    ///   response.
+    /// - A request can time out while its entry is being applied. It then completes with
+    ///   [`Answer::Unknown`], and the host discards the later response.
+    #[doc(alias = "cache_responses")]
     pub fn keep_responses(&mut self) {
         self.requests.keeps_responses = true;
     }
 
-    /// Commands that need no space are proposed though disks are full.
+    /// Sets the predicate for commands that are accepted while the disk is full.
     pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.core.take_without_space(needs_no_space);
     }
 
-    /// Whether the leader may still name an entry as that of a client here.
+    /// Returns whether a forwarded proposal is waiting for the leader's reply.
     #[must_use]
     pub fn has_forwarded(&self) -> bool {
         self.requests.has_forwarded()
     }
 
-    /// Takes in one event. Cheap, cannot fail, asks for nothing: call it for all that waits,
-    /// then [`poll`](Self::poll) once.
+    /// Handles one event. This is cheap and produces no actions. Handle all pending events, then
+    /// call [`poll`](Self::poll) once.
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         match event {
             Event::Propose { id, command, is_session, deadline } => {
@@ -161,7 +161,7 @@ impl Replica {
         }
     }
 
-    /// Appends to `actions` everything that has to be done since the last call.
+    /// Appends all pending actions to `actions`.
     pub fn poll(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         self.requests.expire(now, &mut self.answers);
         if self.retry_at.is_some_and(|at| at <= now) {
@@ -186,7 +186,7 @@ impl Replica {
         actions.extend(answers.map(|(id, answer)| Action::Answer { id, answer }));
     }
 
-    /// Handle [`Event::Timeout`] at or after this moment, then poll.
+    /// Returns the time at which to handle [`Event::Timeout`] and poll again.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let retry_at = self.retry_at.filter(|_| self.leader.is_some());
@@ -196,7 +196,7 @@ impl Replica {
             .min()
     }
 
-    /// What this node would say of itself.
+    /// Returns the replica's current status.
     #[must_use]
     pub fn status(&self) -> Status<'_> {
         self.core.status()

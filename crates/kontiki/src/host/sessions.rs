@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, fmt};
 
 use kontiki_raft::{Bytes, Index};
 
-/// One session, for ever: the index of the entry that opened it.
+/// A unique session ID: the index of the entry that opened the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
@@ -32,37 +32,36 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// What an entry of a session says: the content of
-/// [`Payload::Session`](crate::Payload::Session).
+/// A session operation, as stored in [`Payload::Session`](crate::Payload::Session).
 ///
 /// ```text
 ///   0        1          9           17                    25
 ///   │ kind 1 │                                             open
 ///   │ kind 2 │ session │                                   close
 ///   │ kind 3 │ session │ sequence │ lowest_unanswered │ command …     integers are little-endian
-///   │ kind 4 │ session_count_max  │ answer_bytes_max               open, and the limits from now on
+///   │ kind 4 │ session_count_max  │ answer_bytes_max               open and set the limits
 /// ```
 ///
-/// Kind 4 is for the table alone, and is not decoded here.
+/// Only [`SessionTable`] decodes kind 4.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "whoever applies sessions must decide about each kind")]
 pub enum SessionCommand {
-    /// A new session.
+    /// Opens a session.
     Open,
-    /// The session has ended.
+    /// Closes a session.
     Close {
-        /// Which.
+        /// The session to close.
         session: SessionId,
     },
     /// A command for the state machine.
     Command {
-        /// The session that it belongs to.
+        /// The command's session.
         session: SessionId,
-        /// Its number in the session, from 1 on.
+        /// The sequence number, starting at 1.
         sequence: u64,
-        /// The client has the answers to all below.
+        /// The client has received the responses to all lower sequence numbers.
         lowest_unanswered: u64,
-        /// What the state machine is given.
+        /// The application's command.
         command: Bytes,
     },
 }
@@ -73,7 +72,7 @@ const COMMAND: u8 = 3;
 const OPEN_WITH: u8 = 4;
 
 impl SessionCommand {
-    /// What is proposed.
+    /// Encodes the operation as an entry payload.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::new();
@@ -95,7 +94,7 @@ impl SessionCommand {
         bytes.into()
     }
 
-    /// Reads what was proposed. `None` if it is of a later version, or not of a session at all.
+    /// Decodes an entry payload. Returns `None` if it is malformed or of an unsupported kind.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let (kind, mut rest) = bytes.split_first()?;
@@ -119,12 +118,13 @@ impl SessionCommand {
 /// Size of the session header that precedes the application's command.
 const COMMAND_HEAD: usize = 1 + 3 * 8;
 
-/// How much a table remembers. A part of the replicated state: the same on every node, always.
+/// The capacity of the session table. The limits are replicated state and must be identical on all
+/// nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// Open sessions.
+    /// The maximum number of open sessions.
     pub session_count_max: usize,
-    /// Answers of all sessions together, in bytes, with 32 more for each.
+    /// The maximum total size of cached responses, including 32 bytes of overhead each.
     pub answer_bytes_max: usize,
 }
 
@@ -165,40 +165,40 @@ impl Default for SessionLimits {
     }
 }
 
-/// What an entry of a session comes to.
+/// The result of applying a session entry to the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a fresh command must be applied"]
 #[expect(clippy::exhaustive_enums, reason = "whoever applies sessions must decide about each")]
 pub enum SessionStep {
-    /// There is a new session.
+    /// A session was opened.
     Opened(SessionId),
-    /// There is no such session any more.
+    /// The session was closed.
     Closed,
-    /// Give this to the state machine, then [`record`](SessionTable::record) what it says, before
-    /// the next step.
+    /// A new command. Apply it to the state machine and [`record`](SessionTable::record) the
+    /// response before the next step.
     Fresh {
         /// The session.
         session: SessionId,
-        /// The number of the command.
+        /// The sequence number.
         sequence: u64,
         /// The command.
         command: Bytes,
     },
-    /// It was applied before, and this is what the state machine said.
+    /// A duplicate command, with its cached response.
     Repeated(Bytes),
-    /// It is not applied now. It may have been before.
+    /// The command was rejected. An earlier attempt may have been applied.
     Refused(SessionRefusal),
 }
 
-/// Why a command of a session was not applied.
+/// The reason a session command was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SessionRefusal {
-    /// The session has expired or was closed: it is not known whether the command was applied.
+    /// The session expired or was closed. Whether the command was applied is unknown.
     Expired,
-    /// The client has said that it has the answer already.
+    /// The client has already acknowledged the response.
     Answered,
-    /// The entry cannot be read.
+    /// The entry cannot be decoded.
     Malformed,
 }
 
@@ -214,7 +214,7 @@ impl fmt::Display for SessionRefusal {
 
 impl std::error::Error for SessionRefusal {}
 
-/// All open sessions, as the log up to one entry makes them.
+/// The replicated table of open sessions and their cached responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionTable {
     limits: SessionLimits,
@@ -235,7 +235,7 @@ struct Session {
 }
 
 impl SessionTable {
-    /// No sessions.
+    /// Creates an empty table.
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         Self {
@@ -247,19 +247,19 @@ impl SessionTable {
         }
     }
 
-    /// How many sessions are open.
+    /// Returns the number of open sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
-    /// What all answers take, as the limit counts it.
+    /// Returns the size of the cached responses, as counted against the limit.
     #[must_use]
     pub fn answer_bytes(&self) -> usize {
         self.answer_bytes
     }
 
-    /// The entry `at` is applied, and holds this.
+    /// Applies the session entry at index `at`.
     pub fn step(&mut self, at: Index, content: &Bytes) -> SessionStep {
         if let Some(limits) = SessionLimits::decode_open(content) {
             (self.limits, self.has_named_limits) = (limits, true);
@@ -279,7 +279,7 @@ impl SessionTable {
         }
     }
 
-    /// What the state machine said to a [`Fresh`](SessionStep::Fresh) command.
+    /// Caches the response to a [`Fresh`](SessionStep::Fresh) command.
     pub fn record(&mut self, session: SessionId, sequence: u64, answer: Bytes) {
         let Some(open) = self.sessions.get_mut(&session) else { return };
         self.answer_bytes += answer_cost(&answer);
@@ -345,16 +345,16 @@ impl SessionTable {
         }
     }
 
-    /// The table as a part of a snapshot.
+    /// Encodes the table for a snapshot.
     ///
     /// ```text
-    ///   version 1 │ count │ of each session: id │ last_used │ lowest_unanswered │ count │
-    ///                       of each answer: sequence │ length │ bytes
+    ///   version 1 │ count │ per session: id │ last_used │ lowest_unanswered │ count │
+    ///                       per response: sequence │ length │ bytes
     ///   version 2 │ session_count_max │ answer_bytes_max │ count │ … as in version 1
     /// ```
     ///
-    /// All numbers but the version, which is a byte, are 8 bytes, little-endian. Version 2 is written
-    /// when an entry of the log has named the limits.
+    /// The version is one byte. All other numbers are 8 bytes, little-endian. Version 2 is used
+    /// once a log entry has set the limits.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -379,8 +379,8 @@ impl SessionTable {
         bytes
     }
 
-    /// Reads what [`encode`](Self::encode) wrote. `None` if it is anything else. `limits` are for a
-    /// table that does not say its own.
+    /// Decodes the output of [`encode`](Self::encode). Returns `None` for invalid input. `limits`
+    /// applies if the encoding contains no limits.
     #[must_use]
     pub fn decode(bytes: &[u8], limits: SessionLimits) -> Option<Self> {
         let (&version, mut rest) = bytes.split_first()?;
@@ -439,13 +439,13 @@ fn count(len: usize) -> u64 {
     u64::try_from(len).expect("a length fits in 64 bits")
 }
 
-/// A response that can be kept in a [`SessionTable`]: it is a part of the replicated state, so
-/// its bytes must say all of it, and the same on every node.
+/// A response that can be cached in a [`SessionTable`]. Cached responses are replicated state, so
+/// the encoding must be lossless and deterministic.
 pub trait SessionResponse: Sized {
-    /// The response as bytes.
+    /// Serializes the response.
     fn to_bytes(&self) -> Bytes;
 
-    /// The response that these bytes say. `None` if they say none.
+    /// Deserializes a response. Returns `None` for invalid input.
     fn from_bytes(bytes: &Bytes) -> Option<Self>;
 }
 

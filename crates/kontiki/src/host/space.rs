@@ -1,25 +1,25 @@
-//! Whether a disk is full, as the log, its upkeep and the state machine see it.
+//! Combines the disk-full reports of the log, log maintenance and the state machine.
 
-/// Who says that the disk is full.
+/// A component that can report a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "each has its place in `SpaceSources`")]
 pub enum SpaceSource {
-    /// No entry can be written.
+    /// The log cannot write entries.
     Log,
-    /// No segment can be made ahead of its use: soon no entry can be written.
+    /// Log maintenance cannot preallocate a segment, so writes will soon fail.
     Upkeep,
-    /// The state machine cannot write what it has applied: soon nothing can be applied.
+    /// The state machine cannot persist its state, so applying will soon stall.
     Machine,
 }
 
-/// The disk is full when any of them says so.
+/// The combined disk-full state. The disk is full if any source reports it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpaceSources {
     is_full: [bool; 3],
 }
 
 impl SpaceSources {
-    /// Whether the disk is full now, if that is news.
+    /// Updates one source. Returns the combined state if it changed.
     pub fn set(&mut self, source: SpaceSource, is_full: bool) -> Option<bool> {
         let before = self.is_full();
         let [log, upkeep, machine] = &mut self.is_full;
@@ -31,7 +31,7 @@ impl SpaceSources {
         Some(self.is_full()).filter(|&now| now != before)
     }
 
-    /// Whether the disk is full.
+    /// Returns whether the disk is full.
     pub fn is_full(&self) -> bool {
         self.is_full.contains(&true)
     }

@@ -1,5 +1,4 @@
-//! Old entries for a follower that is far behind: they are read from the log beside everything
-//! else.
+//! Reads old entries from the log for a lagging follower, off the event loop.
 
 use std::{error::Error, ops::RangeInclusive};
 
@@ -8,18 +7,18 @@ use kontiki_raft::{Body, Entry, Envelope, Index, NodeId, Session, Unavailable};
 
 use crate::{LogFailure, LogReader, with_causes};
 
-/// Entries to be read, and the message that they go into.
+/// A range of entries to read, and the message that will carry them.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_structs, reason = "only the simulator has a use for it, too")]
 pub struct StoredRead {
     pub envelope: Envelope,
     pub range: RangeInclusive<Index>,
     pub bytes_max: usize,
-    /// The session to name if they cannot be read.
+    /// The session to report if the read fails.
     pub session: Session,
 }
 
-/// The message with its entries, or why they cannot be read.
+/// The result of a [`StoredRead`]: the completed message, or the reason for the failure.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
 pub enum StoredEvent {

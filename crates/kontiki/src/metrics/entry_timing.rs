@@ -13,20 +13,20 @@ use kontiki_raft::{Index, Timestamp};
 /// Samples kept per stage. Beyond this, the older half is downsampled.
 const SAMPLES_MAX: usize = 2048;
 
-/// When one entry of the log has come how far at this node. What is not known, or has not happened yet,
-/// is `None`.
+/// The times at which a log entry reached each stage on this node. A stage is `None` if it is
+/// unknown or has not been reached.
 ///
-/// What took long ago is known less exactly, and after a restart not at all.
+/// Times of older entries are less precise, and all times are lost on restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryTimes {
-    /// It was handed to the log: from here on it waits for the disk.
+    /// When the entry was submitted to the log.
     pub written: Option<Instant>,
-    /// It was durable on the disk of this node.
+    /// When the entry became durable on this node.
     pub persisted: Option<Instant>,
-    /// This node knew that it was committed.
+    /// When this node learned that the entry was committed.
     pub committed: Option<Instant>,
-    /// The state machine had applied it.
+    /// When the state machine applied the entry.
     pub applied: Option<Instant>,
 }
 

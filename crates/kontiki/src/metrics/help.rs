@@ -1,5 +1,4 @@
-//! What each figure says, in a sentence for whoever meets it at `/metrics`. More of it:
-//! `docs/metrics.md`.
+//! Metric descriptions, exported as `HELP` text. See also `docs/metrics.md`.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 

@@ -14,16 +14,18 @@ use std::{
 use kontiki_raft::Timestamp;
 use tokio::time::Instant;
 
-/// A future in a box, so that traits with asynchronous methods can be trait objects.
+/// A boxed future, which allows traits with async methods to be used as trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A monotonic clock. What it says has nothing to do with the time of day. For
-/// [lease reads](crate::Builder::lease_reads) it has to go on while the machine is suspended.
+/// A monotonic clock, independent of wall-clock time. For
+/// [lease reads](crate::Builder::lease_reads), it must keep advancing while the system is
+/// suspended.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// The time. Never goes back.
+    /// Returns the current time, which never decreases.
     fn now(&self) -> Timestamp;
 
-    /// Waits until [`now`](Self::now) has reached `at`. Late is safe, early is a waste.
+    /// Waits until [`now`](Self::now) reaches `at`. Waking late is safe, and waking early only
+    /// wastes CPU time.
     fn sleep_until(&self, at: Timestamp) -> BoxFuture<'static, ()>;
 }
 
@@ -35,8 +37,8 @@ pub(crate) fn lease_drift(ppm_max: u32) -> u32 {
     if ppm_max == 0 { 0 } else { ppm_max.max(DRIFT_PPM_MIN) }
 }
 
-/// The clock of the operating system, counted from when this value was made. On Linux it goes on
-/// while the machine is suspended.
+/// The operating system's monotonic clock, starting at zero on creation. On Linux, it includes time
+/// spent in system suspend.
 #[derive(Clone, Debug)]
 pub struct MonotonicClock {
     start: Instant,
@@ -85,7 +87,7 @@ const fn suspended_nanos() -> u64 {
 }
 
 impl MonotonicClock {
-    /// Starts to count.
+    /// Creates a clock that starts at zero.
     #[must_use]
     pub fn new() -> Self {
         Self::with(suspended_nanos)

@@ -41,20 +41,21 @@ use crate::{
 };
 
 impl<S: StateMachine> Builder<S> {
-    /// Starts the node on the current tokio runtime, which needs I/O and time.
+    /// Starts the node on the current tokio runtime, which must have its I/O and time drivers
+    /// enabled.
     ///
     /// # Errors
     ///
-    /// When a setting is missing, the log cannot be opened, the state cannot be brought to where
-    /// the log goes on, or the address is in use.
+    /// Fails if a setting is missing or invalid, the log cannot be opened, the state machine cannot
+    /// be recovered, or the listen address is in use.
     ///
     /// # Panics
     ///
-    /// When there is no current tokio runtime.
+    /// Panics if called outside a tokio runtime.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped the node does not start, or is stopped again.
+    /// Dropping the future aborts the startup and stops the node.
     pub async fn start(self) -> Result<Raft<S>, StartError> {
         let span = self.group.as_deref().map_or_else(Span::none, group_span);
         self.start_in(span.clone()).instrument(span).await

@@ -8,104 +8,107 @@ use kontiki_raft::{Entry, EntryId, HardState, Index, Recovered, WriteBatch};
 
 use crate::{LogFailure, targets};
 
-/// A log that can be opened. Plugged in with [`Builder::log_store`](crate::Builder::log_store).
+/// Pluggable storage for the Raft log. See [`Builder::log_store`](crate::Builder::log_store).
+#[doc(alias("WAL", "Storage"))]
 pub trait LogStore: fmt::Debug + Send + 'static {
-    /// Opens the log, or makes it if it is new. May block for as long as recovery takes.
+    /// Opens or creates the log. May block during recovery.
     ///
-    /// `request` is written durably when the log is new and must agree with what was written
-    /// when it is not. `applied` of what is recovered is filled in by the node.
+    /// A new log must persist the identity in `request`. An existing log must check that its
+    /// identity matches. The node fills in the `applied` field of the recovered state.
     ///
     /// # Errors
     ///
-    /// When it cannot be opened, belongs to another node or cluster, or holds less than was
-    /// ever acknowledged.
+    /// Fails if the log cannot be opened, belongs to another node or cluster, or has lost
+    /// acknowledged entries.
     fn open(self: Box<Self>, request: &IdentityRequest) -> Result<OpenedLog, LogFailure>;
 }
 
-/// A log that is open.
+/// The handles and recovered state of an open log.
 #[derive(Debug)]
 pub struct OpenedLog {
-    /// Whose log it is.
+    /// The node and cluster that own the log.
     pub identity: Identity,
-    /// What the protocol needs to know of it.
+    /// The recovered Raft state.
     pub recovered: Recovered,
-    /// For the log thread.
+    /// The writer, which moves to the log thread.
     pub writer: Box<dyn LogWriter>,
-    /// For everyone else.
+    /// The reader, which other threads share.
     pub reader: Arc<dyn LogReader>,
-    /// What a background thread does to make later writes cheaper, if there is something.
+    /// Optional background maintenance, such as preallocation.
     pub upkeep: Option<Box<dyn Upkeep>>,
 }
 
-/// The one writer of a log. Lives on the log thread and may block.
+/// The single writer of a log. It runs on the log thread and may block.
 ///
-/// What is asked of it: writes are carried out in the order in which they come; after
-/// [`sync`](Self::sync) everything that was written survives power loss, each [`WriteBatch`]
-/// whole; and after one failure nothing succeeds any more.
+/// Implementations must apply writes in order and make each [`WriteBatch`] atomic. After
+/// [`sync`](Self::sync), all earlier writes must survive a power failure. After a fatal error, all
+/// further calls must fail.
 pub trait LogWriter: fmt::Debug + Send + 'static {
-    /// Writes all batches, in order. Need not be durable yet.
+    /// Writes the batches in order. They do not need to be durable yet.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`](crate::LogError::NoSpace) says that nothing was written for want of
-    /// space: the same batches are tried again, and more with them, until there is some. Any
-    /// other error is final: the node stops.
+    /// Return [`LogError::NoSpace`](crate::LogError::NoSpace) only if nothing was written. The node
+    /// retries the same batches, possibly with new ones appended. Any other error stops the node.
     fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure>;
 
-    /// Makes a term and a vote durable alone, while the entries that were to be written with them
-    /// wait for space: a vote that waits, too, may leave the cluster without a leader. The commit
-    /// index is not taken, for it may speak of those entries. `false` if this log cannot do that,
-    /// which is the default; `true` when it is durable.
+    /// Persists only the term and vote, while the accompanying entries wait for disk space.
+    /// Delaying a vote could leave the cluster without a leader.
+    ///
+    /// Do not persist the commit index, which may refer to the unwritten entries. Returns `true`
+    /// once the state is durable. The default implementation returns `false`, meaning unsupported.
     ///
     /// # Errors
     ///
-    /// As [`write`](Self::write).
+    /// See [`write`](Self::write).
     fn write_hard_state(&mut self, state: HardState) -> Result<bool, LogFailure> {
         let _ = state;
         Ok(false)
     }
 
-    /// Makes durable what was written.
+    /// Makes all earlier writes durable.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`](crate::LogError::NoSpace) says that it is not durable for want of space:
-    /// this is called again until it is. Any other error is final: the node stops.
+    /// The node retries after [`LogError::NoSpace`](crate::LogError::NoSpace). Any other error
+    /// stops the node.
     fn sync(&mut self) -> Result<(), LogFailure>;
 
-    /// Remembers, durably, that these entries were acknowledged here and are gone, though the log
-    /// found no damage: an older copy of the data was put in its place. From the next start on
-    /// [`Recovered::damaged`] tells of them, until a batch [says](WriteBatch::is_repaired) that they
-    /// are back. By default they are forgotten, and a node that is restarted before a leader has
-    /// refilled it may vote too early.
+    /// Durably records that acknowledged entries were lost because the data was rolled back to an
+    /// older copy.
+    ///
+    /// After a restart, report the range in [`Recovered::damaged`] until a batch sets
+    /// [`is_repaired`](WriteBatch::is_repaired). The default implementation records nothing, so a
+    /// node that restarts before it is repaired may vote too early.
     ///
     /// # Errors
     ///
-    /// As [`write`](Self::write).
+    /// See [`write`](Self::write).
     fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogFailure> {
         let _ = entries;
         Ok(())
     }
 
-    /// Drops entries up to `upto`, or fewer. Returns the last entry that is gone.
+    /// Deletes entries up to at most `upto`, and returns the last deleted entry.
     ///
     /// # Errors
     ///
-    /// After [`LogError::NoSpace`](crate::LogError::NoSpace) it is asked again some time. Any
-    /// other error is final: the node stops.
+    /// The node retries later after [`LogError::NoSpace`](crate::LogError::NoSpace). Any other
+    /// error stops the node.
+    #[doc(alias = "compact")]
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure>;
 }
 
-/// Reads entries beside the writer, from any thread. May block.
+/// Reads entries from any thread, concurrently with the writer. May block.
 pub trait LogReader: fmt::Debug + Send + Sync + 'static {
-    /// Consecutive entries from the start of `range`, at least one, and as many as fit
-    /// `bytes_max`.
+    /// Returns consecutive entries from the start of `range`, up to `bytes_max` bytes. Always
+    /// returns at least one entry.
     ///
     /// # Errors
     ///
-    /// When they are not there any more, or cannot be read intact. A leader that meets
-    /// [`LogError::Damaged`](crate::LogError::Damaged) or [`LogError::Io`](crate::LogError::Io)
-    /// hands over to another, whose disk may do better.
+    /// Fails if the entries were purged or are unreadable. After
+    /// [`LogError::Damaged`](crate::LogError::Damaged) or [`LogError::Io`](crate::LogError::Io), a
+    /// leader transfers leadership to another node.
     fn read(
         &self,
         range: RangeInclusive<Index>,
@@ -113,18 +116,21 @@ pub trait LogReader: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Vec<Entry>, LogFailure>;
 }
 
-/// Work that a log wants done in the background.
+/// Background maintenance of a log, such as segment preallocation.
+#[doc(alias("maintenance", "preallocation"))]
 pub trait Upkeep: fmt::Debug + Send + 'static {
-    /// Does one piece of work. `false` when there is nothing left to do for now.
+    /// Performs one unit of work. Returns `false` if no work remains.
     ///
     /// # Errors
     ///
-    /// The log works without; the node goes on and tries again later. After
-    /// [`LogError::NoSpace`](crate::LogError::NoSpace) it counts as full until it succeeds.
+    /// Errors are not fatal, and the node retries later. After
+    /// [`LogError::NoSpace`](crate::LogError::NoSpace), it treats the disk as full until a call
+    /// succeeds.
     fn run(&mut self) -> Result<bool, LogFailure>;
 }
 
-/// The default log: segment files in a directory, one `fdatasync` for all that waits.
+/// The default log, which stores segment files in a directory and uses one `fdatasync` per group
+/// commit.
 #[derive(Debug)]
 pub struct FileLog {
     disk: Arc<dyn Disk>,
@@ -133,7 +139,7 @@ pub struct FileLog {
 }
 
 impl FileLog {
-    /// A log in `dir`.
+    /// Creates a log store for `dir`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, options: LogOptions) -> Self {
         Self { disk, dir, options }

@@ -7,7 +7,7 @@ use kontiki_raft::{Bytes, EntryId};
 
 use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore, targets};
 
-/// Snapshots in `dir/snapshot`.
+/// A [`SnapshotStore`] backed by the `snapshot` subdirectory of the data directory.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_structs, reason = "the simulator makes it from its own files")]
 pub struct DirSnapshots(pub kontiki_log::Snapshots);

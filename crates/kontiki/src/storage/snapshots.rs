@@ -22,13 +22,13 @@ use crate::{
     SessionLimits, SessionResponse, SessionStep, SessionTable, SnapshotWriter, StateMachine,
 };
 
-/// Client sessions of a state machine, and how its responses are kept.
+/// The session table of a state machine, with the codec for its cached responses.
 pub struct Sessions<R> {
     pub(crate) table: SessionTable,
     codec: SessionCodec<R>,
 }
 
-/// How the responses of a state machine become bytes, and come back.
+/// Serializes and deserializes state machine responses.
 pub struct SessionCodec<R> {
     to_bytes: fn(&R) -> Bytes,
     from_bytes: fn(&Bytes) -> Option<R>,
@@ -43,7 +43,7 @@ impl<R> Clone for SessionCodec<R> {
 impl<R> Copy for SessionCodec<R> {}
 
 impl<R: SessionResponse> SessionCodec<R> {
-    /// As [`SessionResponse`] says.
+    /// Creates a codec from the [`SessionResponse`] implementation.
     #[expect(clippy::new_without_default, reason = "nobody has a use for a default")]
     #[must_use]
     pub fn new() -> Self {
@@ -52,13 +52,13 @@ impl<R: SessionResponse> SessionCodec<R> {
 }
 
 impl<R> Sessions<R> {
-    /// No sessions yet.
+    /// Creates an empty session table.
     #[must_use]
     pub fn new(codec: SessionCodec<R>) -> Self {
         Self { table: SessionTable::new(SessionLimits::default()), codec }
     }
 
-    /// Those that were saved with a state machine.
+    /// Wraps a session table that was restored from a snapshot.
     #[must_use]
     pub fn with_table(codec: SessionCodec<R>, table: SessionTable) -> Self {
         Self { table, codec }
@@ -79,9 +79,9 @@ impl<R> Sessions<R> {
     }
 }
 
-/// A frozen state and what goes with it, to be written to a file.
+/// A point-in-time view of the state and the session table, ready to be written to a file.
 pub struct Frozen<W> {
-    /// What it stands for.
+    /// The snapshot's metadata.
     pub meta: SnapshotMeta,
     /// The table of sessions, encoded. Empty if there is none.
     pub(crate) sessions: Vec<u8>,
@@ -89,11 +89,11 @@ pub struct Frozen<W> {
 }
 
 impl<W: SnapshotWriter> Frozen<W> {
-    /// Writes the stream that a snapshot file holds.
+    /// Writes the contents of the snapshot file.
     ///
     /// # Errors
     ///
-    /// Those of `to` and of the state machine.
+    /// Returns any error from `to` or the state machine.
     pub fn write_to(self, to: &mut dyn Write) -> io::Result<()> {
         let mut buffered = BufWriter::with_capacity(WRITE_BYTES, to);
         let sessions_bytes = u64::try_from(self.sessions.len()).map_err(io::Error::other)?;

@@ -14,19 +14,20 @@ use crate::{
     AppliedHash, BoxFuture, Envelope, Inbox, Links, Local, PeerBacklog, SnapshotTransfer, Transport,
 };
 
-/// A switch for [`Builder::isolation`](crate::Builder::isolation). While it is on, the node neither
-/// reaches its peers nor hears them, as if the network between them was gone. A snapshot that is on
-/// its way already still arrives.
+/// A switch that simulates a network partition. See
+/// [`Builder::isolation`](crate::Builder::isolation). While it is on, all messages to and from
+/// peers are dropped. A snapshot transfer in flight still completes.
+#[doc(alias = "partition")]
 #[derive(Clone, Debug, Default)]
 pub struct Isolation(Arc<AtomicBool>);
 
 impl Isolation {
-    /// Cuts the node off, or connects it again.
+    /// Partitions or reconnects the node.
     pub fn set(&self, is_on: bool) {
         self.0.store(is_on, Ordering::Relaxed);
     }
 
-    /// Whether the node is cut off.
+    /// Returns whether the node is partitioned.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.0.load(Ordering::Relaxed)

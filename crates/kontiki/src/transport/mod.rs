@@ -44,25 +44,26 @@ pub(crate) fn current_group() -> Span {
     if is_group { span } else { Span::none() }
 }
 
-/// A way to reach other nodes. Plugged in with
-/// [`Builder::transport`](crate::Builder::transport).
+/// A pluggable network transport. See [`Builder::transport`](crate::Builder::transport).
+#[doc(alias = "network")]
 pub trait Transport: fmt::Debug + Send + 'static {
-    /// Starts to listen and to connect. Called on the runtime that the node runs on.
+    /// Starts listening and connecting to peers. Called on the node's runtime.
     ///
-    /// Cancel safety: what was started is stopped again.
+    /// Cancel safety: dropping the future must stop everything it started.
     fn start(
         self: Box<Self>,
         local: Local,
         inbox: Inbox,
     ) -> BoxFuture<'static, io::Result<Box<dyn Links>>>;
 
-    /// Asks `peers` which member is at `address`, for a node that [joins](crate::Builder::join) and
-    /// does not know its id yet. Called before [`start`](Self::start), and only if the node has
-    /// never run. Peers can answer with [`Discovered::find`]. Gives up after `patience`.
+    /// Asks `peers` for the identity of the member at `address`, failing after the timeout
+    /// `patience`. Called before [`start`](Self::start) on the first start of a
+    /// [joining](crate::Builder::join) node. Peers can compute the response with
+    /// [`Discovered::find`].
     ///
-    /// By default peers are asked as the default transport does it: over TCP.
+    /// The default implementation uses the TCP transport's discovery protocol.
     ///
-    /// Cancel safety: nothing is left when the future is dropped.
+    /// Cancel safety: dropping the future must release all its resources.
     fn discover<'a>(
         &'a mut self,
         peers: &'a [String],
@@ -73,109 +74,111 @@ pub trait Transport: fmt::Debug + Send + 'static {
     }
 }
 
-/// A transport at work.
+/// A running transport.
+#[doc(alias = "connections")]
 pub trait Links: fmt::Debug + Send + 'static {
-    /// Sends a message, or drops it and tells [`Inbox::unreachable`], and [`Inbox::not_sent`] if
-    /// it is certain that it was not sent. Never blocks.
+    /// Sends a message without blocking. If the message is dropped, call [`Inbox::unreachable`]. If
+    /// it definitely was not sent, also call [`Inbox::not_sent`].
     fn send(&mut self, envelope: Envelope);
 
-    /// The membership in force has changed to this: whom to connect to, and where. Never blocks.
+    /// Updates the set of peers and their addresses. Must not block.
     fn set_members(&mut self, membership: &Arc<Membership>);
 
-    /// Starts to send a snapshot of [`Local::snapshots`], beside all messages. For each call
-    /// [`Inbox::snapshot_sent`] is told once how it ended. Another one to the same peer takes
-    /// the place of the first. Never blocks.
+    /// Starts sending a snapshot from [`Local::snapshots`], concurrently with messages. A new
+    /// transfer replaces an earlier one to the same peer. Report each transfer's result exactly
+    /// once with [`Inbox::snapshot_sent`]. Must not block.
     fn send_snapshot(&mut self, transfer: SnapshotTransfer);
 
-    /// Ends the transfer of this session, if it has not ended yet. Never blocks.
+    /// Cancels the transfer of `session` if it is still running. Must not block.
     fn cancel_snapshot(&mut self, to: NodeId, session: Session);
 
-    /// Tells all other members what this node has made of the log, so that one that has come to
-    /// another state is found: there [`Inbox::hashes`] is told. Some may be lost. Never blocks.
+    /// Broadcasts this node's state hashes for divergence detection. The receiver passes them to
+    /// [`Inbox::hashes`]. Delivery is best effort. Must not block.
     ///
-    /// A transport that does not carry them leaves this node out of the comparison.
+    /// The default implementation does nothing, which disables divergence detection for this node.
+    #[doc(alias("send_hashes", "broadcast_hashes"))]
     fn tell_hashes(&mut self, hashes: &[AppliedHash]) {
         let _ = hashes;
     }
 
-    /// What waits to be sent to each peer, for whoever measures. Asked once a second; a transport
-    /// that does not know says nothing.
+    /// Returns the send queue sizes of each peer. Polled once per second for metrics. Empty by
+    /// default.
     fn backlogs(&self) -> Vec<PeerBacklog> {
         Vec::new()
     }
 
-    /// What has gone to each peer and come from it, for whoever measures. Asked once a second; a
-    /// transport that does not know says nothing.
+    /// Returns the traffic counters of each peer. Polled once per second for metrics. Empty by
+    /// default.
     fn traffic(&self) -> Vec<PeerTraffic> {
         Vec::new()
     }
 
-    /// Stops everything that was started. When the future is done nothing is left.
+    /// Stops the transport. The future completes once all resources are released.
     fn close(self: Box<Self>) -> BoxFuture<'static, ()>;
 }
 
-/// What waits to be sent to one peer, and was not taken to be written to its connection.
+/// The data queued for one peer that has not been written to a connection yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerBacklog {
-    /// Which peer.
+    /// The peer's ID.
     pub peer: NodeId,
-    /// Messages of [`Lane::Control`].
+    /// Messages queued on [`Lane::Control`].
     pub control: Backlog,
-    /// Messages of [`Lane::Append`].
+    /// Messages queued on [`Lane::Append`].
     pub append: Backlog,
-    /// Chunks of a snapshot that it has not written yet.
+    /// Snapshot chunks that the peer has not written yet.
     pub snapshot: Backlog,
 }
 
-/// What has gone to one peer and come from it since the transport was started.
+/// Traffic counters for one peer since the transport started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerTraffic {
-    /// Which peer.
+    /// The peer's ID.
     pub peer: NodeId,
-    /// Bytes that were written to connections with it.
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
-    /// Bytes that have come from it.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Messages that were dropped, for want of a connection or because too much waited.
+    /// Messages dropped because the peer was disconnected or its queue was full.
     pub unsent_messages: u64,
-    /// Whether there is a connection for [`Lane::Control`].
+    /// Whether [`Lane::Control`] is connected.
     pub is_connected: bool,
-    /// How often that one was lost.
+    /// The number of times that connection was lost.
     pub disconnections: u64,
 }
 
-/// How much waits.
+/// The size of a send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// How many messages or chunks.
+    /// The number of messages or chunks.
     pub count: u64,
-    /// What they take, about.
+    /// The approximate size in bytes.
     pub bytes: u64,
 }
 
-/// Who this node is, for those who want to be sure.
+/// The local node's identity and configuration, as passed to a transport.
 #[derive(Clone, Debug)]
 pub struct Local {
-    /// Its id.
+    /// The node ID.
     pub id: NodeId,
-    /// Its cluster: nodes of another one are refused.
+    /// The cluster ID. Reject peers with a different one.
     pub cluster: u64,
-    /// Its data directory.
+    /// The ID of the data directory.
     pub store: StoreId,
-    /// Where it listens.
+    /// The listen address.
     pub listen: String,
-    /// Everyone, with addresses, until [`Links::set_members`] says otherwise.
+    /// The members and their addresses at startup. [`Links::set_members`] reports changes.
     pub membership: Arc<Membership>,
-    /// The data directories of its peers.
+    /// The store IDs recorded for peers.
     pub known_stores: Arc<KnownStores>,
-    /// Where snapshots are read and written. Without it none is sent or received.
+    /// The snapshot storage. If `None`, the node cannot send or receive snapshots.
     pub snapshots: Option<Arc<dyn SnapshotStore>>,
-    /// No message is larger than this, encoded.
+    /// The maximum size of an encoded message.
     pub message_bytes_max: usize,
 }
 
-/// The data directories that the peers were seen with: one that comes back with another was
-/// wiped, and has forgotten what it promised (pitfall M7).
+/// The store ID recorded for each peer. A peer that reconnects with a different ID has lost its
+/// data directory, including its votes and acknowledged entries.
 #[derive(Debug)]
 pub struct KnownStores(Mutex<Registry>);
 
@@ -185,35 +188,35 @@ enum Registry {
     Memory(BTreeMap<NodeId, StoreId>),
 }
 
-/// What [`KnownStores::check`] found.
+/// The result of [`KnownStores::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a transport that overlooks one must not compile")]
 pub enum StoreCheck {
-    /// The peer has the data directory that it always had, or was not seen before.
+    /// The store ID matches, or the peer is new.
     Same,
-    /// It had another one before.
+    /// The store ID differs from the recorded one.
     Changed {
-        /// Which.
+        /// The recorded store ID.
         known: StoreId,
     },
-    /// It was not seen before, and cannot be remembered: the disk refuses.
+    /// The peer is new, but its store ID could not be written to disk.
     Unrecorded,
 }
 
 impl KnownStores {
-    /// Remembered in a file, over restarts.
+    /// Creates a registry that persists across restarts.
     #[must_use]
     pub fn in_file(peers: KnownPeers) -> Self {
         Self(Mutex::new(Registry::File(peers)))
     }
 
-    /// Remembered until this process ends, for nodes without a data directory.
+    /// Creates an in-memory registry, for nodes without a data directory.
     #[must_use]
     pub fn in_memory() -> Self {
         Self(Mutex::new(Registry::Memory(BTreeMap::new())))
     }
 
-    /// The data directory that `id` was seen with first, if it is remembered.
+    /// Returns the store ID recorded for `id`, if any.
     #[must_use]
     pub fn known(&self, id: NodeId) -> Option<StoreId> {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -239,7 +242,7 @@ impl KnownStores {
         }
     }
 
-    /// Whether no peer is remembered.
+    /// Returns whether no peers are recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -248,8 +251,8 @@ impl KnownStores {
         }
     }
 
-    /// Whether `id` may come with the data directory `found`. Remembers a peer that is seen for
-    /// the first time, durably before this returns: so it may block.
+    /// Compares `found` with the store ID recorded for `id`. A new peer is recorded durably, so
+    /// this call may block.
     #[must_use]
     pub fn check(&self, id: NodeId, found: StoreId) -> StoreCheck {
         // An update that panicked has not changed the registry.
@@ -280,18 +283,18 @@ impl KnownStores {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a transport has a queue for each")]
 pub enum Lane {
-    /// Heartbeats, votes, acknowledgements, read indexes, answers to what was passed on: small,
-    /// and late ones cost leaders, or keep clients waiting.
+    /// Heartbeats, votes, acknowledgements, read index messages and replies to forwarded proposals.
+    /// These are small and latency sensitive.
     Control,
     /// Entries and proposals.
     Append,
 }
 
 impl Lane {
-    /// Both.
+    /// All lanes.
     pub const ALL: [Self; 2] = [Self::Control, Self::Append];
 
-    /// The lane of a message.
+    /// Returns the lane for a message.
     #[must_use]
     pub fn of(message: &Message) -> Self {
         if message.is_bulk() { Self::Append } else { Self::Control }
@@ -307,7 +310,7 @@ impl fmt::Display for Lane {
     }
 }
 
-/// What a message takes of every bound, in bytes. About its encoded size.
+/// Returns the approximate encoded size of a message, as counted against queue limits.
 #[must_use]
 pub fn message_bytes(message: &Message) -> usize {
     const HEAD_BYTES: usize = 128;
@@ -334,7 +337,7 @@ fn change_bytes(change: &Change) -> usize {
     HEAD_BYTES + body
 }
 
-/// Where a transport puts what arrives.
+/// The handle through which a transport delivers messages and events to the node.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     control: mpsc::Sender<Delivery>,
@@ -398,14 +401,14 @@ impl Inbox {
         (inbox, outlet)
     }
 
-    /// Hands a message to the node. Waits while the node has too much to do: that is how
-    /// back-pressure reaches the sender.
+    /// Delivers a message to the node. Waits while the queue is full, which applies backpressure to
+    /// the sender.
     ///
-    /// Cancel safety: when the future is dropped the message is not delivered.
+    /// Cancel safety: if the future is dropped, the message is not delivered.
     ///
     /// # Errors
     ///
-    /// When the node has stopped.
+    /// Fails if the node has stopped.
     pub async fn deliver(&self, from: NodeId, message: Message) -> Result<(), Closed> {
         if self.isolation.is_on() {
             return Ok(()); // dropped, as in a network partition
@@ -424,16 +427,16 @@ impl Inbox {
         lane.send(Delivery { from, message, _room: room }).await.map_err(|_| Closed)
     }
 
-    /// A connection to this peer broke, or a message to it was dropped. A hint: the protocol
-    /// sends again sooner than it would otherwise.
+    /// Reports that a connection to the peer failed or a message was dropped. This hint makes the
+    /// protocol retransmit sooner.
     pub fn unreachable(&self, id: NodeId) {
         // The node may have stopped.
         drop(self.notices.send(Notice::Unreachable(id)));
     }
 
-    /// This message was certainly not sent to this peer, and will not be. What was passed on to the
-    /// leader for a client can then be tried again, instead of being unknown when it is not
-    /// answered. Other messages are repeated anyway, and need not be spoken of.
+    /// Reports that a message was not sent and never will be. The node can then retry a forwarded
+    /// proposal instead of reporting an unknown outcome. Reporting other messages is optional,
+    /// because the protocol retransmits them.
     pub fn not_sent(&self, to: NodeId, message: Message) {
         if message.body.purpose() == Purpose::Propose {
             // A stopped node has already failed its requests.
@@ -441,26 +444,27 @@ impl Inbox {
         }
     }
 
-    /// A peer knows this node by another data directory. The node stops.
+    /// Stops the node because a peer rejected its store ID.
     pub fn refused(&self, fault: Fault) {
         // The node may have stopped already.
         drop(self.notices.send(Notice::Fault(fault)));
     }
 
-    /// A snapshot from this peer is whole, verified and durable in [`Local::snapshots`].
+    /// Reports that a snapshot from `from` is complete, verified and durable in
+    /// [`Local::snapshots`].
     pub fn snapshot_received(&self, from: NodeId, meta: SnapshotMeta) {
         // A stopped node finds the snapshot when it restarts.
         drop(self.notices.send(Notice::SnapshotReceived { from, meta }));
     }
 
-    /// The transfer of this session has ended: `sent` is the last entry of the snapshot if the
-    /// peer has all of it, durably.
+    /// Reports the end of a snapshot transfer. `sent` is the snapshot's last entry if the peer has
+    /// stored it durably, and `None` otherwise.
     pub fn snapshot_sent(&self, to: NodeId, session: Session, sent: Option<EntryId>) {
         // The node may have stopped.
         drop(self.notices.send(Notice::SnapshotSent { to, session, sent }));
     }
 
-    /// This peer has told what it has made of the log, by [`Links::tell_hashes`].
+    /// Delivers the state hashes that a peer sent with [`Links::tell_hashes`].
     pub fn hashes(&self, from: NodeId, hashes: Vec<AppliedHash>) {
         if !self.isolation.is_on() {
             // The node may have stopped.
@@ -468,15 +472,15 @@ impl Inbox {
         }
     }
 
-    /// A peer was met with this data directory. Told for each new connection, until the
-    /// membership says which one it is.
+    /// Reports a peer's store ID. Call this for each new connection until the membership records
+    /// the ID.
     pub fn peer_store(&self, id: NodeId, store: StoreId) {
         // The node may have stopped.
         drop(self.notices.send(Notice::PeerStore { id, store }));
     }
 }
 
-/// The node has stopped: there is nobody to deliver to.
+/// The error returned when delivering a message to a stopped node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node has stopped")]
 pub struct Closed;

@@ -1,104 +1,105 @@
-//! Snapshots as a transport sees them: chunks with numbers, read here and written there.
+//! The snapshot interface for transports.
 //!
-//! What a chunk holds is the business of the store; a transport carries it and never has more
-//! than a few of them in memory.
+//! Snapshots are transferred as numbered, opaque chunks. A transport holds only a few chunks in
+//! memory.
 
 use std::{fmt, io};
 
 use kontiki_raft::{Bytes, EntryId, NodeId, Session, SnapshotMeta, Term};
 
-/// The snapshot files of a node. Every call may block.
+/// A node's snapshot storage. All methods may block.
 pub trait SnapshotStore: fmt::Debug + Send + Sync + 'static {
-    /// Opens the snapshot that ends at `last`, to be sent. It stays readable while the source
-    /// lives, whatever becomes of its file.
+    /// Opens the snapshot that ends at `last` for sending. The source stays readable even if the
+    /// file is deleted.
     ///
     /// # Errors
     ///
-    /// When there is none, or it is not intact.
+    /// Fails if the snapshot is missing or corrupt.
     fn source(&self, last: EntryId) -> io::Result<Box<dyn SnapshotSource>>;
 
-    /// Gets ready to receive what `offer` says, or to go on where an earlier attempt to receive
-    /// this very snapshot has stopped. What was received of another one is thrown away.
+    /// Prepares to receive the offered snapshot, resuming an earlier transfer of the same snapshot
+    /// if possible. Partial data of any other snapshot is discarded.
     ///
-    /// There is one [`SnapshotSink`] at a time: the transport sees to it.
+    /// The transport must hold at most one [`SnapshotSink`] at a time.
     ///
     /// # Errors
     ///
-    /// When it cannot be written.
+    /// Fails if the snapshot cannot be written.
     fn receive(&self, offer: &SnapshotOffer) -> io::Result<Reception>;
 }
 
-/// What is said of a snapshot before it is sent. Two offers that are equal offer the same bytes.
+/// The description of a snapshot that precedes its chunks. Equal offers describe identical bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
-    /// What it stands for.
+    /// The snapshot's last entry and membership.
     pub meta: SnapshotMeta,
-    /// The length of all chunks.
+    /// The total size of all chunks.
     pub bytes: u64,
-    /// How many chunks there are. Their numbers start at 0.
+    /// The number of chunks. Numbering starts at 0.
     pub chunk_count: u64,
-    /// The checksum of the whole (crc32c).
+    /// The CRC32C checksum of the entire snapshot.
     pub checksum: u32,
 }
 
-/// What becomes of an offer.
+/// A store's response to a snapshot offer.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a transport that overlooks one must not compile")]
 pub enum Reception {
-    /// It is here already, verified and durable.
+    /// The store already has a verified, durable copy.
     Here,
-    /// To be written here.
+    /// The store needs the snapshot. Write the chunks to this sink.
     Wanted(Box<dyn SnapshotSink>),
 }
 
-/// A snapshot that is being sent. Every call may block.
+/// An outgoing snapshot. All methods may block.
 pub trait SnapshotSource: fmt::Debug + Send + 'static {
-    /// What it is.
+    /// Returns the snapshot's description.
     fn offer(&self) -> &SnapshotOffer;
 
-    /// Reads one chunk, and only that: at most [`CHUNK_BYTES_MAX`] bytes.
+    /// Reads one chunk of at most [`CHUNK_BYTES_MAX`] bytes.
     ///
     /// # Errors
     ///
-    /// When it cannot be read, or is not what was written.
+    /// Fails if the chunk is unreadable or corrupt.
     fn chunk(&mut self, number: u64) -> io::Result<Bytes>;
 }
 
-/// A snapshot that is being received. Every call may block. When it is dropped before it is
-/// finished, what was put stays for the next attempt.
+/// An incoming snapshot. All methods may block. If the sink is dropped early, the chunks written so
+/// far are kept for the next attempt.
 pub trait SnapshotSink: fmt::Debug + Send + 'static {
-    /// The first chunk that is not here.
+    /// Returns the number of the first missing chunk.
     fn next_chunk(&self) -> u64;
 
     /// Writes the next chunk.
     ///
     /// # Errors
     ///
-    /// `InvalidData` if the chunk is not what its sender wrote: then it can be put once more.
-    /// All other errors are of the disk.
+    /// `InvalidData` means that the chunk is corrupt and can be sent again. All other errors are
+    /// disk errors.
     fn put(&mut self, number: u64, chunk: &[u8]) -> io::Result<()>;
 
-    /// Verifies the whole and makes it durable under its name. Nothing of it counts before.
+    /// Verifies the snapshot and makes it durable. The node cannot use it before this call
+    /// succeeds.
     ///
     /// # Errors
     ///
-    /// `InvalidData` if the whole is not what was offered: then it is thrown away. All other
-    /// errors are of the disk.
+    /// `InvalidData` means that the snapshot does not match the offer and was discarded. All other
+    /// errors are disk errors.
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// No chunk is larger. A chunk is 1 MiB of the snapshot and what its store puts around it.
+/// The maximum size of a chunk: 1 MiB of snapshot data plus the store's framing.
 pub const CHUNK_BYTES_MAX: usize = (1 << 20) + 1024;
 
-/// A snapshot to be sent: see [`Links::send_snapshot`](crate::Links::send_snapshot).
+/// A request to send a snapshot. See [`Links::send_snapshot`](crate::Links::send_snapshot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotTransfer {
-    /// To whom.
+    /// The receiving peer.
     pub to: NodeId,
-    /// To be named when it has ended.
+    /// The replication session to report when the transfer ends.
     pub session: Session,
-    /// The term of the leader that sends it: a receiver prefers the newest leader.
+    /// The sender's term. A receiver prefers the transfer with the highest term.
     pub term: Term,
-    /// The last entry that the snapshot stands for.
+    /// The last entry that the snapshot covers.
     pub last: EntryId,
 }

@@ -1,5 +1,5 @@
-//! The receiving end: says what it wants, has written what comes, and asks again for what came
-//! damaged.
+//! The receiver's state machine: requests chunks, schedules writes, and requests corrupt chunks
+//! again.
 
 use std::{collections::VecDeque, io};
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{Bytes, codec::frame::FrameError};
 
-/// A snapshot that is being received over one connection.
+/// An incoming snapshot transfer on one connection.
 #[derive(Debug)]
 pub struct IncomingTransfer {
     /// Received and not written yet: at most [`WINDOW`].
@@ -29,23 +29,23 @@ pub struct IncomingTransfer {
     damaged_count: u32,
 }
 
-/// What is to be done with the file. May block.
+/// A blocking operation on the snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
 pub enum SinkJob {
-    /// Write this chunk, then tell [`IncomingTransfer::on_put`].
+    /// Write a chunk, then call [`IncomingTransfer::on_put`].
     Put {
-        /// Its number.
+        /// The chunk number.
         number: u64,
-        /// What it holds.
+        /// The chunk data.
         chunk: Bytes,
     },
-    /// All chunks are written: verify the whole, and make it durable. Then the transfer has ended.
+    /// Verify the complete snapshot and make it durable. This ends the transfer.
     Finish,
 }
 
 impl IncomingTransfer {
-    /// The file holds all chunks before `next_chunk`.
+    /// Starts a transfer. The file already contains all chunks before `next_chunk`.
     pub fn new(next_chunk: u64, chunk_count: u64) -> Self {
         let next = next_chunk.min(chunk_count);
         Self {
@@ -60,18 +60,18 @@ impl IncomingTransfer {
         }
     }
 
-    /// What this end wants, as a frame. Sent at the beginning, and now and then, so that a receiver
-    /// with a slow disk is not taken for dead.
+    /// Returns the frame that requests the next chunks. Send it at the start, and periodically as a
+    /// keepalive while the disk is slow.
     pub fn want(&self) -> Vec<u8> {
         ReceiverMessage::Want { next: self.next, upto: self.upto }.frame()
     }
 
-    /// Whether the disk keeps the sender waiting.
+    /// Returns whether a disk operation is in flight.
     pub fn is_writing(&self) -> bool {
         self.is_writing
     }
 
-    /// What the disk is to do now, if it is not busy.
+    /// Returns the next disk operation, unless one is in flight.
     pub fn next_job(&mut self) -> Option<SinkJob> {
         if self.is_writing {
             return None;
@@ -85,11 +85,11 @@ impl IncomingTransfer {
         Some(job)
     }
 
-    /// The chunk is written, or could not be. Returns what to send.
+    /// Handles the result of a chunk write. Returns the frame to send.
     ///
     /// # Errors
     ///
-    /// When the transfer has ended.
+    /// Any error ends the transfer.
     pub fn on_put(&mut self, result: io::Result<()>) -> Result<Vec<u8>, TransferError> {
         self.is_writing = false;
         match result {
@@ -108,11 +108,11 @@ impl IncomingTransfer {
         }
     }
 
-    /// A message of the sender has come, or a frame that is none. Returns what to send.
+    /// Handles a message or an invalid frame from the sender. Returns the frame to send, if any.
     ///
     /// # Errors
     ///
-    /// When the transfer has ended.
+    /// Any error ends the transfer.
     pub fn on_message(
         &mut self,
         message: Result<Bytes, FrameError>,

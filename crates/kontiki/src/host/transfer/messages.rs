@@ -1,4 +1,4 @@
-//! The messages of a transfer, as bytes: one frame each, after the handshake.
+//! Encoding of snapshot transfer messages, one frame each.
 
 use std::fmt;
 
@@ -34,19 +34,19 @@ pub(super) enum ReceiverMessage {
     Refused(Refusal),
 }
 
-/// Why a receiver does not take a snapshot.
+/// The reason a receiver rejected a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// It is receiving one from another sender.
+    /// It is receiving a snapshot from another sender.
     Busy,
-    /// It is receiving one from a newer leader.
+    /// It is receiving a snapshot from a newer leader.
     Stale,
-    /// It cannot write it.
+    /// It cannot write the snapshot to disk.
     Disk,
-    /// What it received is not what was offered, however often it asked.
+    /// The data was still corrupt after retransmission.
     Damaged,
-    /// It keeps no snapshots.
+    /// It has no snapshot storage.
     Unsupported,
 }
 

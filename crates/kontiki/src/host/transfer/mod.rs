@@ -1,8 +1,8 @@
-//! A snapshot on its way to another node: what each end sends, writes and gives up.
+//! The snapshot transfer protocol, without I/O.
 //!
-//! The sender says what it offers, the receiver which chunks it wants: so it is the receiver that
-//! knows where a broken transfer goes on (pitfall M16), and what it cannot write yet is not sent.
-//! At most `WINDOW` chunks are in memory on the receiving side, and one on the sending side.
+//! The sender offers a snapshot, and the receiver requests chunks. The receiver therefore controls
+//! backpressure and the point at which an interrupted transfer resumes. It buffers at most `WINDOW`
+//! chunks, and the sender buffers one.
 //!
 //! ```text
 //!   sender      offer ──►                    chunk 3 ──► chunk 4 ──► …
@@ -40,80 +40,80 @@ const DAMAGED_MAX: u32 = 3;
 /// No message of a transfer is larger than this: a chunk, or an offer with its membership.
 const MESSAGE_BYTES_MAX: usize = CHUNK_BYTES_MAX + 64;
 
-/// Why a transfer has ended early.
+/// The reason a snapshot transfer failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The connection carries no more frames.
+    /// A frame is invalid.
     #[error("invalid frame")]
     Frame(#[from] FrameError),
-    /// A frame is no message.
+    /// A frame does not contain a valid message.
     #[error("invalid message")]
     Decode(#[from] DecodeError),
-    /// A message that cannot come now.
+    /// The peer sent an unexpected message.
     #[error("snapshot protocol violation: {0}")]
     Protocol(&'static str),
-    /// The receiver does not take it.
+    /// The receiver rejected the snapshot.
     #[error("snapshot rejected: {0}")]
     Refused(Refusal),
-    /// The sender's disk.
+    /// The sender cannot read the snapshot.
     #[error("cannot read snapshot")]
     Source(#[source] io::Error),
-    /// The receiver's disk.
+    /// The receiver cannot write the snapshot.
     #[error("cannot write snapshot")]
     Sink(#[source] io::Error),
-    /// Another transfer to the same receiver.
+    /// A newer transfer to the same receiver replaced this one.
     #[error("superseded by a newer snapshot transfer")]
     Replaced,
 }
 
-/// Takes the next frame of a transfer off what was received, if it is there as a whole.
+/// Removes the next complete frame from `received` and returns its payload.
 ///
 /// # Errors
 ///
-/// When there is none, and never will be; after [`FrameError::Checksum`] there may be another.
+/// Fails if the frame is invalid. Further frames can be read only after [`FrameError::Checksum`].
 pub fn take_message(received: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
     take_frame(received, MESSAGE_BYTES_MAX)
 }
 
-/// What has come on a connection and is not read yet, for a caller without sockets.
+/// A receive buffer for callers that do not use sockets.
 #[derive(Debug, Default)]
 pub struct Received(BytesMut);
 
 impl Received {
-    /// More has come.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// As [`take_message`].
+    /// Removes the next complete frame. See [`take_message`].
     ///
     /// # Errors
     ///
-    /// As [`take_message`].
+    /// See [`take_message`].
     pub fn take_message(&mut self) -> Result<Option<Bytes>, FrameError> {
         take_message(&mut self.0)
     }
 }
 
-/// What a sender offers, in its first message.
+/// The sender's first message, which offers a snapshot.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Offered {
-    /// The sender's name for the transfer.
+    /// The sender's session for this transfer.
     pub session: Session,
-    /// The term of the leader that sends it.
+    /// The sender's term.
     pub term: Term,
-    /// What.
+    /// The snapshot's description.
     pub offer: SnapshotOffer,
 }
 
 impl Offered {
-    /// Reads the first message of a sender.
+    /// Decodes the sender's first message.
     ///
     /// # Errors
     ///
-    /// When it is no offer.
+    /// Fails if the message is not an offer.
     pub fn decode(message: Bytes) -> Result<Self, TransferError> {
         match SenderMessage::decode(message)? {
             SenderMessage::Offer { session, term, offer } => Ok(Self { session, term, offer }),
@@ -124,7 +124,8 @@ impl Offered {
     }
 }
 
-/// The last frame of a receiver: the snapshot is durable here, or why not, if that is worth telling.
+/// Returns the receiver's final frame, which reports success or a rejection. Returns `None` for
+/// errors that are not reported to the sender.
 #[must_use]
 pub fn last_frame(end: Result<(), &TransferError>) -> Option<Vec<u8>> {
     let message = match end {

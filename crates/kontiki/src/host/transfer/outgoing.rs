@@ -1,4 +1,4 @@
-//! The sending end: offers, and sends what is wanted.
+//! The sender's state machine: offers a snapshot and sends the requested chunks.
 
 use std::io;
 
@@ -10,11 +10,10 @@ use super::{
 };
 use crate::{Backlog, Bytes, SnapshotOffer};
 
-/// A snapshot that is being sent, over one connection after the other.
+/// An outgoing snapshot transfer, which may span several connections.
 ///
-/// A connection that breaks is followed by another as long as they bring chunks across: the receiver
-/// says where to go on. When they do not the transfer ends; the protocol then decides whether and
-/// when to begin another, and loses nothing by that, for the receiver keeps its chunks.
+/// After a connection fails, the transfer reconnects as long as it is making progress. Otherwise it
+/// ends, and the protocol may start another. The receiver keeps its chunks in both cases.
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     offer: SnapshotOffer,
@@ -40,7 +39,7 @@ pub struct OutgoingTransfer {
 const FUTILE_MAX: u32 = 2;
 
 impl OutgoingTransfer {
-    /// Nothing is sent yet.
+    /// Creates a transfer for `offer`.
     pub fn new(offer: SnapshotOffer) -> Self {
         Self {
             offer,
@@ -55,7 +54,7 @@ impl OutgoingTransfer {
         }
     }
 
-    /// Begins on a new connection. No chunk is being read. Returns the offer, as its first frame.
+    /// Starts on a new connection and returns the offer frame. No chunk read may be in flight.
     pub fn connect(&mut self, session: Session, term: Term) -> Vec<u8> {
         (self.cursor, self.next, self.upto) = (0, 0, 0);
         (self.is_wanted, self.reading) = (false, None);
@@ -63,7 +62,7 @@ impl OutgoingTransfer {
         SenderMessage::offer_frame(session, term, &self.offer)
     }
 
-    /// The connection broke, or carried `error`. Whether the transfer goes on over another one.
+    /// Handles a failed connection, with its protocol error if any. Returns whether to reconnect.
     pub fn resumes_after(&mut self, error: Option<&TransferError>) -> bool {
         let is_futile = self.written <= self.written_before;
         self.futile_count = if is_futile { self.futile_count + 1 } else { 0 };
@@ -72,15 +71,15 @@ impl OutgoingTransfer {
         is_of_connection && self.futile_count < FUTILE_MAX
     }
 
-    /// What the receiver has not written yet.
+    /// Returns the amount of data that the receiver has not written yet.
     pub fn unsent(&self) -> Backlog {
         let count = self.offer.chunk_count.saturating_sub(self.written);
         let chunk_bytes = self.offer.bytes.div_ceil(self.offer.chunk_count.max(1));
         Backlog { count, bytes: chunk_bytes.saturating_mul(count).min(self.offer.bytes) }
     }
 
-    /// The chunk to read now, if the last one is read and another is wanted. May block; then tell
-    /// [`on_read`](Self::on_read).
+    /// Returns the next requested chunk, unless a read is in flight. Report the result of reading
+    /// it with [`on_read`](Self::on_read).
     pub fn next_read(&mut self) -> Option<u64> {
         if self.reading.is_some() || self.upto <= self.cursor {
             return None;
@@ -89,17 +88,17 @@ impl OutgoingTransfer {
         self.reading
     }
 
-    /// The frame of a chunk that was read, with its checksum: a long piece of work.
+    /// Encodes a chunk as a frame. Computing the checksum is CPU intensive.
     pub fn chunk_frame(number: u64, chunk: &[u8]) -> Vec<u8> {
         chunk_frame(number, chunk)
     }
 
-    /// A chunk was read, or could not be. Returns what to send, unless the receiver has asked for
-    /// an earlier one meanwhile.
+    /// Handles the result of a chunk read. Returns the frame to send, unless the receiver has since
+    /// requested an earlier chunk.
     ///
     /// # Errors
     ///
-    /// When the transfer has ended.
+    /// Any error ends the transfer.
     pub fn on_read(
         &mut self,
         frame: io::Result<Vec<u8>>,
@@ -113,11 +112,12 @@ impl OutgoingTransfer {
         Ok(Some(frame))
     }
 
-    /// A message of the receiver has come. True if it has the whole snapshot, durably.
+    /// Handles a message from the receiver. Returns `true` once the receiver has stored the
+    /// snapshot durably.
     ///
     /// # Errors
     ///
-    /// When it is refused, or makes no sense.
+    /// Fails if the receiver rejects the snapshot or violates the protocol.
     pub fn on_message(&mut self, message: Bytes) -> Result<bool, TransferError> {
         match ReceiverMessage::decode(message)? {
             ReceiverMessage::Done => return Ok(true),

@@ -1,17 +1,17 @@
-//! Whose snapshot is received: there is one transfer at a time.
+//! Limits a node to one incoming snapshot transfer at a time.
 
 use kontiki_raft::{NodeId, Term};
 
 use super::Refusal;
 
-/// The place of the one transfer that a node receives.
+/// The slot for a node's single incoming transfer.
 #[derive(Debug, Default)]
 pub struct ReceiveSlot {
     current: Option<SlotEntry>,
     next_serial: u64,
 }
 
-/// A transfer that has the slot, or had it.
+/// Identifies a transfer that holds or has held the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotEntry {
     serial: u64,
@@ -20,12 +20,12 @@ pub struct SlotEntry {
 }
 
 impl ReceiveSlot {
-    /// Takes the slot for a transfer from the leader of `term`. A newer leader takes it from an
-    /// older one, and one that offers again from its own earlier transfer: that one has to end.
+    /// Acquires the slot for a transfer from the leader of `term`. This preempts a transfer from an
+    /// older leader or from the same sender, which the caller must then cancel.
     ///
     /// # Errors
     ///
-    /// When the transfer that is under way goes on instead.
+    /// Fails if the current transfer takes precedence.
     pub fn enter(&mut self, from: NodeId, term: Term) -> Result<SlotEntry, Refusal> {
         match &self.current {
             Some(other) if term < other.term => return Err(Refusal::Stale),
@@ -38,7 +38,7 @@ impl ReceiveSlot {
         Ok(entry)
     }
 
-    /// A transfer has ended. One that was replaced does not give up the slot of another.
+    /// Releases the slot, unless another transfer has taken it over.
     pub fn leave(&mut self, entry: SlotEntry) {
         self.current = self.current.filter(|current| *current != entry);
     }

@@ -15,24 +15,24 @@ use super::{
 };
 use crate::{error::with_causes, targets};
 
-/// Who this node is.
+/// The identity that a joining node learns from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discovered {
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// Its id.
+    /// The assigned node ID.
     pub id: NodeId,
-    /// Everyone, as the peer that answered knows them.
+    /// The membership reported by the responding peer.
     pub membership: Arc<Membership>,
 }
 
 impl Discovered {
-    /// Who is at `address`, as a member of `cluster` with this membership knows: the newest member
-    /// there that has no data directory yet. For transports that answer [`Transport::discover`].
+    /// Finds the newest member at `address` that has no store ID yet. Custom transports use this to
+    /// respond to [`Transport::discover`].
     ///
     /// # Errors
     ///
-    /// When no member has that address, or it belongs to one that has run before.
+    /// Fails if no member has the address, or if that member has already been started.
     ///
     /// [`Transport::discover`]: crate::Transport::discover
     pub fn find(
@@ -52,16 +52,16 @@ impl Discovered {
         })
     }
 
-    /// As [`discover`], for a node that may be known by any of several addresses: by its name, say,
-    /// or by what that name means. Returns the one that the cluster knows, too.
+    /// Like [`discover`], for a node that may be registered under any of several addresses, such as
+    /// its DNS name or its IP address. Also returns the address that matched.
     ///
     /// # Errors
     ///
-    /// As [`discover`].
+    /// See [`discover`].
     ///
     /// # Cancel safety
     ///
-    /// Nothing is left when the future is dropped.
+    /// This method is cancel safe.
     pub async fn by_any(
         peers: &[String],
         own_addresses: &[String],
@@ -70,15 +70,15 @@ impl Discovered {
         discover_any(peers, own_addresses, patience, &Encryption::default()).await
     }
 
-    /// As [`by_any`](Self::by_any), over connections with TLS.
+    /// Like [`by_any`](Self::by_any), over TLS.
     ///
     /// # Errors
     ///
-    /// As [`discover`].
+    /// See [`discover`].
     ///
     /// # Cancel safety
     ///
-    /// Nothing is left when the future is dropped.
+    /// This method is cancel safe.
     #[cfg(feature = "tls")]
     pub async fn by_any_with_tls(
         peers: &[String],
@@ -91,40 +91,40 @@ impl Discovered {
     }
 }
 
-/// Why a node could not learn who it is.
+/// The error returned when a joining node cannot discover its identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiscoverError {
-    /// None of the peers could be asked.
+    /// No peer responded.
     #[error("cannot reach any peer ({peers}): {why}")]
     Unreachable {
-        /// Whom it asked.
+        /// The peer addresses that were tried.
         peers: String,
-        /// What happened with the last of them.
+        /// The last error.
         why: String,
     },
-    /// The cluster does not know it.
+    /// No member has this node's address.
     #[error(
         "no cluster member has the peer address {address}; add it first (with `kontiki members \
          add` or a membership change), then start it"
     )]
     NotAMember {
-        /// The address that it asked for.
+        /// This node's address.
         address: String,
     },
-    /// The member at its address has a data directory, so it is not this one.
+    /// The member at this address was started with a different data directory.
     #[error(
         "the member at {address} (Raft ID {}) was previously started with a different data \
          directory; start it with that directory, or replace the member",
         id.get()
     )]
     Bound {
-        /// The address that it asked for.
+        /// This node's address.
         address: String,
-        /// Whose it is.
+        /// The ID of the existing member.
         id: NodeId,
     },
-    /// The peers that were named are not of one cluster.
+    /// The peers belong to different clusters.
     #[error("the peers belong to different clusters ({0:016x} and {1:016x})")]
     Clusters(u64, u64),
 }
@@ -134,17 +134,19 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after an unsuccessful round.
 const ROUND_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Asks `peers` who is at `own_address`. A member that was just added may not be known to all of
-/// them yet, so they are asked again until `patience` ends, once at least; of several answers the newest id counts.
+/// Asks `peers` for the identity of the member at `own_address`.
+///
+/// A new member may not be known to every peer yet, so this retries until the timeout `patience`
+/// expires. It makes at least one attempt. If responses differ, the highest node ID wins.
 ///
 /// # Errors
 ///
-/// When `patience` has ended, and at once when the peers belong to different clusters and none of
-/// them knows the address.
+/// Fails when the timeout expires. Fails immediately if the peers belong to different clusters and
+/// none recognizes the address.
 ///
 /// # Cancel safety
 ///
-/// Nothing is left when the future is dropped.
+/// This function is cancel safe.
 pub async fn discover(
     peers: &[String],
     own_address: &str,

@@ -56,7 +56,8 @@ pub use discover::{DiscoverError, Discovered, discover};
 pub struct TcpTransport;
 
 impl TcpTransport {
-    /// Listens where the builder says, and connects to the addresses of the membership.
+    /// Creates a transport that listens on the builder's address and connects to the addresses in
+    /// the membership.
     #[must_use]
     pub fn new() -> Self {
         Self
