@@ -721,7 +721,7 @@ mod tests {
         };
         let code = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
         let page = include_str!("../../../../docs/metrics.md");
-        let page = page.split("## What the server shows").next().unwrap();
+        let page = page.split("## Server metrics").next().unwrap();
         assert_eq!(names(code, '"'), names(page, '`'));
     }
 }

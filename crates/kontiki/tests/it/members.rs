@@ -1,10 +1,10 @@
 //! Members come, go and are replaced, over real sockets and while the cluster is at work.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    Bytes, Change, ChangeError, ChangeSet, LogOptions, Member, MemberRole, Membership, NodeId,
-    ProposeError, Raft, Rejection,
+    Bytes, Change, ChangeError, ChangeSet, Disk, ForceRequest, LogOptions, Member, MemberRole,
+    Membership, NodeId, ProposeError, Raft, RealDisk, Rejection, force_single_member,
 };
 
 use crate::{
@@ -280,4 +280,35 @@ async fn a_leader_that_is_removed_leaves_the_others_at_work() {
     leader(&nodes).await;
     nodes[0].propose("without it").await.unwrap();
     holds(&nodes[1], 1).await;
+}
+
+/// Follows the quorum loss procedure in `docs/library/recovery.md`.
+#[tokio::test]
+async fn a_forced_survivor_restarts_as_a_joiner_and_accepts_new_members() {
+    let cluster = Cluster::new(3);
+    let nodes = cluster.start_all().await;
+    nodes[leader(&nodes).await].propose("before").await.unwrap();
+    holds(&nodes[0], 1).await;
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let request = ForceRequest {
+        cluster: 42,
+        address: None,
+        accept_loss: false,
+        applied: None,
+        log: small_log(),
+    };
+    force_single_member(&disk, &cluster.data_dir(1), &request).unwrap();
+
+    let peers = &addresses(&cluster)[..1];
+    let survivor = join(&cluster, "1", &peers[0], &[]).await;
+    assert_eq!(survivor.identity().cluster, 42);
+    assert_eq!(survivor.propose("after").await.unwrap().response, 2);
+
+    let address = free_address();
+    survivor.change_membership(learner(&address, true)).await.unwrap();
+    holds(&join(&cluster, "new", &address, peers).await, 2).await;
 }
