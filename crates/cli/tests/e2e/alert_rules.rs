@@ -1,0 +1,64 @@
+//! Checks the Prometheus alert rules against the metrics of a real cluster.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
+
+use crate::servers::{Servers, run, shared, until};
+
+const RULES: &str = include_str!("../../../../packaging/prometheus/alerts.yml");
+
+fn scrape(endpoint: &str) -> String {
+    let mut stream = TcpStream::connect(endpoint).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// The values of all series of a metric.
+fn values<'a>(metrics: &'a str, name: &str) -> Vec<&'a str> {
+    let series = metrics.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+    series.filter_map(|line| line.rsplit(' ').next()).collect()
+}
+
+/// The Kontiki metrics that the rule expressions refer to.
+fn metric_names() -> Vec<&'static str> {
+    RULES
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("expr:"))
+        .flat_map(|expression| expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'))
+        .filter(|word| word.starts_with("etcd_") || word.starts_with("kontiki_"))
+        .collect()
+}
+
+#[test]
+fn the_rules_use_exported_metrics_and_detect_a_dead_member_in_an_idle_cluster() {
+    const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+    let names = metric_names();
+    assert!(names.contains(&ACTIVE_PEERS), "{names:?}");
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::three().await;
+        let leader = servers.leader().await;
+        let endpoint = servers.endpoint(leader);
+        // Gauges are first set up to a second after startup.
+        for name in names {
+            let is_exported = async || (!values(&scrape(&endpoint), name).is_empty()).then_some(());
+            until(&format!("the metric {name}"), is_exported).await;
+        }
+        let active_peers = async |expected: [&str; 2]| {
+            until(&format!("{ACTIVE_PEERS} to be {expected:?}"), async || {
+                let metrics = scrape(&endpoint);
+                let mut found = values(&metrics, ACTIVE_PEERS);
+                found.sort_unstable();
+                (found == expected).then_some(())
+            })
+            .await;
+        };
+        active_peers(["1", "1"]).await;
+        servers.kill((leader + 1) % 3);
+        active_peers(["0", "1"]).await;
+    });
+}

@@ -1,0 +1,50 @@
+# Unit tests for the alert rules: promtool test rules packaging/prometheus/alerts.test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: one member dies in an idle cluster, and is later removed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kontiki",instance="n1"}', values: 1x20}
+      - {series: 'up{job="kontiki",instance="n3"}', values: 1x4 0x9 stale}
+      - {series: 'etcd_server_has_leader{job="kontiki",instance="n1"}', values: 1x20}
+      - {series: 'etcd_server_is_leader{job="kontiki",instance="n1"}', values: 1x20}
+      - {series: 'etcd_server_is_leader{job="kontiki",instance="n2"}', values: 0x20}
+      - {series: 'kontiki_follower_lag_entries{job="kontiki",instance="n1",peer="3"}', values: 0x20}
+      - {series: 'etcd_network_active_peers{job="kontiki",instance="n1",Remote="c"}', values: 1x4 0x9 stale}
+      - {series: 'etcd_network_active_peers{job="kontiki",instance="n2",Remote="c"}', values: 1x4 0x9 stale}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KontikiMemberDown",instance="n3"}', value: 1}
+          - {labels: '{alertname="KontikiMemberUnreachable",instance="n1"}', value: 1}
+      - expr: ALERTS
+        eval_time: 17m
+        exp_samples: []
+
+  - name: every other rule fires on its condition
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kontiki",instance="n1"}', values: 0x20}
+      - {series: 'kontiki_alarms{job="kontiki",instance="n1",alarm="NOSPACE"}', values: 1x20}
+      - {series: 'kontiki_alarms{job="kontiki",instance="n1",alarm="CORRUPT"}', values: 1x20}
+      - {series: 'kontiki_is_damaged{job="kontiki",instance="n1"}', values: 1x20}
+      - {series: 'kontiki_follower_lag_entries{job="kontiki",instance="n1",peer="3"}', values: 200000x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="0.128"}', values: 0x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="0.256"}', values: 0+10x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="+Inf"}', values: 0+10x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="KontikiMetricsAbsent"}', value: 1}
+          - {labels: '{alertname="KontikiNoLeader"}', value: 1}
+          - {labels: '{alertname="KontikiDiskFull"}', value: 1}
+          - {labels: '{alertname="KontikiStoreCorrupt"}', value: 1}
+          - {labels: '{alertname="KontikiLogCorrupt"}', value: 1}
+          - {labels: '{alertname="KontikiSlowDisk"}', value: 1}
+          - {labels: '{alertname="KontikiFollowerLagging"}', value: 1}

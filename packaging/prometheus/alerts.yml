@@ -1,0 +1,78 @@
+# Prometheus alert rules for Kontiki. Scrape every member under the job name `kontiki`, or change
+# the name in the rules. Runbook paths are relative to the manual.
+groups:
+  - name: kontiki
+    rules:
+      # Detects a crashed or frozen member. Replication lag does not, because it stays at zero in
+      # an idle cluster.
+      - alert: KontikiMemberDown
+        expr: up{job="kontiki"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.instance }} is not responding to scrapes."
+          runbook: troubleshooting/network.md
+
+      # Also detects members that are partitioned or missing from the scrape configuration.
+      # kontiki_peer_is_connected is unsuitable here: it stays at zero for a removed member.
+      - alert: KontikiMemberUnreachable
+        expr: etcd_network_active_peers{job="kontiki"} == 0 and on (job, instance) etcd_server_is_leader == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Leader {{ $labels.instance }} has no connection to member {{ $labels.Remote }}."
+          runbook: troubleshooting/network.md
+
+      - alert: KontikiMetricsAbsent
+        expr: absent(up{job="kontiki"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus has no scrape targets for Kontiki."
+          runbook: operations/monitoring.md
+
+      - alert: KontikiNoLeader
+        expr: etcd_server_has_leader{job="kontiki"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.instance }} has no leader and cannot accept writes."
+          runbook: troubleshooting/disaster-recovery.md
+
+      - alert: KontikiDiskFull
+        expr: max by (job) (kontiki_alarms{alarm="NOSPACE"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A member is out of disk space. Run `kontiki alarm list` to identify it."
+          runbook: troubleshooting/disk-full.md
+
+      - alert: KontikiStoreCorrupt
+        expr: max by (job) (kontiki_alarms{alarm="CORRUPT"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A member's store is corrupt or has diverged. Run `kontiki alarm list` to identify it."
+          runbook: troubleshooting/corruption.md
+
+      - alert: KontikiLogCorrupt
+        expr: kontiki_is_damaged == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The corrupt Raft log of {{ $labels.instance }} has not been repaired."
+          runbook: troubleshooting/corruption.md
+
+      - alert: KontikiSlowDisk
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The 99th percentile of fsync latency on {{ $labels.instance }} exceeds 100 ms."
+          runbook: troubleshooting/corruption.md
+
+      - alert: KontikiFollowerLagging
+        expr: kontiki_follower_lag_entries > 100000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The follower with Raft ID {{ $labels.peer }} is more than 100,000 entries behind."
+          runbook: troubleshooting/network.md
