@@ -1,10 +1,11 @@
-# Three servers, each on a node and a disk of its own. Set `image`, `storage` and `resources`, then
+# A three-member cluster, with one node and one volume per member. Set `image`, `storage` and
+# `resources`, then run:
 #
 #   kubectl apply --filename packaging/kubernetes/kontiki.yaml
 #   kubectl exec kontiki-0 -- kontiki status --cluster
 #
-# Clients in this namespace find them at kontiki:2379. docs/operations.md, "In containers and
-# Kubernetes", says how to replace a server, add others and turn on TLS.
+# Clients in this namespace connect to kontiki:2379. See docs/operations/kubernetes.md to replace
+# a member, scale the cluster or enable TLS.
 
 apiVersion: v1
 kind: Service
@@ -16,7 +17,8 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
 ---
-# Gives each server a name: kontiki-0.kontiki-peers. They need each other before they are ready.
+# Headless Service that gives each pod a DNS name, such as kontiki-0.kontiki-peers. Members must be
+# able to reach each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,7 +32,7 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
 ---
-# Draining nodes takes one server at a time, and waits until it is back.
+# Node drains evict one member at a time and wait until it is ready again.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -41,7 +43,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: kontiki}
 ---
-# Without TLS whoever reaches the peer port can speak as a server.
+# Without TLS, anyone who can reach the peer port can impersonate a member.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -68,7 +70,7 @@ metadata:
 spec:
   serviceName: kontiki-peers
   replicas: 3
-  # The first server is ready only when a second one is there.
+  # The first pod cannot become ready without a quorum.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: kontiki}
@@ -76,10 +78,10 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: kontiki}
     spec:
-      # A server hands the leadership over before it ends.
+      # A leader transfers leadership before it exits.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
-      # Else the Service above is told as variables, KONTIKI_PORT and others, which look like settings.
+      # Service links would inject variables such as KONTIKI_PORT, which look like configuration.
       enableServiceLinks: false
       affinity:
         podAntiAffinity:
@@ -104,14 +106,14 @@ spec:
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: KONTIKI_NAME, value: $(POD_NAME)}
-            # A directory in the volume, so that nobody but the server can read it.
+            # Use a subdirectory, which the server creates with mode 0700.
             - {name: KONTIKI_DATA_DIR, value: /var/lib/kontiki/data}
             - {name: KONTIKI_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379"}
             - name: KONTIKI_ADVERTISE_CLIENT_URLS
               value: "http://$(POD_NAME).kontiki-peers.$(POD_NAMESPACE).svc:2379"
             - {name: KONTIKI_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380"}
             - {name: KONTIKI_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(POD_NAME).kontiki-peers:2380"}
-            # The first servers, also after others have come: it counts when a server starts without data.
+            # Used when a member starts with an empty volume. Add new pods here before scaling up.
             - name: KONTIKI_INITIAL_CLUSTER
               value: "kontiki-0=http://kontiki-0.kontiki-peers:2380,\
                 kontiki-1=http://kontiki-1.kontiki-peers:2380,\
@@ -119,8 +121,8 @@ spec:
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
-          # /livez asks this server alone. Only /readyz needs a leader: a server that waits for one must
-          # not be started again.
+          # /livez checks only the local member, so a pod is not restarted while it waits for a
+          # leader. /readyz requires a leader.
           startupProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 5

@@ -1,6 +1,6 @@
-"""Makes of the manifests what a node would run: for each pod its variables, arguments and probes.
+"""Extracts the environment, arguments and probes of each pod from the Kubernetes manifests.
 
-usage: pods.py MANIFESTS DIR PORT    pod 0 listens at 127.0.0.1, pod 1 at 127.0.0.2, and so on
+usage: pods.py MANIFESTS DIR PORT    pod 0 listens on 127.0.0.1, pod 1 on 127.0.0.2, and so on
 """
 
 import re
@@ -15,7 +15,7 @@ objects = [each for each in yaml.safe_load_all(Path(manifests).read_text()) if e
 
 def the(kind, name):
     found = [o for o in objects if o["kind"] == kind and o["metadata"]["name"] == name]
-    assert len(found) == 1, f"there is no {kind} {name}"
+    assert len(found) == 1, f"expected exactly one {kind} named {name}"
     return found[0]
 
 
@@ -29,7 +29,7 @@ container = pods["template"]["spec"]["containers"][0]
 ports = {port["name"]: port["containerPort"] for port in container["ports"]}
 names = [f"kontiki-{number}" for number in range(pods["replicas"])]
 
-# What refers to something else means something that is there.
+# Check that all cross-references resolve.
 assert selects(pods["selector"]["matchLabels"], labels)
 assert the("Service", pods["serviceName"])["spec"]["clusterIP"] == "None"
 for service in (o["spec"] for o in objects if o["kind"] == "Service"):
@@ -42,7 +42,7 @@ assert mounted == [claim["metadata"]["name"] for claim in pods["volumeClaimTempl
 
 
 def here(text):
-    """Ports as the test has them."""
+    """Replaces container ports with the test's ports."""
     moved = {str(port): str(first_port + number) for number, port in enumerate(ports.values())}
     return re.sub(r":(\d+)\b", lambda found: ":" + moved[found[1]], text)
 
