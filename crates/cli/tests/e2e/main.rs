@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
 #![expect(clippy::print_stderr, reason = "what the servers logged belongs to a failure")]
 
+mod alert_rules;
 mod backup;
 mod careless;
 mod cert_auth;
@@ -25,6 +26,8 @@ mod load;
 mod lock_signals;
 mod members;
 mod operation;
+#[cfg(target_os = "linux")]
+mod procedures;
 #[expect(dead_code, reason = "measurements slow links down")]
 mod proxy;
 mod raw;
