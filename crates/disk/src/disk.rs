@@ -10,117 +10,126 @@ use std::{
     sync::Arc,
 };
 
-/// A file system, as far as this project needs one.
+/// The file system operations that Kontiki uses. All methods block.
+///
+/// All storage I/O goes through this trait, so tests can substitute a disk that injects faults.
+#[doc(alias = "filesystem", alias = "vfs")]
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Makes a directory and its parents. All their names are durable when this returns, be it that
-    /// somebody else has made them. No error if it is there already.
+    /// Creates a directory and any missing parents. Succeeds if the directory already exists.
+    ///
+    /// On return, every directory in the path is durable, including those that already existed.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// The names of the files in a directory, sorted: names only, without the directory, and
-    /// without the directories in it.
+    /// Returns the sorted names of the files in `dir`. The names do not include the directory path,
+    /// and subdirectories are omitted.
     ///
     /// # Errors
     ///
-    /// As the file system says; `NotFound` if there is no such directory.
+    /// Returns `NotFound` if the directory does not exist, or any other I/O error.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Opens a file that exists, for reading and writing.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
     ///
-    /// As the file system says; `NotFound` if there is no such file.
+    /// Returns `NotFound` if the file does not exist, or any other I/O error.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Makes a file that does not exist, for reading and writing. Its name is durable only
+    /// Creates a new file and opens it for reading and writing. The directory entry is durable only
     /// after [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors
     ///
-    /// As the file system says; `AlreadyExists` if it exists.
+    /// Returns `AlreadyExists` if the file exists, or any other I/O error.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Gives a file another name, replacing what had it. Durable only after
+    /// Renames a file, replacing `to` if it exists. The rename is durable only after
     /// [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file. Durable only after [`sync_dir`](Self::sync_dir).
+    /// Removes a file. The removal is durable only after [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable, as far as the file system has a call for that.
+    /// Makes the entries of a directory durable. Does nothing if the file system does not support
+    /// `fsync` on directories.
     ///
     /// # Errors
     ///
-    /// As the file system says. After an error nothing is known about the names.
+    /// Returns any I/O error from the file system. After an error, it is unknown which entries are
+    /// durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Takes a lock that one holder at a time can have, for as long as the value lives. Makes
-    /// the file if it does not exist.
+    /// Acquires an exclusive lock on `path`, creating the file if necessary. Dropping the returned
+    /// guard releases the lock.
     ///
     /// # Errors
     ///
-    /// `WouldBlock` if another process or another part of this one holds it.
+    /// Returns `WouldBlock` if the lock is already held, by this process or another one.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 }
 
-/// An open file. Positioned reads and writes only: there is no cursor to share.
+/// An open file. Reads and writes are positional, so threads do not share a cursor.
 #[expect(clippy::len_without_is_empty, reason = "nobody asks a segment whether it is empty")]
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
-    /// Fills `buf` from `offset` on.
+    /// Reads exactly `buf.len()` bytes starting at `offset`.
     ///
     /// # Errors
     ///
-    /// As the file system says; `UnexpectedEof` if the file ends before.
+    /// Returns `UnexpectedEof` if the file is too short, or any other I/O error.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all of `bytes` at `offset`, making the file longer where needed. Durable only
+    /// Writes all of `bytes` at `offset`, extending the file if necessary. The data is durable only
     /// after [`sync_data`](Self::sync_data).
     ///
     /// # Errors
     ///
-    /// As the file system says. After an error any part may have been written.
+    /// Returns any I/O error from the file system. After an error, any part of `bytes` may have
+    /// been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes what was written durable, and the length of the file with it (`fdatasync`).
+    /// Makes the written data and the file length durable (`fdatasync`).
     ///
     /// # Errors
     ///
-    /// As the file system says. After an error nothing is known about what was written since
-    /// the last success, and to ask again proves nothing, unless all of it is written again
-    /// before. A full disk may show here, too (`ENOSPC`, `EDQUOT`).
+    /// Returns any I/O error, including `ENOSPC` and `EDQUOT` if the disk is full. After an error,
+    /// the kernel may have discarded everything written since the last successful sync. Rewrite
+    /// that data before retrying, or the retry may succeed without persisting it.
+    #[doc(alias = "fsync", alias = "fdatasync")]
     fn sync_data(&self) -> io::Result<()>;
 
-    /// The length of the file in bytes.
+    /// Returns the file length in bytes.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     fn len(&self) -> io::Result<u64>;
 
-    /// Cuts the file, or makes it longer with zeros.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Takes these bytes out of the cache of the system, so that the next read is one of the disk and
-    /// others have the memory. Only a hint, and what is not on the disk yet stays.
+    /// Asks the operating system to evict a byte range from the page cache, so that the next read
+    /// comes from the disk. This is only a hint, and dirty pages are not evicted.
+    #[doc(alias = "fadvise", alias = "evict")]
     fn uncache(&self, offset: u64, len: u64) {
         let _ = (offset, len);
     }
 }
 
-/// Holds a lock until it is dropped.
+/// A guard that holds a file lock until it is dropped.
 pub trait DiskLock: fmt::Debug + Send + Sync + 'static {}

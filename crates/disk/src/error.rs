@@ -5,67 +5,71 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Why a segment or a small file cannot be read or made.
+/// An error reading or writing a segment or a small file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
-    /// The file system refused. Nothing is known to be damaged.
+    /// A file system operation failed. This does not indicate corruption.
     #[error("cannot {op} {}: {source}", path.display())]
     Io {
-        /// What was tried: `open`, `write`, …
+        /// The operation that failed, such as `open` or `write`.
         op: &'static str,
-        /// With which file or directory.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// There is no room. What was durable is as it was.
+    /// The disk is full. Durable data is unaffected.
+    #[doc(alias = "ENOSPC")]
     #[error("no space left to write {}: {source}", path.display())]
     NoSpace {
-        /// The file that was being made or written.
+        /// The file that was being created or written.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// Bytes that were durable are not what was written.
+    /// Durable data is corrupt.
+    #[doc(alias = "corrupt", alias = "corruption")]
     #[error("{} is corrupt at byte {offset}: {what}", path.display())]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where it shows.
+        /// The byte offset where the corruption was detected.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
 
-    /// Written by a program that is newer than this one.
+    /// The file was written in a newer format than this release supports.
     #[error(
         "{} has unsupported format version {found}; this release supports up to {supported}",
         path.display()
     )]
     Version {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Its version.
+        /// The format version of the file.
         found: u32,
-        /// The newest version that can be read.
+        /// The newest supported format version.
         supported: u32,
     },
 }
 
 impl DiskError {
-    /// Says which call on which file failed.
+    /// Returns a closure for `map_err` that wraps an I/O error in [`Io`](Self::Io).
     pub fn io(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { op, path: path.to_owned(), source }
     }
 
-    /// Says which call failed where a full disk is no failure: it is told from the rest.
+    /// Like [`io`](Self::io), but maps a full disk or an exceeded quota to
+    /// [`NoSpace`](Self::NoSpace).
     ///
-    /// An overwrite and a sync can find it full, too: on a copy-on-write file system, on one that
-    /// allocates late, over a network. After such a sync what was written must be written again
-    /// before the next one counts: the kernel may have dropped it.
+    /// Overwrites and syncs can also run out of space on copy-on-write, delayed-allocation and
+    /// network file systems. After such a sync failure, rewrite the data before syncing again,
+    /// because the kernel may have discarded it.
+    #[doc(alias = "io_or_no_space")]
     pub fn making(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| {
             let path = path.to_owned();
@@ -78,7 +82,7 @@ impl DiskError {
         }
     }
 
-    /// Says what is damaged, and where.
+    /// Creates a [`Damaged`](Self::Damaged) error for corruption at `offset` in `path`.
     pub fn damaged(path: &Path, offset: u64, what: impl Into<String>) -> Self {
         Self::Damaged { path: path.to_owned(), offset, what: what.into() }
     }

@@ -16,10 +16,11 @@
 
 use crate::ByteReader;
 
-/// Frames begin and end at multiples of this. A header never crosses a sector.
+/// The alignment of frames in bytes, which is also the header size. A header therefore never
+/// crosses a sector boundary.
 pub const FRAME_ALIGN: usize = 64;
 
-/// Bytes of the header that belong to the user of the segment.
+/// The number of caller-defined bytes in a frame header.
 pub const FRAME_USER_BYTES: usize = 40;
 
 /// The unit that a disk writes whole, or in pieces of 8 bytes from the front, or not at all.
@@ -29,58 +30,58 @@ const WORD: usize = 8;
 const FRAME_VERSION: u8 = 1;
 const PADDING: u8 = 0xA5;
 
-/// A frame to be written, except for its payload.
+/// The caller-supplied fields of a frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameSpec {
-    /// What it is. Never zero.
+    /// The frame type. Must not be zero.
     pub kind: u8,
-    /// Bits of the user of the segment.
+    /// Caller-defined flags.
     pub flags: u8,
-    /// One more than that of the frame before.
+    /// The sequence number, one greater than that of the previous frame.
     pub seq: u64,
-    /// Bytes of the user of the segment.
+    /// Caller-defined header bytes.
     pub user: [u8; FRAME_USER_BYTES],
 }
 
-/// An intact frame that was read.
+/// A frame that was read from a segment and passed its checksums.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
-    /// Where it begins in its segment.
+    /// The byte offset of the frame in its segment.
     pub offset: u64,
-    /// Its checksum: the seed of the next.
+    /// The frame's checksum, which seeds the checksum of the next frame.
     pub crc: u32,
-    /// What its payload was masked with, for those who read parts of it later.
+    /// The payload mask. Pass it to [`unmask`] when rereading part of the payload.
     pub mask: u8,
-    /// What was written.
+    /// The header fields.
     pub spec: FrameSpec,
-    /// What follows the header, padding included, unmasked.
+    /// The unmasked payload, including padding.
     pub payload: &'a [u8],
 }
 
-/// What became of a frame when it was encoded.
+/// The checksum and mask that [`encode_frame`] computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encoded {
-    /// Its checksum: the seed of the next.
+    /// The frame's checksum, which seeds the checksum of the next frame.
     pub crc: u32,
-    /// What its payload was masked with.
+    /// The mask that was applied to the payload.
     pub mask: u8,
 }
 
-/// The length of a frame with a payload of this length.
+/// Returns the total length of a frame with a payload of `payload_len` bytes.
 #[must_use]
 pub const fn frame_len(payload_len: usize) -> usize {
     (FRAME_ALIGN + payload_len).next_multiple_of(FRAME_ALIGN)
 }
 
-/// Makes a frame out of `buf`, which holds [`FRAME_ALIGN`] bytes of any value and then the
-/// payload.
+/// Encodes a frame in place. `buf` must contain [`FRAME_ALIGN`] placeholder bytes for the header,
+/// followed by the payload.
 ///
-/// `offset` is where it will be written, `chain` the checksum of the frame before, `salt` that
-/// of the segment.
+/// `offset` is the position where the frame will be written, `chain` is the checksum of the
+/// previous frame, and `salt` is the segment's salt.
 ///
 /// # Panics
 ///
-/// If `buf` is shorter than a header, or as long as 4 GiB.
+/// Panics if `spec.kind` is zero, or if `buf` is shorter than a header or at least 4 GiB long.
 pub fn encode_frame(
     spec: &FrameSpec,
     offset: u64,
@@ -116,7 +117,7 @@ pub fn encode_frame(
     }
 }
 
-/// Undoes the mask of bytes that were read from a multiple of 8 in the payload of a frame.
+/// Removes the mask from payload bytes. `bytes` must start at a multiple of 8 within the payload.
 pub fn unmask(salt: u32, mask: u8, bytes: &mut [u8]) {
     let pattern = pattern(salt, mask);
     if pattern == 0 {

@@ -1,21 +1,21 @@
-//! All file access of the project: the [`Disk`] trait, the real disk, and segment files.
+//! File access for Kontiki: the [`Disk`] trait, its implementations, and checksummed file formats.
 //!
-//! A *segment* is a file that was filled with zeros before use and then takes *frames*, one
-//! after the other. Frames are chained by their checksums, so that order and completeness are
-//! proved by reading them. When the chain breaks, [`Scan`] judges: a frame that the power
-//! failure caught half written, which nobody was ever told of, or damage in what was
-//! acknowledged. The first is cut, the second never.
+//! A *segment* is a preallocated, zero-filled file to which *frames* are appended. Each frame's
+//! checksum is seeded with that of the previous frame, so reading a segment verifies the order and
+//! completeness of its frames. Where the chain breaks, [`Scan`] distinguishes a torn write from
+//! corruption. A torn write was never acknowledged and can be discarded. Corruption affects
+//! acknowledged data and is reported as an error.
 //!
-//! This crate knows nothing of what the frames hold. Every byte is in `docs/log-format.md`.
+//! This crate does not interpret frame payloads. `docs/log-format.md` specifies the layouts.
 //!
 //! ```
 //! use kontiki_disk::{DiskError, RealDisk, SmallFile};
 //!
 //! # fn main() -> Result<(), DiskError> {
-//! let dir = tempfile::tempdir().expect("a directory for this example");
+//! let dir = tempfile::tempdir().expect("create a temporary directory");
 //! let file = SmallFile::new(dir.path().join("name"), *b"AN EXAMP");
 //! assert_eq!(file.read(&RealDisk)?, None);
-//! file.replace(&RealDisk, b"Kon-Tiki")?; // the old content or the new one, never a mixture
+//! file.replace(&RealDisk, b"Kon-Tiki")?; // atomic and durable
 //! assert_eq!(file.read(&RealDisk)?.as_deref(), Some(&b"Kon-Tiki"[..]));
 //! # Ok(())
 //! # }

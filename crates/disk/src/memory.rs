@@ -12,12 +12,12 @@ use crate::{Disk, DiskFile, DiskLock};
 /// What a disk writes at once.
 const SECTOR_BYTES: usize = 512;
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk with fault injection. Clones share the same files.
 ///
-/// A test decides which calls fail ([`fail_when`](Self::fail_when)) and when the power does
-/// ([`crash`](Self::crash)). A call that fails does what is worst: half of a write has been
-/// done; of what a failed sync was to write every other sector is durable, and the rest will never
-/// be, unless it is written again.
+/// Use [`fail_when`](Self::fail_when) to inject I/O errors and [`crash`](Self::crash) to simulate a
+/// power failure. Injected errors have worst-case effects. A failed write applies half of its
+/// bytes. A failed sync persists every second dirty sector, and the rest never become durable
+/// unless they are rewritten.
 ///
 /// ```
 /// use std::{io, path::Path};
@@ -35,39 +35,40 @@ pub struct MemoryDisk {
     shared: Arc<Shared>,
 }
 
-/// A call that a [`MemoryDisk`] is asked for.
+/// An operation on a [`MemoryDisk`], as passed to the fault injection callback.
+#[doc(alias = "operation")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Call {
-    /// A directory is made.
+    /// Creating a directory.
     CreateDir,
-    /// A file is made.
+    /// Creating a file.
     Create,
-    /// A file gets another name; the path is the old one.
+    /// Renaming a file. The callback receives the old path.
     Rename,
-    /// A file is removed.
+    /// Removing a file.
     Remove,
-    /// The names of a directory are to become durable.
+    /// Syncing a directory.
     SyncDir,
-    /// Bytes are read.
+    /// Reading from a file.
     Read {
-        /// Where they begin.
+        /// The starting byte offset.
         offset: u64,
-        /// How many.
+        /// The number of bytes.
         len: usize,
     },
-    /// Bytes are written.
+    /// Writing to a file.
     Write {
-        /// Where they begin.
+        /// The starting byte offset.
         offset: u64,
-        /// How many.
+        /// The number of bytes.
         len: usize,
-        /// Whether the file gets longer by that.
+        /// Whether the write extends the file.
         grows: bool,
     },
-    /// The length of a file is changed.
+    /// Changing the length of a file.
     SetLen,
-    /// Bytes are to become durable.
+    /// Syncing a file.
     Sync,
 }
 
@@ -136,7 +137,8 @@ impl MemoryDisk {
         lock(&self.shared.calls).done
     }
 
-    /// Asks `fault` before each call from now on; its error is that of the call.
+    /// Installs a callback that runs before each operation. If it returns an error, the operation
+    /// fails with that error.
     pub fn fail_when(
         &self,
         fault: impl Fn(&Path, Call) -> Option<io::Error> + Send + Sync + 'static,
@@ -144,9 +146,11 @@ impl MemoryDisk {
         *lock(&self.shared.fault) = Some(Arc::new(fault));
     }
 
-    /// The disk after a power failure now, without faults; this one goes on. Names are those that
-    /// were synced. Of each file there is what was synced, and those of the other sectors for which
-    /// `survives` says so, given their number.
+    /// Returns a copy of the disk as it would be after a power failure. The original is unchanged,
+    /// and the copy has no injected faults.
+    ///
+    /// The copy contains the synced directory entries and the synced file data. An unsynced sector
+    /// is included if `survives` returns `true` for its path and sector number.
     #[must_use]
     pub fn crash(&self, survives: impl FnMut(&Path, usize) -> bool) -> Self {
         Self::recover(&lock(&self.shared.state).durable_names, survives)
@@ -175,7 +179,8 @@ impl MemoryDisk {
         Self { shared: Arc::new(Shared { state: Mutex::new(state), ..Shared::default() }) }
     }
 
-    /// What a process sees in a file; `None` if there is none.
+    /// Returns the current contents of a file, including unsynced writes, or `None` if it does not
+    /// exist.
     #[must_use]
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let content = lock(&self.shared.state).names.get(path).cloned()?;
@@ -183,7 +188,8 @@ impl MemoryDisk {
         Some(live)
     }
 
-    /// Changes what is in a file, on the disk and in every cache.
+    /// Corrupts a file by applying `change` to both its cached and its durable contents.
+    #[doc(alias = "corrupt")]
     pub fn damage(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let content = lock(&self.shared.state).names.get(path).cloned();
         if let Some(content) = content {

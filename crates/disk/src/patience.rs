@@ -17,11 +17,15 @@ const PAUSES_PER_WARNING: usize = 100;
 /// `ENFILE` and `EMFILE`, the same numbers on every Unix. The standard library has no name for them.
 const NO_FILE_HANDLE: [i32; 2] = [23, 24];
 
-/// Makes a call until its error is none that passes. `what` is for the log, as in "open a.seg".
+/// Runs `attempt`, retrying with exponential backoff while it fails with a transient error: no free
+/// file descriptors, out of memory, or an interrupted system call.
+///
+/// `what` names the operation in log messages, for example "open a.seg".
 ///
 /// # Errors
 ///
-/// The first error that another attempt would not change.
+/// Returns the first error that is not transient.
+#[doc(alias = "retry", alias = "backoff")]
 pub fn wait_out<T>(what: impl Display, attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     wait_out_by(thread::sleep, what, attempt)
 }
@@ -50,11 +54,11 @@ fn wait_out_by<T>(
     unreachable!("the retry counter cannot overflow")
 }
 
-/// Starts a thread. When the system refuses one, it is asked again until it does not.
+/// Spawns a named thread, retrying with backoff while the system is out of threads or memory.
 ///
 /// # Errors
 ///
-/// None that is known.
+/// Returns any other error from spawning the thread.
 pub fn spawn_thread<T: Send + 'static>(
     name: &str,
     run: impl Fn() -> T + Clone + Send + 'static,

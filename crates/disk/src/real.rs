@@ -10,8 +10,10 @@ use std::{
 
 use crate::{Disk, DiskFile, DiskLock, wait_out};
 
-/// The file system of this machine. While the system has no file handle or memory to give, a call
-/// waits; only `sync_data` says so, after which nothing is known of what was written.
+/// The local file system.
+///
+/// Operations retry with backoff while the system is out of file descriptors or memory. Syncs are
+/// never retried, because the state of the written data is unknown after a failed sync.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 

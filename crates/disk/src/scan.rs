@@ -3,7 +3,7 @@
 //! The judge rests on one promise of the writer: a frame is written only when the one before
 //! it is durable. So whatever a later frame follows had been acknowledged, and only the very
 //! last frame can be torn. The rules, their order and their reasons are in
-//! `docs/log-format.md`, "Torn tail or damage".
+//! `docs/log-format.md`, "Torn writes and corruption".
 
 use std::{mem, ops::Range, path::Path};
 
@@ -23,7 +23,7 @@ const PAGE: u64 = 4096;
 /// No segment holds more frames than this; what claims to be further away is chance.
 pub(crate) const SEQ_AHEAD_MAX: u64 = 1 << 32;
 
-/// Walks the frames of one segment.
+/// Reads the frames of one segment in order, and distinguishes a torn tail from corruption.
 #[derive(Debug)]
 pub struct Scan<'a> {
     file: &'a dyn DiskFile,
@@ -42,22 +42,22 @@ pub struct Scan<'a> {
     window_offset: u64,
 }
 
-/// Where the frames of a segment end, and what is to be done there.
+/// The end of the intact frames in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tail {
-    /// Where the next frame belongs.
+    /// The offset where the next frame must be written.
     pub offset: u64,
-    /// Number and checksum of the last frame.
+    /// The sequence number of the last frame.
     pub seq: u64,
     /// The checksum of the last frame.
     pub crc: u32,
-    /// Where the remains of a torn frame end; `offset` if there are none. To be wiped before
-    /// anything is written.
+    /// The end offset of a torn frame, or `offset` if there is none. The bytes in between must be
+    /// zeroed before the next write.
     pub remains_end: u64,
 }
 
 impl<'a> Scan<'a> {
-    /// Begins at the first frame of a segment whose header was read.
+    /// Creates a scan that starts at the first frame of the segment.
     #[must_use]
     pub fn new(file: &'a dyn DiskFile, path: &'a Path, header: &SegmentHeader) -> Self {
         Self {
@@ -74,13 +74,13 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The next intact frame; `None` where they end, be it for good or for bad, which
-    /// [`finish`](Self::finish) tells.
+    /// Returns the next intact frame, or `None` if there are no more. After `None`, call
+    /// [`finish`](Self::finish) to check the rest of the segment for corruption.
     ///
     /// # Errors
     ///
-    /// [`DiskError::Damaged`] if there is a frame that was surely acknowledged and is not what
-    /// was written, [`DiskError::Version`] if it is of a newer format.
+    /// Returns [`DiskError::Damaged`] if a fully written frame is corrupt, [`DiskError::Version`]
+    /// if a frame has a newer format, and [`DiskError::Io`] if a read fails.
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, DiskError> {
         let Some(header) = self.header()? else { return Ok(None) };
         let (offset, crc_before) = (self.offset, self.crc);
@@ -140,15 +140,17 @@ impl<'a> Scan<'a> {
         Ok(Some(header))
     }
 
-    /// Judges what follows the last intact frame.
+    /// Checks the bytes after the last intact frame and returns the tail of the segment.
     ///
     /// # Errors
     ///
-    /// [`DiskError::Damaged`] if a later frame proves that the one here had been acknowledged.
+    /// Returns [`DiskError::Damaged`] if a later frame exists, which proves that the invalid frame
+    /// was acknowledged.
     ///
     /// # Panics
     ///
-    /// If [`next_frame`](Self::next_frame) has not answered `None` yet.
+    /// Panics if intact frames remain. Call [`next_frame`](Self::next_frame) until it returns
+    /// `None` first.
     pub fn finish(mut self) -> Result<Tail, DiskError> {
         assert!(
             self.header()?.is_none() || self.next_frame()?.is_none(),
@@ -246,8 +248,9 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()])
 }
 
-/// Fills `buf` from `offset` on with what the disk gives out, and with zeros where it gives out
-/// nothing. Returns these places, in whole sectors as far as they lie in `buf`.
+/// Reads into `buf` from `offset`, substituting zeros for unreadable sectors. Returns the
+/// unreadable byte ranges, as whole sectors clipped to the range of `buf`.
+#[doc(alias = "bad_sectors")]
 pub fn read_around(file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> Vec<Range<u64>> {
     let mut unreadable = Vec::new();
     // A drive may take seconds to give up: only the pages that are bad are read by the sector.

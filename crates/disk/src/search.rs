@@ -15,23 +15,27 @@ use crate::{
 /// What cannot be read is looked at in pieces of this size.
 const PIECE_BYTES: usize = 4096;
 
-/// The headers that are intact from some place of a segment on.
+/// The intact frame headers found after a corrupt position in a segment.
+#[doc(alias = "salvage")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Survivors {
-    /// What they say, in the order of their places.
+    /// The headers, in file order. Their payloads are not verified.
     pub frames: Vec<FrameSpec>,
-    /// Where the last of them ends, by its own word; where the search began if there is none.
+    /// The end offset of the last frame according to its header, or the start of the search if none
+    /// was found.
     pub frames_end: u64,
-    /// Where the last byte ends that is not zero or cannot be read.
+    /// The offset just past the last byte that is nonzero or unreadable.
     pub used_end: u64,
 }
 
-/// Looks for headers of frames that follow number `seq`, from `from` on, a multiple of 64.
+/// Searches for intact frame headers with a sequence number greater than `seq`. The search starts
+/// at offset `from`, which must be a multiple of 64.
 ///
 /// # Errors
 ///
-/// If the length of the file cannot be told. Bytes that cannot be read are no error.
+/// Fails if the file length cannot be determined. Unreadable bytes are skipped.
+#[doc(alias = "salvage")]
 pub fn find_survivors(
     file: &dyn DiskFile,
     path: &Path,

@@ -7,10 +7,10 @@ use std::path::Path;
 
 use crate::{ByteReader, DiskError, DiskFile};
 
-/// Bytes before the first frame: one page, so that appending never rewrites the header.
+/// The size of the segment header. It fills a page, so appending a frame never rewrites it.
 pub const SEGMENT_HEADER_BYTES: u64 = 4096;
 
-/// Bytes of the header that belong to the user of the segment.
+/// The number of caller-defined bytes in a segment header.
 pub const SEGMENT_USER_BYTES: usize = 40;
 
 const SEGMENT_VERSION: u32 = 1;
@@ -19,32 +19,33 @@ const ENCODED_BYTES: usize = 100;
 /// Frames are counted, and no disk takes so many. What says so is forged.
 const SEQ_MAX: u64 = 1 << 62;
 
-/// The first eight bytes of a file: what it is for.
+/// The magic number in the first eight bytes of a segment, which identifies the file type.
 pub type SegmentMagic = [u8; 8];
 
-/// What stands at the beginning of a segment.
+/// The header of a segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// What it is for.
+    /// The magic number.
     pub magic: SegmentMagic,
-    /// Random: seeds the header checksums of the frames.
+    /// A random value that seeds the checksums of the frame headers.
     pub salt: u32,
-    /// Its number, one more than that of the segment before.
+    /// The segment number, one greater than that of the previous segment.
     pub seq: u64,
-    /// The length of the file.
+    /// The file length in bytes.
     pub bytes: u64,
-    /// The number of the last frame before this segment.
+    /// The sequence number of the last frame before this segment.
     pub prev_frame_seq: u64,
-    /// The checksum of that frame.
+    /// The checksum of the last frame before this segment.
     pub prev_frame_crc: u32,
-    /// Whose it is: segments of another store are refused.
+    /// The ID of the data directory that owns the segment. The log rejects segments with a
+    /// different ID.
     pub store: u64,
-    /// Bytes of the user of the segment.
+    /// Caller-defined header bytes.
     pub user: [u8; SEGMENT_USER_BYTES],
 }
 
 impl SegmentHeader {
-    /// The bytes of the header, without the zeros that fill its page.
+    /// Encodes the header, without the zero padding that fills its page.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut buf = Vec::with_capacity(ENCODED_BYTES);
@@ -63,12 +64,12 @@ impl SegmentHeader {
         buf
     }
 
-    /// Reads and checks the header of an open segment.
+    /// Reads and verifies the header of an open segment.
     ///
     /// # Errors
     ///
-    /// [`DiskError::Damaged`] if it is not what was written or the file has another length,
-    /// [`DiskError::Version`] if it is of a newer format.
+    /// Returns [`DiskError::Damaged`] if the header is corrupt or does not match the file length,
+    /// and [`DiskError::Version`] if it has a newer format.
     pub fn read(file: &dyn DiskFile, path: &Path, magic: SegmentMagic) -> Result<Self, DiskError> {
         let len = file.len().map_err(DiskError::io("stat", path))?;
         if len < SEGMENT_HEADER_BYTES {

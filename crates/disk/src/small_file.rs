@@ -17,7 +17,8 @@ const HEADER_BYTES: usize = 16;
 /// Read into memory whole, so there is a bound. The largest one holds a few bytes for each peer.
 const BYTES_MAX: usize = 16 << 20;
 
-/// A file with a checksum that is replaced whole.
+/// A checksummed file that is replaced atomically.
+#[doc(alias = "atomic_file")]
 #[derive(Clone, Debug)]
 pub struct SmallFile {
     path: PathBuf,
@@ -25,23 +26,23 @@ pub struct SmallFile {
 }
 
 impl SmallFile {
-    /// Names the file and what it is for. Touches nothing.
+    /// Creates a handle for the file at `path` with the given magic number. Performs no I/O.
     #[must_use]
     pub fn new(path: PathBuf, magic: [u8; 8]) -> Self {
         Self { path, magic }
     }
 
-    /// Where it is.
+    /// Returns the path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its content, `None` if there is no such file.
+    /// Reads and verifies the contents. Returns `None` if the file does not exist.
     ///
     /// # Errors
     ///
-    /// [`DiskError::Damaged`] if it is not what was written.
+    /// Returns [`DiskError::Damaged`] if the file is corrupt.
     pub fn read(&self, disk: &dyn Disk) -> Result<Option<Vec<u8>>, DiskError> {
         let file = match disk.open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -79,17 +80,18 @@ impl SmallFile {
         Ok(reader.rest().to_vec())
     }
 
-    /// Replaces its content, durably.
+    /// Replaces the contents atomically and durably.
     ///
     /// # Errors
     ///
-    /// [`DiskError::NoSpace`] if the disk is full: the old content is there, and to try again
-    /// writes all of the new one anew. Otherwise as the file system says. The old content or the new one is there, and which of them is
-    /// known only after the next [`read`](Self::read).
+    /// Returns [`DiskError::NoSpace`] if the disk is full. The old contents are then intact, and
+    /// the call can be retried. After any other error, the file has either the old or the new
+    /// contents; use [`read`](Self::read) to find out which.
     ///
     /// # Panics
     ///
-    /// If the content is longer than 16 MiB less its frame, or the path has no directory.
+    /// Panics if the file would exceed 16 MiB including its header and checksum, or if the path has
+    /// no parent directory.
     pub fn replace(&self, disk: &dyn Disk, content: &[u8]) -> Result<(), DiskError> {
         let len = HEADER_BYTES + content.len() + 4;
         assert!(len <= BYTES_MAX, "small file of {len} bytes exceeds the 16 MiB limit");

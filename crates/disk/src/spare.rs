@@ -1,7 +1,8 @@
 //! Spare segments: files of zeros, made before they are needed.
 //!
 //! Writing into blocks that were written before costs no journal commit of the file system:
-//! 1.5 times the throughput of blocks that were only reserved (`docs/log-format.md`, "Spares").
+//! 1.5 times the throughput of blocks that were only reserved (`docs/log-format.md`,
+//! "Preallocation").
 //! And a full disk shows here, where nothing has been promised yet, on most file systems. Those
 //! that copy on write may find no room for the overwrite, either: then a spare stays a spare.
 
@@ -26,7 +27,8 @@ const WRITE_BYTES: usize = 16 << 10;
 
 const PREFIX: &str = "spare-";
 
-/// The spare segments of one directory. Clones share them.
+/// A pool of preallocated segment files in one directory. Clones share the same pool.
+#[doc(alias = "preallocate")]
 #[derive(Clone, Debug)]
 pub struct SparePool {
     shared: Arc<Shared>,
@@ -45,7 +47,8 @@ struct Shared {
     ready: Mutex<Vec<Blank>>,
 }
 
-/// A file of durable zeros.
+/// A preallocated segment file, zero-filled and synced.
+#[doc(alias = "preallocated")]
 #[derive(Debug)]
 pub struct Spare {
     blank: Blank,
@@ -62,23 +65,24 @@ struct Blank {
 }
 
 impl Spare {
-    /// The length of the file.
+    /// Returns the file length in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.blank.bytes
     }
 
-    /// Becomes a segment: the header is durable before the name is, and the name is when this
-    /// returns (pitfall D5).
+    /// Turns the spare into the segment at `path`. Writes and syncs the header, renames the file,
+    /// and then syncs the directory.
     ///
     /// # Errors
     ///
-    /// [`DiskError::NoSpace`] if the disk is full: the spare is one still, and the segment does
-    /// not exist. After any other error that is not known.
+    /// Returns [`DiskError::NoSpace`] if the disk is full. The spare is then released and the
+    /// segment does not exist. After any other error, the segment may or may not exist.
     ///
     /// # Panics
     ///
-    /// If the header speaks of another length, or the path has no directory.
+    /// Panics if `header.bytes` differs from the file length, or if the path has no parent
+    /// directory.
     pub fn become_segment(
         self,
         disk: &dyn Disk,
@@ -114,11 +118,12 @@ impl Blank {
 }
 
 impl SparePool {
-    /// Takes over the spares that an earlier life left in `dir` and removes what is none.
+    /// Opens the pool in `dir`. Reuses up to `wanted` valid spares from an earlier run and removes
+    /// the other spare files.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -155,11 +160,12 @@ impl SparePool {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Makes one spare if fewer than wanted are there. True if it made one.
+    /// Preallocates one spare if the pool has fewer than the configured number. Returns `true` if
+    /// it created one.
     ///
     /// # Errors
     ///
-    /// [`DiskError::NoSpace`] if the disk is full. What is in use is not touched.
+    /// Returns [`DiskError::NoSpace`] if the disk is full. Existing files are unaffected.
     pub fn fill(&self) -> Result<bool, DiskError> {
         if self.shared.wanted <= self.ready().len() {
             return Ok(false);
@@ -169,14 +175,13 @@ impl SparePool {
         Ok(true)
     }
 
-    /// A spare of at least `bytes`: one that is ready, or one made on the spot.
+    /// Takes a spare of at least `bytes` bytes from the pool, or creates one if none is suitable.
     ///
-    /// When the disk is full the last one that is ready is a reserve: it is given only to those
-    /// who say so.
+    /// While the disk is full, the last spare is reserved for callers that set `may_take_reserve`.
     ///
     /// # Errors
     ///
-    /// [`DiskError::NoSpace`] if none is to be had and the disk is full. Nothing was written.
+    /// Returns [`DiskError::NoSpace`] if no spare is available and the disk is full.
     pub fn take(&self, bytes: u64, may_take_reserve: bool) -> Result<Spare, DiskError> {
         if self.shared.segment_bytes < bytes {
             return self.make(bytes).map(|blank| self.spare(blank));
@@ -204,9 +209,11 @@ impl SparePool {
         }
     }
 
-    /// Removes one that is ready, for its room. Where an overwrite takes new space a full disk
-    /// refuses to make a segment of it, and this is all the use that it has. False if there was
-    /// none.
+    /// Deletes one spare to free disk space. Returns `false` if none was deleted.
+    ///
+    /// This helps on copy-on-write file systems, where overwriting a spare needs new space and
+    /// therefore fails on a full disk.
+    #[doc(alias = "release")]
     #[must_use]
     pub fn give_up(&self) -> bool {
         let Some(Blank { path, file, .. }) = self.ready().pop() else { return false };
@@ -214,7 +221,7 @@ impl SparePool {
         self.shared.disk.remove(&path).is_ok()
     }
 
-    /// How many are ready.
+    /// Returns the number of available spares.
     #[must_use]
     pub fn count(&self) -> usize {
         self.ready().len()

@@ -7,12 +7,16 @@ use kontiki_raft::{EntryId, HardState, SnapshotMeta, WriteBatch};
 
 use crate::{IdentityRequest, Log, LogError, LogOptions};
 
-/// Makes a data directory whose log begins after `at`, for a state machine that is there. Each founder
-/// of the cluster has to have the same state, and its directory made with the same `at`.
+/// Initializes a data directory with an empty log that starts after entry `at`.
+///
+/// Use this to bootstrap a cluster from a state machine that was restored from a backup. Every
+/// initial member must have the same state and use the same `at`.
 ///
 /// # Errors
 ///
-/// As [`Log::open`] and [`Log::write`]. A directory that is in use is refused.
+/// Returns the errors of [`Log::open`] and [`Log::write`], including [`LogError::Locked`] if the
+/// directory is in use.
+#[doc(alias = "restore", alias = "bootstrap")]
 pub fn begin_after(
     disk: &Arc<dyn Disk>,
     dir: &Path,

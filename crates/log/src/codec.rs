@@ -14,11 +14,12 @@ const LEARNER_PROMOTED_WHEN_CAUGHT_UP: u8 = 3;
 const LEARNER_REPLACING: u8 = 4;
 const LEAVING: u8 = 5;
 
-/// Appends the encoding of a membership to `buf`.
+/// Appends the encoded membership to `buf`.
 ///
 /// # Panics
 ///
-/// If it has a role that this format does not know, or more than 2³² of anything.
+/// Panics if the format does not support a member's role, or if a count or length does not fit in
+/// 32 bits.
 pub fn encode_membership(membership: &Membership, buf: &mut Vec<u8>) {
     buf.push(VERSION);
     put_u64(buf, membership.next_id.get());
@@ -56,7 +57,7 @@ fn put_role(role: MemberRole, buf: &mut Vec<u8>) {
     }
 }
 
-/// Reads a membership. `None` if the bytes are not exactly one.
+/// Decodes a membership. Returns `None` if `bytes` is malformed or has trailing data.
 #[must_use]
 pub fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let mut reader = ByteReader::new(bytes);

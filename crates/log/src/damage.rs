@@ -3,7 +3,7 @@
 //! Acknowledged entries that are lost here are still held by a quorum (that is what the quorum
 //! is for), so this server may come back as one that has promised something and has forgotten
 //! what. It says so until a leader has refilled it: `Recovered::damaged`. Rules and reasons:
-//! `docs/log-format.md`, "Damage".
+//! `docs/log-format.md`, "Corruption handling".
 //!
 //! A *marker* is durable before anything is moved. It holds the plan, so that a crash at any
 //! point is followed by the same steps, and what was lost is never judged by what is left.

@@ -8,37 +8,38 @@ use std::{
 use kontiki_disk::DiskError;
 use kontiki_raft::{EntryId, Index};
 
-/// Why a log cannot be opened, written or read. One variant for each thing that an operator
-/// would do about it.
+/// An error opening, writing or reading the log or its snapshots.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The file system refused. Nothing is known to be damaged.
+    /// A file system operation failed.
     #[error("cannot {op} {}: {source}", path.display())]
     Io {
-        /// What was tried: `open`, `write`, …
+        /// The operation that failed, such as `open` or `write`.
         op: &'static str,
-        /// With which file or directory.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// There is no room. The log is as it was, and what was asked can be asked again when there
-    /// is some.
+    /// The disk is full. No data was lost, and the operation can be retried once space is
+    /// available.
+    #[doc(alias = "ENOSPC")]
     #[error(
         "no space left to write {}: {source}; no data was lost, free disk space to continue",
         path.display()
     )]
     NoSpace {
-        /// The file that was being made or written.
+        /// The file that was being created or written.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// Bytes that were acknowledged are not what was written. To cut or skip them would be to
-    /// go back on a promise, so nothing was changed.
+    /// Acknowledged data is corrupt. The file was not modified, because silently truncating or
+    /// skipping acknowledged entries would violate Raft's safety guarantees.
+    #[doc(alias = "corrupt", alias = "corruption")]
     #[error(
         "{} is corrupt at byte {offset}{}: {what}. The file was not modified. Check the disk; if \
          the file cannot be recovered, replace this server with a new member that has an empty \
@@ -47,121 +48,123 @@ pub enum LogError {
         index.map(|index| format!(" (log index {index})")).unwrap_or_default()
     )]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where it shows.
+        /// The byte offset where the corruption was detected.
         offset: u64,
-        /// The first entry that is affected, where that is known.
+        /// The index of the first affected entry, if known.
         index: Option<Index>,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
 
-    /// Written by a program that is newer than this one.
+    /// The file was written in a newer format than this release supports.
     #[error(
         "{} has unsupported format version {found}; this release supports up to {supported}. \
          Upgrade to a newer release",
         path.display()
     )]
     Version {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Its version.
+        /// The format version of the file.
         found: u32,
-        /// The newest version that can be read.
+        /// The newest supported format version.
         supported: u32,
     },
 
-    /// An earlier write or `fdatasync` failed. The kernel may have dropped the bytes and will
-    /// then report success, so to ask again proves nothing. Restart: recovery reads back what
-    /// is really there.
+    /// An earlier write or `fdatasync` failed, so the log rejects further writes.
+    ///
+    /// Retrying is unsafe: the kernel may have discarded the data and would then report success.
+    /// Restart the node so that recovery reads what is actually on disk.
     #[error("the log rejects writes after an earlier write or sync failure; restart this server")]
     Poisoned,
 
-    /// Another process uses this data directory.
+    /// Another process is using the data directory.
     #[error("cannot lock {}: another process is using this data directory", path.display())]
     Locked {
-        /// The lock file.
+        /// The path of the lock file.
         path: PathBuf,
     },
 
-    /// There is no data directory here.
+    /// The directory has no identity file, so it is not an initialized data directory.
     #[error("{} is missing; the directory is not an initialized data directory", path.display())]
     NoIdentity {
-        /// The identity file.
+        /// The path of the missing identity file.
         path: PathBuf,
     },
 
-    /// The data directory belongs to another server or another cluster.
+    /// The data directory belongs to a different node or cluster.
     #[error(
         "identity mismatch: {} belongs to {found}, but this server was started as {asked}; use a \
          separate data directory for each server",
         path.display()
     )]
     WrongIdentity {
-        /// The identity file.
+        /// The path of the identity file.
         path: PathBuf,
-        /// Whose directory it is.
+        /// The node and cluster recorded in the directory.
         found: String,
-        /// Who wanted to use it.
+        /// The node and cluster that tried to open it.
         asked: String,
     },
 
-    /// A segment belongs to another data directory. It was put here by mistake: take it away.
+    /// A segment file belongs to a different data directory. Move it out of this one.
     #[error(
         "segment {} belongs to another data directory; move it out of this one",
         path.display()
     )]
     Foreign {
-        /// The segment.
+        /// The path of the segment.
         path: PathBuf,
     },
 
-    /// The entry was purged: a snapshot stands for it.
+    /// The entry was purged from the log because a snapshot covers it.
+    #[doc(alias = "compacted")]
     #[error("entry {index} was purged; the log starts after {log_start}")]
     Purged {
-        /// What was asked for.
+        /// The requested index.
         index: Index,
-        /// The entry before the first of the log.
+        /// The entry that precedes the first entry in the log.
         log_start: EntryId,
     },
 
-    /// The entry is not there: not yet, or not any more since it was replaced.
+    /// The entry is past the end of the log. It has not been written yet, or it was truncated.
     #[error("entry {index} is not in the log, which ends at {last}")]
     NotInLog {
-        /// What was asked for.
+        /// The requested index.
         index: Index,
-        /// The last entry of the log.
+        /// The last entry in the log.
         last: EntryId,
     },
 
-    /// A chunk of a snapshot is not the next one, or not what its sender wrote. Nothing was
-    /// written: it can be asked for again.
+    /// A received snapshot chunk is out of order or corrupt. Nothing was written, and the chunk can
+    /// be requested again.
     #[error("snapshot chunk {number} rejected: {what}")]
     BadChunk {
-        /// Its number, as the sender says.
+        /// The chunk number given by the sender.
         number: u64,
-        /// What is wrong with it.
+        /// The reason the chunk was rejected.
         what: &'static str,
     },
 
-    /// There is no such snapshot, or not any more.
+    /// The requested snapshot does not exist or was removed.
     #[error("no snapshot found with last entry {last}")]
     NoSnapshot {
-        /// What was asked for.
+        /// The last entry of the requested snapshot.
         last: EntryId,
     },
 
-    /// Another snapshot is being received in the place of this one.
+    /// A newer snapshot transfer superseded this one.
     #[error("snapshot transfer was superseded by a newer transfer")]
     Replaced,
 
-    /// What was to be written at once is larger than a record can be. Nothing was written.
+    /// The write exceeds the maximum record size. Nothing was written.
     #[error("record of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLarge {
-        /// Its size.
+        /// The size of the record in bytes.
         bytes: usize,
-        /// The bound.
+        /// The maximum record size in bytes.
         bytes_max: usize,
     },
 }
@@ -177,8 +180,9 @@ impl LogError {
         Self::Damaged { path: path.to_owned(), offset, index: None, what: what.into() }
     }
 
-    /// Whether bytes that were written cannot be had back: they have changed, or the disk does
-    /// not give them out. Trying again does not help; others may have them still.
+    /// Returns `true` if stored data is corrupt or unreadable. Retrying does not help, but peers
+    /// may have an intact copy.
+    #[doc(alias = "is_corruption")]
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::Io { op: "read", .. })

@@ -23,47 +23,50 @@ use crate::{
     peers,
 };
 
-/// What the cluster of one is to be.
+/// Parameters for [`force_single_member`].
 #[derive(Clone, Debug)]
 #[expect(clippy::exhaustive_structs, reason = "each field is a decision of the caller")]
 pub struct ForceRequest {
-    /// The id of the new cluster: random, and not that of the old one.
+    /// The ID of the new cluster. It should be random and must differ from the old cluster ID.
     pub cluster: u64,
-    /// Where the server is reached from now on; as before if there is none.
+    /// The node's new peer address, or `None` to keep the current one.
     pub address: Option<Arc<str>>,
-    /// Go on though entries of the log are damaged and lost, or all of it if `applied` is there.
+    /// Whether to proceed if log entries are corrupt, which loses those entries. If `applied` is
+    /// set, this also allows the entire log to be missing.
     pub accept_loss: bool,
-    /// What the state machine has applied and will not forget, if it keeps its state on disk. If
-    /// the log ends before that it begins anew after it, and nothing of the state is lost.
+    /// The last entry that the state machine has applied durably, if it persists its state. If the
+    /// log ends before this entry, the log restarts after it and the state is preserved.
     pub applied: Option<EntryId>,
-    /// As the server opens its log.
+    /// The options that the node normally opens its log with.
     pub log: LogOptions,
 }
 
-/// What became of the log of a lost quorum. Its `Display` is to be shown to who asked for it.
+/// The result of [`force_single_member`]. Its `Display` output summarizes the possible data loss
+/// for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForceReport {
-    /// The server.
+    /// The ID of the surviving node.
     pub node: NodeId,
-    /// The id of the cluster that it left.
+    /// The ID of the old cluster.
     pub old_cluster: u64,
-    /// The id of its own.
+    /// The ID of the new cluster.
     pub new_cluster: u64,
-    /// The last entry that it had. What others had committed beyond is lost.
+    /// The last entry in the node's log. Entries that other nodes committed after it are lost.
     pub last: EntryId,
-    /// Up to here the log was known to be committed.
+    /// The node's commit index before the operation.
     pub commit: Index,
-    /// Entries between the two. They count as committed from now on, though some of them may
-    /// never have been, and nobody may have been told of them.
+    /// The number of entries after `commit`, up to `last`. They are now committed, although they
+    /// may never have been committed or acknowledged in the old cluster.
     pub declared_committed: u64,
-    /// Entries that were damaged and that the state machine does not have: they are lost.
+    /// The corrupt entries that the state machine had not applied. They are lost.
     pub damaged: Option<RangeInclusive<Index>>,
-    /// The state machine has this, which is beyond the end of the log, so the log begins here.
+    /// The state machine's applied position, if it was past the end of the log. The log now starts
+    /// after this entry.
     pub begins_after: Option<EntryId>,
-    /// The members that are left behind.
+    /// The other members of the old cluster.
     pub left_behind: Vec<NodeId>,
-    /// The entry that makes it a cluster of one.
+    /// The membership entry that forms the single-member cluster.
     pub membership: EntryId,
 }
 
@@ -93,17 +96,30 @@ impl fmt::Display for ForceReport {
     }
 }
 
-/// Makes the server whose data directory is `dir` the only member of a new cluster.
+/// Makes the stopped node in `dir` the only member of a new cluster.
 ///
-/// For a server that is stopped, when a quorum of its cluster will never come back. To be done
-/// on one server only, the one with the longest log: the others join it as new members, with
-/// empty data directories. It can be done again if it was interrupted.
+/// Use this only for disaster recovery, after quorum is permanently lost. It can lose acknowledged
+/// writes, and it commits entries that may never have been acknowledged.
+///
+/// Run it on exactly one node: the survivor with the most up-to-date log. Compare the **term** of
+/// each survivor's last entry first, and compare the last index only if the terms are equal. Do not
+/// simply choose the longest log: a longer log with a lower last term can lack committed entries.
+/// The other nodes then join as new members with empty data directories.
+///
+/// A running node reports its last entry in its status. For a stopped node, [`Log::open`] returns
+/// it in [`Opened::recovered`]. If a state machine has applied entries past the end of its log,
+/// compare its last applied entry instead.
+///
+/// If the operation is interrupted, run it again.
 ///
 /// # Errors
 ///
-/// [`LogError::Locked`] if the server is running, [`LogError::Damaged`] if entries are damaged
-/// and that is not accepted, and as [`Log::open`] and [`Log::write`]. If the identity was
-/// changed already the server cannot do anything before this succeeds.
+/// Returns [`LogError::Locked`] if the node is running, [`LogError::NoIdentity`] if `dir` is not a
+/// data directory, and [`LogError::Damaged`] if entries are corrupt and
+/// [`accept_loss`](ForceRequest::accept_loss) is not set. Also returns the errors of [`Log::open`]
+/// and [`Log::write`]. If the cluster ID was already changed when the error occurred, the node
+/// cannot make progress until a retry succeeds.
+#[doc(alias = "force_new_cluster", alias = "disaster_recovery", alias = "rebuild")]
 pub fn force_single_member(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -112,12 +128,12 @@ pub fn force_single_member(
     force_single_member_with(disk, dir, request, &Bytes::clone)
 }
 
-/// As [`force_single_member`]. `context` makes the [context](Member::context) that the member has
-/// from now on of the one that it had.
+/// Like [`force_single_member`], but also replaces the member's [context](Member::context). The
+/// `context` callback receives the old value and returns the new one.
 ///
 /// # Errors
 ///
-/// As [`force_single_member`].
+/// Same as [`force_single_member`].
 pub fn force_single_member_with(
     disk: &Arc<dyn Disk>,
     dir: &Path,

@@ -1,6 +1,6 @@
 //! Whose data directory it is: a small file, written once.
 //!
-//! Layout: `docs/log-format.md`, "identity".
+//! Layout: `docs/log-format.md`, "Small files".
 
 use std::path::{Path, PathBuf};
 
@@ -15,38 +15,42 @@ use crate::{
 
 const MAGIC: [u8; 8] = *b"KTKIDENT";
 
-/// Who opens a data directory.
+/// The identity of the node that opens a data directory.
 #[derive(Clone, Debug)]
 pub struct IdentityRequest {
-    /// A hash of what the cluster was started with: tells one cluster from another.
+    /// The cluster ID, a hash of the initial cluster configuration.
     pub cluster: u64,
-    /// The server's id.
+    /// The node ID.
     pub node: NodeId,
-    /// The first membership of the cluster. Used when the directory is new.
+    /// The initial cluster membership. Used only if the directory is new.
+    #[doc(alias = "initial_membership")]
     pub genesis: Membership,
-    /// A random number for the directory. Used when it is new.
+    /// A random ID for the directory. Used only if the directory is new.
     pub new_store: StoreId,
 }
 
-/// Whose a data directory is.
+/// The identity stored in a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// A hash of what the cluster was started with.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The server's id.
+    /// The node ID.
     pub node: NodeId,
-    /// Made with the directory: tells a wiped one from the one that was there before.
+    /// A random ID generated when the directory was created. Peers use it to detect a wiped
+    /// directory.
     pub store: StoreId,
-    /// The first membership of the cluster.
+    /// The initial cluster membership.
+    #[doc(alias = "initial_membership")]
     pub genesis: Membership,
 }
 
 impl Identity {
-    /// Whose the data directory `dir` is, `None` if it is new or not there. Changes nothing.
+    /// Reads the identity of the data directory `dir` without modifying it. Returns `None` if the
+    /// directory is uninitialized or does not exist.
     ///
     /// # Errors
     ///
-    /// When it cannot be read.
+    /// Fails if the identity file is unreadable or corrupt.
     pub fn of_dir(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, LogError> {
         let file = file(dir);
         let Some(content) = file.read(disk)? else { return Ok(None) };

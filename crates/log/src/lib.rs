@@ -1,13 +1,14 @@
-//! The durable Raft log on segment files.
+//! The durable Raft log (write-ahead log) and snapshot files of Kontiki.
 //!
-//! One [`Log`] writes: all that waits becomes one record, one write and one `fdatasync`, and
-//! hard state and entries are in it together. Any number of [`LogReader`]s read old entries
-//! beside it. [`Log::open`] recovers: a torn tail is cut; damage in what was acknowledged never
-//! is, it is set aside and told of, or refused.
+//! A single [`Log`] performs all writes. It uses group commit: the hard state and entries of all
+//! pending batches form one record, which needs one write and one `fdatasync`. Any number of
+//! [`LogReader`]s can read entries concurrently.
 //!
-//! Every byte on disk is described in `docs/log-format.md`. What a record means to Raft is
-//! known here; how bytes are kept and judged is known by `kontiki-disk`; what is to be written
-//! is decided by `kontiki-raft`.
+//! [`Log::open`] performs crash recovery and discards a torn tail. If acknowledged data is corrupt,
+//! it quarantines and reports the data or returns an error, depending on [`OnDamage`].
+//!
+//! This crate defines the records, `kontiki-disk` provides framing and checksums, and
+//! `kontiki-raft` decides what to write. `docs/log-format.md` specifies the on-disk format.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -19,12 +20,12 @@
 //! };
 //!
 //! # fn main() -> Result<(), LogError> {
-//! let dir = tempfile::tempdir().expect("a directory for this example");
+//! let dir = tempfile::tempdir().expect("create a temporary directory");
 //! let me = IdentityRequest {
 //!     cluster: 0xC1,
 //!     node: NodeId(1),
 //!     genesis: Membership::of_voters([(NodeId(1), "localhost:2380")]),
-//!     new_store: StoreId(0x5701), // random, in earnest
+//!     new_store: StoreId(0x5701), // use a random value in production
 //! };
 //! let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
 //!
@@ -32,7 +33,7 @@
 //! let payload = Payload::Command(Bytes::from_static(b"put hello world"));
 //! let entry = Entry::new(EntryId::new(1, 1), payload);
 //! log.write(vec![WriteBatch { hard_state: None, entries: vec![entry.clone()], ..WriteBatch::default() }])?;
-//! log.sync()?; // from here on it survives a power failure
+//! log.sync()?; // the entry is now durable
 //! drop(log);
 //!
 //! let (log, opened) = Log::open(Arc::new(RealDisk), dir.path(), &me, options)?;

@@ -42,31 +42,39 @@ const RESERVE_PART: u64 = 64;
 /// The buffer is given back after a record larger than this.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
-/// How a log is kept.
+/// Configuration for a [`Log`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The length of a segment file, in \[5 KiB, 2 GiB\]. What is purged is purged by whole
-    /// segments. A record that does not fit gets a longer one. Rounded down to a multiple of 64.
+    /// The size of a segment file, from 5 KiB to 2 GiB, rounded down to a multiple of 64. Defaults
+    /// to 64 MiB.
+    ///
+    /// Purging removes whole segments. A record that does not fit gets a larger segment.
     pub segment_bytes: u64,
-    /// How many zero-filled segments are kept ready.
+    /// The number of zero-filled segments to preallocate. Defaults to 2.
+    #[doc(alias = "preallocate")]
     pub spares: usize,
-    /// Makes the secrets of the segments, together with the store's id: a client who knows them
-    /// could make a torn write look like damage. Random for a server, fixed for a simulation.
+    /// The seed that, with the store ID, determines the segment salts. A client that knows a salt
+    /// could make a torn write look like corruption, so use a random seed in production and a fixed
+    /// one in simulations.
     pub seed: u64,
-    /// What to do when acknowledged records are damaged.
+    /// How to handle corruption of acknowledged records.
+    #[doc(alias = "on_corruption")]
     pub on_damage: OnDamage,
 }
 
-/// What [`Log::open`] does about acknowledged records that are not what was written.
+/// How [`Log::open`] handles corruption of acknowledged records.
+#[doc(alias = "OnCorruption", alias = "corruption")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "there is no third way")]
 pub enum OnDamage {
-    /// They and everything after them are set aside, and the log goes on without. It tells of
-    /// the damage ([`Recovered::damaged`]) until a batch says that it is repaired, so that the
-    /// node does not vote before a leader has refilled it.
+    /// Quarantine the first corrupt record and all later ones, and open the rest of the log.
+    ///
+    /// The log reports the corruption in [`Recovered::damaged`] until a batch marks it as repaired.
+    /// This keeps the node from voting before a leader has resynchronized it.
+    #[doc(alias = "quarantine")]
     #[default]
     SetAside,
-    /// The log is not opened, and nothing is changed.
+    /// Return an error without modifying the log.
     Refuse,
 }
 
@@ -76,18 +84,19 @@ impl Default for LogOptions {
     }
 }
 
-/// What [`Log::open`] found.
+/// The state that [`Log::open`] recovered.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// Whose log it is.
+    /// The identity of the data directory.
     pub identity: Identity,
-    /// What the protocol goes on from. `applied` is zero: the host fills it in.
+    /// The state that the Raft core resumes from. `applied` is zero, and the caller must set it.
     pub recovered: Recovered,
-    /// For people.
+    /// Recovery details for logging and diagnostics.
     pub report: RecoveryReport,
 }
 
-/// The writer. Whoever has it owns the log.
+/// The single writer of the write-ahead log. It holds the data directory lock.
+#[doc(alias = "WAL")]
 #[derive(Debug)]
 pub struct Log {
     disk: Arc<dyn Disk>,
@@ -144,21 +153,23 @@ struct Next {
 }
 
 impl Log {
-    /// Opens the log in `dir`, or makes it.
+    /// Opens and recovers the log in `dir`, or creates a new one.
     ///
-    /// `identity` is written durably when the log is new, and must agree with what was written
-    /// when it is not.
+    /// A new log stores `identity` durably. For an existing log, `identity` must match the stored
+    /// identity.
     ///
     /// # Errors
     ///
-    /// [`LogError::Locked`] if another process uses the directory, [`LogError::WrongIdentity`]
-    /// if it is another server's, [`LogError::Damaged`] if acknowledged bytes are not what was
-    /// written and are not to be set aside, or cannot be done without: the identity, or all
-    /// segments at once. Nothing was changed then.
+    /// Returns [`LogError::Locked`] if another process is using the directory, and
+    /// [`LogError::WrongIdentity`] if it belongs to another node.
+    ///
+    /// Returns [`LogError::Damaged`], leaving the log unmodified, if it is corrupt and
+    /// [`OnDamage::Refuse`] is set. A corrupt identity file or the loss of all segments always
+    /// causes this error.
     ///
     /// # Panics
     ///
-    /// If an option is out of its range.
+    /// Panics if an option is out of range.
     #[expect(clippy::needless_pass_by_value, reason = "options belong to the log they are for")]
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -249,18 +260,19 @@ impl Log {
         Ok((log, opened))
     }
 
-    /// Writes all batches as one record. Durable only after [`sync`](Self::sync), which is done
-    /// first if an earlier record waits for it.
+    /// Writes all batches as one record, which is durable only after [`sync`](Self::sync). If the
+    /// previous record is not yet durable, this method syncs it first.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`] and [`LogError::TooLarge`] say that the log is as it was: the same
-    /// batches can be written when there is room. After any other error the log takes no more
-    /// writes.
+    /// After [`LogError::NoSpace`] or [`LogError::TooLarge`], the log is unchanged and still
+    /// usable. After `NoSpace`, retry the same batches once space is available. After any other
+    /// error, the log rejects further writes.
     ///
     /// # Panics
     ///
-    /// If the entries do not follow what is in the log, or reach below its start.
+    /// Panics if the entries leave a gap, have a lower term than their predecessor, or precede the
+    /// start of the log.
     pub fn write(&mut self, batches: impl AsRef<[WriteBatch]>) -> Result<(), LogError> {
         self.sync()?;
         let merged = Merged::new(batches.as_ref());
@@ -290,17 +302,17 @@ impl Log {
         Ok(())
     }
 
-    /// Makes a term and a vote durable by themselves, while the entries that were written with
-    /// them wait for space: without them this node could not take part in an election. When
-    /// there is room the same batches are written, hard state and all.
+    /// Persists only the term and vote, so that the node can take part in elections while its
+    /// entries wait for disk space. Once space is available, write the original batches, including
+    /// their hard state.
     ///
-    /// The commit index stays the one in force, since the new one may speak of entries that
-    /// wait. Nothing is written if term and vote are known already.
+    /// The stored commit index is left unchanged, because the new one may refer to unwritten
+    /// entries. Does nothing if the term and vote are already stored.
     ///
     /// # Errors
     ///
-    /// As [`write`](Self::write) and [`sync`](Self::sync). Entries leave room for thousands of
-    /// hard states, so [`LogError::NoSpace`] is rare.
+    /// Same as [`write`](Self::write) and [`sync`](Self::sync). The log reserves space for
+    /// thousands of hard states, so [`LogError::NoSpace`] is rare.
     pub fn write_hard_state(&mut self, hard_state: HardState) -> Result<(), LogError> {
         self.hurry(self.hard_state, hard_state);
         self.sync()?;
@@ -316,13 +328,15 @@ impl Log {
         self.sync()
     }
 
-    /// Remembers that these entries were durable here and are gone, though no file is damaged: an
-    /// older copy of the directory was put in its place. [`Recovered::damaged`] tells of it from the
-    /// next start on, until a batch says that it is repaired. Durable when this returns.
+    /// Durably records that previously durable entries are missing although no file is corrupt.
+    /// This happens when the directory is rolled back to an older copy.
+    ///
+    /// Later starts report the range in [`Recovered::damaged`] until a batch marks it as repaired.
     ///
     /// # Errors
     ///
-    /// As [`sync`](Self::sync).
+    /// Same as [`sync`](Self::sync).
+    #[doc(alias = "rolled_back")]
     pub fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogError> {
         self.sync()?; // it may forget an earlier damage
         let result = damage::remember(&*self.disk, &self.root, entries);
@@ -331,14 +345,15 @@ impl Log {
         Ok(())
     }
 
-    /// Makes everything that was written durable.
+    /// Makes all previous writes durable.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`] says that nothing is durable yet and nothing is lost: late-allocating
-    /// and network file systems find out here that the disk is full. Call it again when there is
-    /// room; what was written must not be written again. Any other error is final: what is on
-    /// the disk is not known until the log is opened again.
+    /// Returns [`LogError::NoSpace`] if the disk is full, which delayed-allocation and network file
+    /// systems may report only at this point. The last write is then neither durable nor lost. Call
+    /// `sync` again once space is available, and do not repeat the write.
+    ///
+    /// Any other error is fatal: the state on disk is unknown until the log is reopened.
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.check_is_sound()?;
         if let Some(Unsynced { is_urgent, .. }) = self.unsynced {
@@ -400,17 +415,18 @@ impl Log {
         }
     }
 
-    /// Unlinks the segments that hold nothing after `upto`. Returns the new start of the log:
-    /// the entry before the first one still there.
+    /// Deletes the segments that contain no entries after `upto`. Returns the new start of the log,
+    /// which is the entry that precedes the first remaining one.
     ///
     /// # Errors
     ///
-    /// As [`write`](Self::write), and if a file cannot be removed: then it is tried again next
-    /// time.
+    /// Same as [`write`](Self::write). Also fails if a file cannot be removed; the next purge
+    /// retries the removal.
     ///
     /// # Panics
     ///
-    /// If the log holds another entry at the index of `upto`.
+    /// Panics if the log has an entry with a different term at the index of `upto`.
+    #[doc(alias = "compact")]
     pub fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogError> {
         self.sync()?;
         let (start, kept) = {
@@ -450,25 +466,25 @@ impl Log {
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
     }
 
-    /// Reads entries beside the writer, from any thread.
+    /// Returns a reader that other threads can use concurrently with the writer.
     #[must_use]
     pub fn reader(&self) -> LogReader {
         LogReader::new(Arc::clone(&self.shared))
     }
 
-    /// Makes spare segments, on any thread.
+    /// Returns a handle that preallocates segments from any thread.
     #[must_use]
     pub fn spares(&self) -> SpareMaker {
         SpareMaker { pool: self.spares.clone() }
     }
 
-    /// The last entry that was written.
+    /// Returns the ID of the last entry written.
     #[must_use]
     pub fn last(&self) -> EntryId {
         self.entries().last()
     }
 
-    /// The entry before the first.
+    /// Returns the ID of the entry that precedes the first entry in the log.
     #[must_use]
     pub fn start(&self) -> EntryId {
         self.entries().start()
@@ -661,20 +677,22 @@ impl Place<'_> {
     }
 }
 
-/// Makes zero-filled spare segments. Clones share the work.
+/// Preallocates zero-filled segments (spares). Clones share the same pool.
+#[doc(alias = "preallocator")]
 #[derive(Clone, Debug)]
 pub struct SpareMaker {
     pool: SparePool,
 }
 
 impl SpareMaker {
-    /// Makes one spare if fewer than wanted are ready. True if it made one.
+    /// Preallocates one segment if fewer than [`LogOptions::spares`] are available. Returns `true`
+    /// if it created one.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`] if the disk is full. This is the moment to take no more proposals:
-    /// the log goes on with the spares that are left, and keeps the last one for terms and
-    /// votes, for purges and for resets. It is over when this succeeds again.
+    /// Returns [`LogError::NoSpace`] if the disk is full. The caller should then reject proposals
+    /// until this method succeeds again. Meanwhile the log uses its remaining spares and reserves
+    /// the last one for terms, votes, purges and resets.
     pub fn fill(&self) -> Result<bool, LogError> {
         Ok(self.pool.fill()?)
     }

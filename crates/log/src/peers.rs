@@ -1,7 +1,7 @@
 //! The data directories of the peers, remembered: one that comes back with another directory
 //! has forgotten what it promised, and must not vote under its old name (pitfall M7).
 //!
-//! Layout: `docs/log-format.md`, "peers".
+//! Layout: `docs/log-format.md`, "Small files".
 
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
@@ -12,7 +12,10 @@ use crate::{LogError, codec::put_u64};
 
 const MAGIC: [u8; 8] = *b"KTKPEERS";
 
-/// Which data directory each peer was seen with first.
+/// A durable record of the store ID that each peer first connected with.
+///
+/// A peer with a different store ID has a new data directory. It may have lost its votes, so it
+/// must not rejoin under its old node ID.
 #[derive(Debug)]
 pub struct KnownPeers {
     disk: Arc<dyn Disk>,
@@ -20,7 +23,7 @@ pub struct KnownPeers {
     stores: BTreeMap<NodeId, StoreId>,
 }
 
-/// A peer has another data directory than before.
+/// The error returned when a peer connects with a different data directory than before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{node} reconnected with a different data directory (store {found:x}, expected {known:x}) and \
@@ -29,32 +32,32 @@ pub struct KnownPeers {
     known = known.get()
 )]
 pub struct StoreChanged {
-    /// The peer.
+    /// The peer's node ID.
     pub node: NodeId,
-    /// What it had.
+    /// The recorded store ID.
     pub known: StoreId,
-    /// What it has.
+    /// The store ID that the peer presented.
     pub found: StoreId,
 }
 
-/// Why a peer is not let in.
+/// The reason a peer was rejected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// It was wiped.
+    /// The peer's data directory was wiped or replaced.
     #[error(transparent)]
     StoreChanged(#[from] StoreChanged),
-    /// It is new and cannot be remembered.
+    /// The peer is new, and its store ID could not be persisted.
     #[error("cannot record the peer's store ID: {0}")]
     NotRemembered(#[from] LogError),
 }
 
 impl KnownPeers {
-    /// Reads the file in `dir`, if there is one.
+    /// Loads the `peers` file in `dir`, or starts empty if the file does not exist.
     ///
     /// # Errors
     ///
-    /// [`LogError::Damaged`] if it is not what was written.
+    /// Returns [`LogError::Damaged`] if the file is corrupt.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
         let file = SmallFile::new(dir.join("peers"), MAGIC);
         let stores = match file.read(&*disk)? {
@@ -67,13 +70,13 @@ impl KnownPeers {
         Ok(Self { disk, file, stores })
     }
 
-    /// Lets in a peer that has the data directory that it had before, and remembers one that
-    /// was never seen, durably before this returns.
+    /// Checks a peer's store ID against the recorded one. For a new peer, records the ID durably
+    /// before returning.
     ///
     /// # Errors
     ///
-    /// [`PeerError::StoreChanged`] if it has another one, [`PeerError::NotRemembered`] if the
-    /// file cannot be written.
+    /// Returns [`PeerError::StoreChanged`] if the IDs differ, and [`PeerError::NotRemembered`] if
+    /// the file cannot be written.
     pub fn check_or_remember(&mut self, node: NodeId, found: StoreId) -> Result<(), PeerError> {
         match self.stores.get(&node) {
             Some(&known) if known == found => Ok(()),
@@ -88,13 +91,16 @@ impl KnownPeers {
         }
     }
 
-    /// Forgets the peers that `membership`, which is committed, has removed: their ids are never
-    /// given again. Who is left is remembered with the data directory that it names, so that a node
-    /// that has peers never seems to have none. `own` is this node.
+    /// Updates the record from a committed `membership`. `own` is the ID of the local node.
+    ///
+    /// Removed peers are dropped, because node IDs are never reused. Remaining peers are recorded
+    /// with the store IDs in `membership`. The record never becomes empty while the node still has
+    /// peers.
     ///
     /// # Errors
     ///
-    /// When the file cannot be written. Then nothing is forgotten.
+    /// Fails if the file cannot be written. No peer is dropped in that case.
+    #[doc(alias = "apply_membership")]
     pub fn follow(&mut self, own: NodeId, membership: &Membership) -> Result<(), LogError> {
         let mut stores = self.stores.clone();
         stores.retain(|&id, _| !membership.has_removed(id));
@@ -112,13 +118,13 @@ impl KnownPeers {
         Ok(())
     }
 
-    /// Whether no peer is remembered.
+    /// Returns `true` if no peers are recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stores.is_empty()
     }
 
-    /// What a peer was seen with.
+    /// Returns the recorded store ID of a peer.
     #[must_use]
     pub fn store(&self, node: NodeId) -> Option<StoreId> {
         self.stores.get(&node).copied()

@@ -27,7 +27,7 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// always, a small record that was replaced as well.
 const GAP_BYTES_MAX: u64 = 4096;
 
-/// Reads entries that were written, from any thread.
+/// Reads log entries from any thread, concurrently with the writer.
 #[derive(Clone, Debug)]
 pub struct LogReader {
     shared: Arc<Mutex<Entries>>,
@@ -38,14 +38,13 @@ impl LogReader {
         Self { shared }
     }
 
-    /// Reads consecutive entries from the start of `range`: at least one, and as many as
-    /// `bytes_max` allows.
+    /// Reads consecutive entries from the start of `range`, up to `bytes_max` bytes. Always returns
+    /// at least one entry.
     ///
     /// # Errors
     ///
-    /// [`LogError::Purged`] or [`LogError::NotInLog`] if the first one is not in the log,
-    /// [`LogError::Damaged`] if any of them is not what was written; see
-    /// [`LogError::is_damage`].
+    /// Returns [`LogError::Purged`] or [`LogError::NotInLog`] if the first entry is not in the log,
+    /// and [`LogError::Damaged`] if an entry is corrupt. See also [`LogError::is_damage`].
     pub fn read(
         &self,
         range: RangeInclusive<Index>,
@@ -58,7 +57,7 @@ impl LogReader {
         Ok(read)
     }
 
-    /// The entry before the first, and the last.
+    /// Returns the ID of the entry that precedes the log, and the ID of the last entry.
     #[must_use]
     pub fn bounds(&self) -> (EntryId, EntryId) {
         let entries = self.entries();

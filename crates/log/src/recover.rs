@@ -24,53 +24,56 @@ use crate::{
     segment::{self, MAGIC, Segment},
 };
 
-/// What recovery found, for people.
+/// A summary of log recovery, for logging and diagnostics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryReport {
-    /// The log was made just now.
+    /// Whether the log was newly created.
     pub is_new: bool,
-    /// Segment files.
+    /// The number of segment files.
     pub segments: usize,
-    /// Intact records, those of entries that were replaced later included.
+    /// The number of intact records, including those whose entries were later overwritten.
     pub records: u64,
-    /// Entries in the log.
+    /// The number of entries in the log.
     pub entries: usize,
-    /// Bytes of records.
+    /// The total size of the records in bytes.
     pub bytes: u64,
-    /// A write that the last crash interrupted, and that nobody was told of. It was cut.
+    /// The torn write that recovery discarded, if any. A torn write was never acknowledged.
     pub torn_tail: Option<TornTail>,
-    /// The last crash came between the making of a segment and the end of the one before. That
-    /// end was written.
+    /// Whether recovery completed an interrupted segment rotation by sealing the previous segment.
     pub completed_roll: bool,
-    /// Acknowledged records were found damaged just now, and were set aside.
+    /// The corruption that this recovery detected and quarantined, if any.
+    #[doc(alias = "corruption")]
     pub damage: Option<DamageReport>,
 }
 
-/// What was found damaged, and what was done about it.
+/// Describes log corruption and the files that were quarantined.
+#[doc(alias = "CorruptionReport")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DamageReport {
-    /// In which file it showed first.
+    /// The first file in which corruption was detected.
     pub path: PathBuf,
-    /// Where in it.
+    /// The byte offset of the corruption.
     pub offset: u64,
-    /// What is wrong there.
+    /// A description of the corruption.
     pub what: String,
-    /// The entries that are not in the log any more, or may have been and cannot be told.
+    /// The range of entries that were lost or may have been lost.
     pub entries: RangeInclusive<Index>,
-    /// The files that were set aside, under their new names. Nothing reads or removes them.
+    /// The new paths of the quarantined files. Kontiki never reads or deletes them.
+    #[doc(alias = "quarantined")]
     pub set_aside: Vec<PathBuf>,
 }
 
-/// Where a torn record was cut.
+/// The location of a partially written record that recovery discarded.
+#[doc(alias = "torn_write")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// In which segment.
+    /// The path of the segment.
     pub path: PathBuf,
-    /// From where.
+    /// The byte offset of the record.
     pub offset: u64,
-    /// Up to its last byte that was not zero.
+    /// The number of bytes discarded, up to the record's last nonzero byte.
     pub bytes: u64,
 }
 

@@ -45,17 +45,17 @@ const PARTIAL: &str = "part";
 const TEMPORARY: &str = "tmp";
 const DAMAGED: &str = "damaged";
 
-/// What is known of a snapshot without reading it. Two that are equal have the same bytes.
+/// The metadata, size and checksum of a snapshot. Equal values identify the same snapshot contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "transports make it from what a sender offers")]
 pub struct SnapshotInfo {
-    /// What it stands for.
+    /// The last entry that the snapshot covers, and the membership at that entry.
     pub meta: SnapshotMeta,
-    /// The length of all chunks, each with the 8 bytes before its data.
+    /// The total size of all chunks, including the 8-byte header of each.
     pub bytes: u64,
-    /// How many chunks there are, at least one. Their numbers start at 0.
+    /// The number of chunks, at least one. Chunks are numbered from 0.
     pub chunk_count: u64,
-    /// The checksum of the whole.
+    /// The checksum of the entire snapshot.
     pub checksum: u32,
 }
 
@@ -68,17 +68,18 @@ enum Origin {
     Received,
 }
 
-/// A snapshot file that was found damaged. It was renamed, and is never used.
+/// A corrupt snapshot file that was quarantined.
+#[doc(alias = "CorruptSnapshot")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DamagedSnapshot {
-    /// What it was called.
+    /// The original path of the file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// A description of the corruption.
     pub what: String,
 }
 
-/// The snapshot files of a data directory. Clones are the same.
+/// Manages the snapshot files of a data directory. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     shared: Arc<Shared>,
@@ -104,29 +105,29 @@ struct State {
 }
 
 impl Snapshots {
-    /// Looks at the snapshots in `dir/snapshot`, without reading them whole, and removes what a
-    /// crash has left half made. Partial files that were being received stay.
+    /// Opens the snapshots in `dir/snapshot`, reading only their headers and trailers. Removes
+    /// temporary files left by a crash, but keeps partially received snapshots.
     ///
-    /// To be called by whoever holds the lock of `dir`, once.
+    /// Call this once, while holding the lock on `dir`.
     ///
     /// # Errors
     ///
-    /// As the file system says, and [`LogError::Version`]. A damaged file is no error: see
-    /// [`damaged`](Self::damaged).
+    /// Returns [`LogError::Version`] for an unsupported format, or an I/O error. Corrupt files do
+    /// not cause an error; they are listed by [`damaged`](Self::damaged).
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
         Self::open_with_chunks(disk, dir, format::CHUNK_BYTES)
     }
 
-    /// As [`open`](Self::open), to make snapshots with chunks of this many bytes. Those that
-    /// exist keep theirs.
+    /// Like [`open`](Self::open), but sets the chunk size for new snapshots. Existing snapshots
+    /// keep their chunk size.
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     ///
     /// # Panics
     ///
-    /// If `chunk_bytes` is not in \[1, 1 MiB\].
+    /// Panics if `chunk_bytes` is zero or greater than 1 MiB.
     pub fn open_with_chunks(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -173,30 +174,31 @@ impl Snapshots {
         }
     }
 
-    /// The newest snapshot, by its last entry.
+    /// Returns the snapshot with the highest last entry.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotInfo> {
         self.state().files.values().next_back().cloned()
     }
 
-    /// All snapshots, the oldest first.
+    /// Returns all snapshots, oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<SnapshotInfo> {
         self.state().files.values().cloned().collect()
     }
 
-    /// What was found damaged since the start.
+    /// Returns the snapshots that were quarantined since [`open`](Self::open).
+    #[doc(alias = "quarantined")]
     #[must_use]
     pub fn damaged(&self) -> Vec<DamagedSnapshot> {
         self.state().damaged.clone()
     }
 
-    /// The newest snapshot among those that are `usable` of which every byte is as it was
-    /// written. Reads it whole. Newer ones that are damaged are set aside.
+    /// Returns the newest snapshot that `usable` accepts and that passes full verification.
+    /// Quarantines any corrupt snapshots that it encounters.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error that does not indicate corruption.
     pub fn newest_intact(
         &self,
         mut usable: impl FnMut(&SnapshotMeta) -> bool,
@@ -211,11 +213,12 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Reads a snapshot whole. If it is damaged it is set aside: it is not listed any more.
+    /// Reads and verifies an entire snapshot. A corrupt snapshot is quarantined and no longer
+    /// listed.
     ///
     /// # Errors
     ///
-    /// [`LogError::Damaged`], [`LogError::NoSnapshot`], or as the file system says.
+    /// Returns [`LogError::Damaged`], [`LogError::NoSnapshot`] or an I/O error.
     pub fn verify(&self, last: EntryId) -> Result<(), LogError> {
         let result = self.source(last).and_then(SnapshotSource::verify);
         if let Err(error) = &result
@@ -226,32 +229,33 @@ impl Snapshots {
         result
     }
 
-    /// Begins to make a snapshot.
+    /// Starts writing a new snapshot.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`], or as the file system says. Nothing was changed.
+    /// Returns [`LogError::NoSpace`] or another I/O error. Existing snapshots are unaffected.
     pub fn begin(&self, meta: &SnapshotMeta) -> Result<SnapshotFileWriter, LogError> {
         let number = self.shared.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("making-{number}.{TEMPORARY}"));
         SnapshotFileWriter::new(self, path, meta)
     }
 
-    /// Reads the bytes of the snapshot that ends at `last`.
+    /// Opens a reader for the data of the snapshot that ends at `last`.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSnapshot`] if there is none; [`LogError::Damaged`] if that shows at once.
+    /// Returns [`LogError::NoSnapshot`] if it does not exist, and [`LogError::Damaged`] if its
+    /// header or trailer is corrupt.
     pub fn reader(&self, last: EntryId) -> Result<SnapshotReader, LogError> {
         Ok(SnapshotReader::new(self.source(last)?))
     }
 
-    /// Opens the snapshot that ends at `last`, to be sent. If one of its chunks turns out to be
-    /// damaged, tell by [`verify`](Self::verify).
+    /// Opens the snapshot that ends at `last` for sending. If a chunk turns out to be corrupt, call
+    /// [`verify`](Self::verify) to quarantine the file.
     ///
     /// # Errors
     ///
-    /// As [`reader`](Self::reader).
+    /// Same as [`reader`](Self::reader).
     pub fn source(&self, last: EntryId) -> Result<SnapshotSource, LogError> {
         if !self.state().files.contains_key(&key(last)) {
             return Err(LogError::NoSnapshot { last });
@@ -259,13 +263,14 @@ impl Snapshots {
         SnapshotSource::open(self.disk(), self.path(last))
     }
 
-    /// Gets ready to receive what is offered, or goes on where an earlier attempt to receive
-    /// this very snapshot has stopped, be it in an earlier life. What was received of another
-    /// one is thrown away, and an earlier receiver takes nothing more.
+    /// Starts receiving the offered snapshot, or resumes an earlier transfer of the same snapshot,
+    /// even after a restart.
+    ///
+    /// Deletes the partial file of any other snapshot and invalidates earlier receivers.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`], or as the file system says.
+    /// Returns [`LogError::NoSpace`] or another I/O error.
     pub fn receive(&self, offer: &SnapshotInfo) -> Result<Receiving, LogError> {
         let last = offer.meta.last;
         if self.state().files.contains_key(&key(last)) {
@@ -292,11 +297,11 @@ impl Snapshots {
         SnapshotReceiver::open(self, turn, path, offer.clone()).map(Receiving::Wanted)
     }
 
-    /// Removes a snapshot. No error if there is none.
+    /// Removes a snapshot. Succeeds if it does not exist.
     ///
     /// # Errors
     ///
-    /// As the file system says.
+    /// Returns any I/O error from the file system.
     pub fn remove(&self, last: EntryId) -> Result<(), LogError> {
         let mut state = self.state();
         state.unsettled.remove(&key(last));
@@ -309,9 +314,11 @@ impl Snapshots {
         self.disk().sync_dir(&self.shared.dir).map_err(LogError::io("sync", &self.shared.dir))
     }
 
-    /// The log is durable up to here, be it because it was reset to a snapshot that was received.
-    /// Until it has reached that one, a crash may leave the log as it was before, or reset to any
-    /// that was received since: so none of them is removed, nor what the old log needs.
+    /// Reports that the log is durable up to `durable`, which allows old snapshots to be removed.
+    ///
+    /// Until the log durably reaches a received snapshot, a crash can leave either the old log or a
+    /// log that was reset to that snapshot. The received snapshot and those that the old log needs
+    /// are therefore retained until this call.
     pub fn settle(&self, durable: Index) {
         let mut state = self.state();
         let before = state.unsettled.len();
@@ -412,7 +419,8 @@ fn name(last: EntryId) -> String {
 }
 
 impl From<LogError> for io::Error {
-    /// For the traits of `std::io`: the kind tells damage and a full disk from the rest.
+    /// Converts the error for use with `std::io` traits. Corruption maps to `InvalidData`, and a
+    /// full disk maps to `StorageFull`.
     fn from(error: LogError) -> Self {
         let kind = match &error {
             LogError::Io { source, .. } => source.kind(),

@@ -62,11 +62,11 @@ const EXPIRE: u8 = 10;
 const METADATA: u8 = 11;
 
 impl StoreCommand {
-    /// The command that `bytes` stand for.
+    /// Decodes a command from the replicated log.
     ///
     /// # Errors
     ///
-    /// As [`Request::decode`].
+    /// Same as [`Request::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         match bytes {
             [VERSION, GRANT..=EXPIRE, ..] => LeaseCommand::decode(bytes).map(Self::Lease),
@@ -104,7 +104,7 @@ impl MetadataCommand {
 }
 
 impl LeaseCommand {
-    /// The bytes that are replicated.
+    /// Encodes the command for the replicated log.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
@@ -152,7 +152,7 @@ impl LeaseCommand {
 }
 
 impl Request {
-    /// The bytes that are replicated.
+    /// Encodes the request for the replicated log.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(VERSION)
@@ -184,12 +184,11 @@ impl Request {
         out
     }
 
-    /// The request that `bytes` stand for. Keys and values are copied, so that none of them
-    /// keeps the buffer of the log alive.
+    /// Decodes a request. Keys and values are copied, so they do not keep the log's buffer alive.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for every input that [`encode`](Self::encode) cannot have made.
+    /// Returns [`DecodeError`] for any input that [`encode`](Self::encode) could not have produced.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::decode_as(VERSION, bytes)
     }

@@ -11,74 +11,78 @@ use std::{
     sync::Arc,
 };
 
-/// What is wrong with a request whatever the state of the store.
+/// An error in a request that can be detected without reading the store.
 ///
-/// Found by [`validate`](crate::validate()) before a command is proposed.
+/// [`validate`](crate::validate()) checks for these errors before a command is proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
     /// A key is empty.
     #[error("key is not provided")]
     EmptyKey,
-    /// An operation of a transaction has nothing set. etcd says "key not found" here.
+    /// A transaction contains an empty operation. etcd reports this as "key not found".
     #[error("operation is not provided")]
     EmptyOperation,
-    /// `ignore_value` together with a value.
+    /// A put sets both `ignore_value` and a value.
     #[error("value is provided")]
     ValueProvided,
-    /// `ignore_lease` together with a lease.
+    /// A put sets both `ignore_lease` and a lease.
     #[error("lease is provided")]
     LeaseProvided,
-    /// A list of a transaction is longer than allowed, nested lists included.
+    /// A transaction has too many comparisons or operations, counting nested transactions.
     #[error("too many operations in transaction")]
     TooManyOperations,
-    /// A transaction would write one key twice.
+    /// A transaction would write the same key twice.
     #[error("duplicate key in transaction")]
     DuplicateKey,
-    /// The sort order or target is a number that the protocol does not define.
+    /// The sort order or sort target is not defined by the protocol.
     #[error("invalid sort option")]
     InvalidSortOption,
 }
 
-/// Why a request was refused, or could not be answered.
+/// An error returned for a request.
 ///
-/// All but [`Fatal`](Self::Fatal) are answers: they are the same on every replica, and the
-/// request has changed nothing.
+/// Except after [`Fatal`](Self::Fatal), the request has changed nothing and the store remains
+/// usable. A replicated command is rejected with the same error on every replica.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The revision asked for has been compacted.
+    /// The requested revision has been compacted.
     #[error("required revision has been compacted")]
     Compacted,
-    /// The revision asked for does not exist yet.
+    /// The requested revision does not exist yet.
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// `ignore_value` or `ignore_lease` on a key that does not exist.
+    /// A put sets `ignore_value` or `ignore_lease`, but the key does not exist.
     #[error("key not found")]
     KeyNotFound,
-    /// The lease of a put does not exist.
+    /// The lease does not exist.
     #[error("requested lease not found")]
     LeaseNotFound,
-    /// There is a lease with this id already.
+    /// A lease with this ID already exists.
     #[error("lease already exists")]
     LeaseExists,
-    /// The ranges of one write would return more than any server should hold in memory.
+    /// The ranges in a write transaction would return too much data to hold in memory.
     #[error("the response would be too large")]
     TooLarge,
-    /// A bounded transaction would copy more than 32 MiB through `ignore_value`, or a command
-    /// would write more than the 4 GiB that a frame holds.
+    /// A bounded transaction would copy more than 32 MiB through `ignore_value`, or a command would
+    /// exceed the 4 GiB frame limit.
     #[error("request would write too much data; split it into smaller requests")]
     WriteTooLarge,
-    /// The answer to a read takes more memory than it was given; nothing is held of it.
+    /// The response exceeds [`ReadBounds::bytes_max`](crate::ReadBounds::bytes_max). The partial
+    /// result was discarded.
+    #[doc(alias = "memory_budget")]
     #[error("the response needs about {bytes} bytes, which exceeds its memory budget")]
     NeedsRoom {
-        /// What it takes, about.
+        /// The approximate memory that the response needs, in bytes.
         bytes: usize,
     },
-    /// Whoever wanted the answer to a read has gone.
+    /// The read was canceled because [`ReadBounds::is_wanted`](crate::ReadBounds::is_wanted)
+    /// returned `false`.
+    #[doc(alias = "canceled", alias = "cancelled")]
     #[error("the request was canceled")]
     Unwanted,
-    /// The disk failed under a read.
+    /// A read encountered a disk failure or corruption.
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -93,30 +97,30 @@ impl StoreError {
     }
 }
 
-/// Why this store can no longer be used. The node must stop before it answers anything else.
+/// An unrecoverable store error. The node must stop serving requests.
 ///
-/// Final: every later write gets the same error. A failed sync in particular is not tried
-/// again, for the kernel may have dropped the pages and would report success.
+/// Every later write returns the same error. A failed sync is never retried, because the kernel may
+/// have discarded the dirty pages and would then report success.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
-    /// The disk, or the engine on it, refused.
+    /// A file system operation failed.
     #[error("cannot {op} the event store")]
     Io {
-        /// What was tried, as a verb.
+        /// The operation that failed, as a verb phrase.
         op: &'static str,
-        /// What the engine says.
+        /// The underlying error.
         source: Arc<dyn Error + Send + Sync>,
     },
-    /// What was written is damaged or missing. It must not be skipped: that would invent
-    /// history. The data has to be fetched anew, from peers.
+    /// Stored data is corrupt or missing. Skipping it would make this replica diverge, so the store
+    /// must be resynchronized from peers.
     #[error("{} is corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
-        /// The file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Where it shows.
+        /// The byte offset where the corruption was detected.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
 }
@@ -133,45 +137,46 @@ impl Fatal {
     }
 }
 
-/// Why a store cannot be opened.
+/// An error opening a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process has the store open.
     #[error("store {} is locked by another process", path.display())]
     Locked {
-        /// The file.
+        /// The store directory.
         path: PathBuf,
     },
-    /// The file is of a format that this build does not know.
+    /// The store has a format version that this release does not support.
     #[error(
         "store {} has unsupported format version {found}; this release supports version {known}",
         path.display()
     )]
     Version {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The format of the file.
+        /// The format version of the file.
         found: u32,
-        /// The format of this build.
+        /// The format version that this release supports.
         known: u32,
     },
-    /// The content is damaged. Its data has to be fetched anew, from peers.
+    /// The store is corrupt and must be resynchronized from peers.
+    #[doc(alias = "corrupt", alias = "corruption")]
     #[error("{} is corrupt at byte {offset}: {what}", path.display())]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where it shows.
+        /// The byte offset where the corruption was detected.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("cannot open store {}", path.display())]
     Io {
-        /// The file.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: Arc<dyn Error + Send + Sync>,
     },
 }
@@ -195,17 +200,17 @@ impl OpenError {
     }
 }
 
-/// Why bytes are no request.
+/// An error decoding a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The bytes end in the middle.
+    /// The input ended unexpectedly.
     #[error("command is truncated")]
     Truncated,
-    /// A version of the encoding that this build does not know.
+    /// The encoding version is not supported by this release.
     #[error("unsupported command encoding version {0}")]
     Version(u8),
-    /// A tag, flag or number that stands for nothing.
+    /// The input contains an invalid tag, flag or number.
     #[error("malformed command: {0}")]
     Malformed(&'static str),
 }

@@ -32,12 +32,12 @@ const SALT: u32 = 1;
 const BEGIN: (u64, u64) = (1, 1);
 
 impl StoreSnapshot {
-    /// Hands over every key as it is, in the order in which they were changed last. With each comes
-    /// its place among the writes of its revision.
+    /// Calls `each` with the latest version of every live key and its sub revision, in order of
+    /// last modification.
     ///
     /// # Errors
     ///
-    /// Those of `each`, and damage in the store.
+    /// Returns the first error from `each`, or an error if the store is corrupt.
     pub fn keys(
         &self,
         each: &mut dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()>,
@@ -63,11 +63,11 @@ impl StoreSnapshot {
         })
     }
 
-    /// All leases.
+    /// Returns all leases.
     ///
     /// # Errors
     ///
-    /// Damage in the store.
+    /// Fails if the store is corrupt.
     pub fn leases(&self) -> io::Result<Vec<Lease>> {
         Ok(self.tables()?.leases().values().copied().collect())
     }
@@ -114,7 +114,8 @@ impl StoreSnapshot {
     }
 }
 
-/// Makes a snapshot of keys from elsewhere, which [`Store::restore`](crate::Store::restore) takes.
+/// Builds a snapshot for [`Store::restore`](crate::Store::restore) from external data, such as a
+/// backup.
 #[derive(Debug)]
 pub struct SnapshotBuilder<W> {
     out: W,
@@ -132,11 +133,12 @@ pub struct SnapshotBuilder<W> {
 }
 
 impl<W: Write + Seek> SnapshotBuilder<W> {
-    /// A state at `revision`, without the history before it. Its leases, id and TTL each, begin anew.
+    /// Starts a snapshot at `revision`, with all earlier history compacted. `leases` yields `(id,
+    /// ttl)` pairs, and each lease restarts with its full TTL.
     ///
     /// # Errors
     ///
-    /// Those of `out`, and [`io::ErrorKind::InvalidInput`] if the leases exceed 1 GiB.
+    /// Returns any error from `out`, or [`io::ErrorKind::InvalidInput`] if the leases exceed 1 GiB.
     pub fn new(
         mut out: W,
         revision: i64,
@@ -166,11 +168,13 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         })
     }
 
-    /// Adds a key. They come in the order of their revisions and places, each once.
+    /// Adds a key with the sub revision `place`. Add each key once, ordered by revision and then by
+    /// sub revision.
     ///
     /// # Errors
     ///
-    /// Those of `out`, and [`io::ErrorKind::InvalidInput`] if the key and value exceed 1 GiB.
+    /// Returns any error from `out`, or [`io::ErrorKind::InvalidInput`] if the key and value exceed
+    /// 1 GiB.
     pub fn put(&mut self, event: StoredEvent<'_>, place: u32) -> io::Result<()> {
         let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
         let at = Revision { main: mod_revision, sub: place };
@@ -185,11 +189,12 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         Ok(())
     }
 
-    /// Writes the end. Returns what was written to, and where in the log the state is.
+    /// Completes the snapshot. Returns the writer, and the log index and term that the snapshot
+    /// corresponds to.
     ///
     /// # Errors
     ///
-    /// Those of `out`.
+    /// Returns any error from `out`.
     pub fn finish(mut self) -> io::Result<(W, (u64, u64))> {
         if 0 < self.records || self.frames == 0 {
             self.end_frame()?;

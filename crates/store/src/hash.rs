@@ -13,16 +13,16 @@ use crate::{
 };
 
 impl Store {
-    /// The hash of every event that history from the compact revision up to `revision` needs;
-    /// zero or less means the current revision.
+    /// Hashes the events that are retained from the compact revision through `revision`. A
+    /// `revision` of zero or less means the current revision.
     ///
-    /// It depends on the commands alone, not on how far compaction has come in removing what
-    /// is not needed, nor on restarts.
+    /// The hash depends only on the applied commands. Restarts and the progress of background
+    /// compaction do not affect it.
     ///
     /// # Errors
     ///
-    /// As [`range`](Self::range). [`StoreError::Compacted`] also when history is compacted
-    /// while it is read, even if `revision` stays readable.
+    /// Same as [`range`](Self::range). Also returns [`StoreError::Compacted`] if a compaction is
+    /// applied during the scan, even if `revision` remains readable.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, StoreError> {
         let shared = self.shared();
         let (history, at) = {
@@ -46,15 +46,15 @@ impl Store {
     }
 }
 
-/// What the state is, in numbers that cost nothing to ask for.
+/// Incrementally maintained hashes for detecting divergence between replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QuickHash {
-    /// Of the revisions, and of all keys with their newest versions, but not their values. Stores
-    /// that have applied the same commands have the same, whatever way has led there.
+    /// A hash of the current and compact revisions and of every key's latest version, excluding
+    /// values. Stores that applied the same commands have the same hash.
     pub state: u64,
-    /// A sum over all records, values included, that this store has written since it was opened or
-    /// restored. Only the difference between two moments can be compared.
+    /// A sum of the hashes of all records, including values, written since the store was opened or
+    /// restored. Only the difference between two readings is comparable across replicas.
     pub changes: u64,
     /// A hash of the lease table and the metadata table. Like `state`, it depends only on the
     /// applied commands. It is zero if both tables are empty.
@@ -62,7 +62,7 @@ pub struct QuickHash {
 }
 
 impl Store {
-    /// What the state is, without reading it: see [`QuickHash`].
+    /// Returns the current [`QuickHash`] without scanning the store.
     #[must_use]
     pub fn quick_hash(&self) -> QuickHash {
         let shared = self.shared();

@@ -37,39 +37,39 @@ pub(crate) type EachFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<(), Fat
 /// The same, until it breaks.
 type UntilFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
 
-/// A put or a deletion, as it is kept.
+/// A put or deletion in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEvent<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value; empty in a deletion.
+    /// The value. Empty for a deletion.
     pub value: &'a [u8],
-    /// The revision that made it.
+    /// The revision of the event.
     pub mod_revision: i64,
-    /// The revision that created the key; zero in a deletion.
+    /// The revision that created the key. Zero for a deletion.
     pub create_revision: i64,
-    /// Counts the puts since then; zero in a deletion.
+    /// The number of puts since the key was created. Zero for a deletion.
     pub version: i64,
-    /// The lease, or zero.
+    /// The ID of the attached lease, or zero.
     pub lease: i64,
 }
 
 impl<'a> StoredEvent<'a> {
-    /// A put that has created its key.
+    /// Returns a put event that creates `key` at `revision`.
     #[must_use]
     pub const fn new(key: &'a [u8], value: &'a [u8], revision: i64) -> Self {
         let (mod_revision, create_revision) = (revision, revision);
         Self { key, value, mod_revision, create_revision, version: 1, lease: 0 }
     }
 
-    /// The same for a key that was created then, and was put so often since.
+    /// Sets the create revision and the version.
     #[must_use]
     pub const fn with_history(self, create_revision: i64, version: i64) -> Self {
         Self { create_revision, version, ..self }
     }
 
-    /// The same with a lease.
+    /// Sets the lease ID.
     #[must_use]
     pub const fn with_lease(self, lease: i64) -> Self {
         Self { lease, ..self }
@@ -77,16 +77,16 @@ impl<'a> StoredEvent<'a> {
 }
 
 impl Store {
-    /// Hands every event from `revision` on to `each`, in the order in which they were applied,
-    /// until it has enough or there are no more. This is how a watcher catches up.
+    /// Calls `each` for every event from `revision` onward, in apply order, until it returns
+    /// `Break`. Watchers use this to catch up.
     ///
-    /// Events that are applied meanwhile are not seen.
+    /// Events applied after the scan starts are not included.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Compacted`] if there may be events that are gone: `revision` has to be
-    /// after the compact revision, or at it. If it is at it, and history is compacted further
-    /// while it is read, some events may have been handed out before.
+    /// Returns [`StoreError::Compacted`] if `revision` is below the compact revision. If `revision`
+    /// equals the compact revision, a concurrent compaction can also cause this error after some
+    /// events were delivered.
     pub fn scan_events(
         &self,
         revision: i64,

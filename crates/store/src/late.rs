@@ -47,8 +47,11 @@ impl Late {
     }
 }
 
-/// The answer to a command of which parts are still to be read. They are as the command saw them,
-/// however late that is.
+/// A response whose large or on-disk parts have not been read yet.
+///
+/// Reading it later returns the data as of the command. Compaction retains that data until the
+/// value is dropped.
+#[doc(alias = "deferred", alias = "lazy")]
 #[derive(Clone)]
 pub struct Unread(Arc<Inner>);
 
@@ -79,17 +82,18 @@ impl Unread {
         Self(Arc::new(Inner { response, parts, shared: Arc::clone(shared), pin }))
     }
 
-    /// The answer without what is still to be read.
+    /// Returns the response without its deferred parts.
     #[must_use]
     pub fn response(&self) -> &Response {
         &self.0.response
     }
 
-    /// The whole answer.
+    /// Reads the deferred parts and returns the complete response.
     ///
     /// # Errors
     ///
-    /// [`StoreError::NeedsRoom`] or [`StoreError::Unwanted`], or that the disk failed.
+    /// Returns [`StoreError::NeedsRoom`] or [`StoreError::Unwanted`] as determined by `bounds`, and
+    /// [`StoreError::Fatal`] if the disk fails.
     pub fn read(&self, bounds: ReadBounds<'_>) -> Result<Response, StoreError> {
         let Inner { response, parts, shared, .. } = &*self.0;
         let ranges = shared.read_all(parts.iter().map(Late::selection).collect(), bounds)?;

@@ -34,36 +34,38 @@ use deadlines::LeaseDeadlines;
 pub use deadlines::RENEWAL_SLACK;
 pub use expiry::LeaseExpiry;
 
-/// What is done to leases. Replicated as a [`Request`](crate::Request) is.
+/// A lease operation. It is replicated like a [`Request`](crate::Request).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaseCommand {
-    /// Makes a lease.
+    /// Creates a lease.
     Grant {
-        /// Its id, which no other lease has. Not 0.
+        /// The lease ID. Must be unique and nonzero.
         id: i64,
-        /// For so many seconds it lives without being renewed.
+        /// The time to live, in seconds.
         ttl: i64,
     },
-    /// Ends a lease, and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke {
-        /// Which.
+        /// The lease ID.
         id: i64,
     },
-    /// Lets leases live for their whole time again.
+    /// Resets leases to their full TTL.
+    #[doc(alias = "keepalive")]
     Renew {
-        /// Which. Those that are gone are passed over.
+        /// The lease IDs. Leases that no longer exist are skipped.
         ids: Vec<i64>,
     },
-    /// Ends leases that were not renewed in time, and deletes their keys.
+    /// Revokes expired leases and deletes their keys.
     Expire {
-        /// Which, and [`Lease::renewed_at`] of each when its time began.
+        /// Pairs of a lease ID and the [`Lease::renewed_at`] index that its deadline was measured
+        /// from. A lease that has been renewed since then is skipped.
         leases: Vec<(i64, u64)>,
     },
 }
 
 impl LeaseCommand {
-    /// The leases that it may change.
+    /// Returns the IDs of the leases that the command may change.
     pub fn ids(&self) -> impl Iterator<Item = i64> {
         let (one, several, expired): (_, &[i64], &[(i64, u64)]) = match self {
             Self::Grant { id, .. } | Self::Revoke { id } => (Some(*id), &[], &[]),
@@ -74,33 +76,33 @@ impl LeaseCommand {
     }
 }
 
-/// The answer to a [`LeaseCommand`].
+/// The response to a [`LeaseCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaseResponse {
-    /// It is done; this is the current revision.
+    /// A grant, revocation or expiry was applied.
     Done {
-        /// The revision.
+        /// The current revision.
         revision: i64,
     },
-    /// Leases were renewed.
+    /// A renewal was applied.
     Renewed {
         /// The current revision.
         revision: i64,
-        /// How long each lives now, in seconds. `None` if there is no such lease.
+        /// The TTL of each requested lease in seconds, or `None` if the lease does not exist.
         ttls: Vec<Option<i64>>,
     },
 }
 
-/// A lease that exists.
+/// An active lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lease {
-    /// Names it. Not 0.
+    /// The lease ID. Never zero.
     pub id: i64,
-    /// For so many seconds it lives without being renewed.
+    /// The time to live, in seconds.
     pub ttl: i64,
-    /// The index of the command that has granted it, or renewed it last.
+    /// The log index of the command that granted or last renewed the lease.
     pub renewed_at: u64,
 }
 

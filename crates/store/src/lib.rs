@@ -1,48 +1,49 @@
-//! etcd's data model as a deterministic state machine: revisions, ranges, transactions.
+//! An MVCC key-value store that implements etcd's data model as a deterministic state machine.
 //!
-//! The same commands in the same order give the same answers and the same [`HashKv`] on every
-//! replica, whatever the batches, restarts and compactions in between. The crate knows nothing
-//! of replication and nothing of protobuf; texts and codes of errors are the server's.
+//! It supports revisions, ranges, transactions, leases, watches and compaction. Replicas that apply
+//! the same commands in the same order produce the same responses and the same [`HashKv`],
+//! regardless of batching, restarts and compaction progress. Replication, protobuf encoding and
+//! etcd's error codes are the server's responsibility.
 //!
-//! After a failed sync the store is closed for good and the process has to stop (see [`Fatal`]):
-//! what is on the disk is known only after the file was opened anew.
+//! A failed sync closes the store permanently (see [`Fatal`]), because the state on disk is unknown
+//! until the store is reopened. `docs/store-format.md` specifies the on-disk format.
 //!
 //! ```
 //! use kontiki_store::{PutRequest, RangeRequest, Request, Response, Store, StoreOptions};
 //!
 //! let store = Store::in_memory(StoreOptions::default())?;
 //!
-//! // Commands come from a log: position, term, command.
+//! // Each command is an (index, term, request) tuple from the Raft log.
 //! let put = PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() };
-//! let answers = store.apply(&[(1, 1, Request::Put(put))], (1, 1))?;
-//! assert!(matches!(&answers[0], Ok(Response::Put(put)) if put.revision == 2));
+//! let responses = store.apply(&[(1, 1, Request::Put(put))], (1, 1))?;
+//! assert!(matches!(&responses[0], Ok(Response::Put(put)) if put.revision == 2));
 //!
-//! // Reads run beside, on any thread.
+//! // Reads can run concurrently on any thread.
 //! let range = RangeRequest { key: "hello".into(), ..Default::default() };
 //! assert_eq!(store.range(&range)?.kvs[0].value, "world");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! | module | owns |
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `request`, `response`, `error`, `codec`, `validate` | what goes in and out |
+//! | `request`, `response`, `error`, `codec`, `validate` | API types, encoding and validation |
 //! | `state`, `txn`, `read` | etcd's semantics |
-//! | `measure` | how large an answer may become |
+//! | `measure`, `late` | response size limits and deferred reads |
 //! | `capacity` | limits on the bytes that one command writes |
-//! | `index`, `sorted`, `key`, `range_end` | the keys in memory |
-//! | `record`, `frame`, `segment` | bytes on disk: an event, a batch of them, a file of those |
-//! | `tail`, `segments`, `history` | where events are: in memory, in files, all of them |
-//! | `files`, `open`, `checkpoint` | the directory, and what a start makes of it |
-//! | `store`, `writer`, `compaction`, `rewrite`, `hash` | the lock, the thread, what it does |
-//! | `write_times` | how long its writes take |
-//! | `scrub` | all files read again, for damage that nobody would meet |
-//! | `leases` | keys that live for as long as somebody renews them |
+//! | `index`, `sorted`, `key`, `range_end` | the in-memory key index |
+//! | `record`, `frame`, `segment` | on-disk encoding of events, batches and files |
+//! | `tail`, `segments`, `history` | access to events in memory and on disk |
+//! | `files`, `open`, `checkpoint` | directory layout, recovery and index checkpoints |
+//! | `store`, `writer`, `compaction`, `rewrite`, `hash` | locking, flushing, compaction, hashing |
+//! | `write_times` | the flush latency histogram |
+//! | `scrub` | background detection of corruption |
+//! | `leases` | leases and their expiry |
 //! | `metadata` | replicated records outside the key space |
 //! | `tables` | persistence of leases and metadata |
-//! | `watch` | who is told of which writes |
-//! | `snapshot`, `restore` | the whole state as a stream of bytes, and back |
-//! | `export` | backups: keys that leave, and snapshots that are made of them |
-//! | `beside` | work for other threads, if there are any |
+//! | `watch` | event delivery to watchers |
+//! | `snapshot`, `restore` | writing and restoring snapshots |
+//! | `export` | exporting keys to backups and building snapshots from them |
+//! | `beside` | running work on helper threads |
 
 mod beside;
 mod capacity;

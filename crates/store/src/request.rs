@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-/// A command of the state machine: what is replicated and applied.
+/// A key-value command that is replicated and applied to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a caller that overlooks a command must not compile")]
 pub enum Request {
@@ -15,15 +15,15 @@ pub enum Request {
     Put(PutRequest),
     /// Deletes one key or a range of keys.
     DeleteRange(DeleteRangeRequest),
-    /// Guards, and one of two lists of operations, as one step.
+    /// Evaluates comparisons and runs one of two lists of operations atomically.
     Txn(TxnRequest),
-    /// Forgets the history before a revision.
+    /// Compacts the history before a revision.
     Compact(CompactRequest),
 }
 
 impl Request {
-    /// Whether it may store something, as etcd counts it: a put does, be it in a branch of a
-    /// transaction that is not taken.
+    /// Returns `true` if the request counts against the storage quota. As in etcd, any put counts,
+    /// even in a transaction branch that is not taken.
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match self {
@@ -37,32 +37,34 @@ impl Request {
 /// Reads one key or a range of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The first key. Never empty in a valid request.
+    /// The key, or the start of the range. Must not be empty.
     pub key: Bytes,
-    /// Empty: only `key`. One zero byte: every key from `key` on. Otherwise the key after the
-    /// last one; at or before `key` the range is empty.
+    /// The exclusive end of the range. If empty, only `key` is selected. If it is a single zero
+    /// byte, all keys from `key` onward are selected. Any other value that is not greater than
+    /// `key` selects nothing.
     pub range_end: Bytes,
-    /// At most this many keys in the answer; zero or less means all.
+    /// The maximum number of keys to return. Zero or less means no limit.
     pub limit: i64,
-    /// The revision to read at; zero or less means the current one.
+    /// The revision to read at. Zero or less means the current revision.
     pub revision: i64,
-    /// The direction of sorting.
+    /// The sort direction.
     pub sort_order: SortOrder,
-    /// What is sorted by.
+    /// The field to sort by.
     pub sort_target: SortTarget,
-    /// May be answered by any node from what it has. The store itself makes no difference.
+    /// Whether any member may serve the request from its local state. The store itself ignores this
+    /// field.
     pub serializable: bool,
-    /// Leaves the values out of the answer.
+    /// Whether to omit values from the response.
     pub keys_only: bool,
-    /// Answers with the number of keys alone.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
-    /// Only keys last changed at this revision or later; zero is off.
+    /// The inclusive lower bound on `mod_revision`. Zero disables the filter.
     pub min_mod_revision: i64,
-    /// Only keys last changed at this revision or earlier; zero is off.
+    /// The inclusive upper bound on `mod_revision`. Zero disables the filter.
     pub max_mod_revision: i64,
-    /// Only keys created at this revision or later; zero is off.
+    /// The inclusive lower bound on `create_revision`. Zero disables the filter.
     pub min_create_revision: i64,
-    /// Only keys created at this revision or earlier; zero is off.
+    /// The inclusive upper bound on `create_revision`. Zero disables the filter.
     pub max_create_revision: i64,
 }
 
@@ -70,85 +72,87 @@ pub struct RangeRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "etcd's protocol fixes the list")]
 pub enum SortOrder {
-    /// By key, or ascending when the target is another one than the key.
+    /// The default, which is ascending order of the sort target.
     #[default]
     None,
-    /// Smallest first.
+    /// Ascending order.
     Ascend,
-    /// Greatest first.
+    /// Descending order.
     Descend,
-    /// A number that the protocol does not define; refused by `validate`.
+    /// A value that the protocol does not define. Validation rejects it.
     Unknown,
 }
 
-/// What a range is sorted by.
+/// The field by which a range is sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "etcd's protocol fixes the list")]
 pub enum SortTarget {
-    /// The key, byte by byte.
+    /// The key, compared bytewise.
     #[default]
     Key,
-    /// How often the key was put since it was created.
+    /// The number of puts since the key was created.
     Version,
     /// The revision that created the key.
     Create,
     /// The revision that last changed the key.
     Mod,
-    /// The value, byte by byte.
+    /// The value, compared bytewise.
     Value,
-    /// A number that the protocol does not define; refused by `validate`.
+    /// A value that the protocol does not define. Validation rejects it.
     Unknown,
 }
 
 /// Sets one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutRequest {
-    /// The key. Never empty in a valid request.
+    /// The key. Must not be empty.
     pub key: Bytes,
-    /// The new value. Must be empty with `ignore_value`.
+    /// The new value. Must be empty if `ignore_value` is set.
     pub value: Bytes,
-    /// The lease that the key is attached to; zero detaches it.
+    /// The ID of the lease to attach the key to. Zero detaches it.
     pub lease: i64,
-    /// Answers with the key as it was before.
+    /// Whether to return the previous key-value pair.
     pub prev_kv: bool,
-    /// Keeps the value; the key must exist.
+    /// Whether to keep the current value. The key must exist.
     pub ignore_value: bool,
-    /// Keeps the lease; the key must exist.
+    /// Whether to keep the current lease. The key must exist.
     pub ignore_lease: bool,
 }
 
 /// Deletes one key or a range of keys, all in one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteRangeRequest {
-    /// The first key. Never empty in a valid request.
+    /// The key, or the start of the range. Must not be empty.
     pub key: Bytes,
-    /// As in [`RangeRequest::range_end`].
+    /// The end of the range. See [`RangeRequest::range_end`].
     pub range_end: Bytes,
-    /// Answers with the keys as they were before.
+    /// Whether to return the deleted key-value pairs.
     pub prev_kv: bool,
 }
 
-/// If all of `compare` hold, then `success`, else `failure`; as one step, in one revision.
+/// An atomic transaction. Runs `success` if every comparison is true, and `failure` otherwise. All
+/// of its writes share one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnRequest {
-    /// The guards; all must hold. None at all always holds.
+    /// The comparisons. An empty list evaluates to true.
     pub compare: Vec<Compare>,
-    /// What is done when the guards hold, in order.
+    /// The operations to run, in order, if every comparison is true.
     pub success: Vec<RequestOp>,
-    /// What is done when they do not, in order.
+    /// The operations to run, in order, if any comparison is false.
     pub failure: Vec<RequestOp>,
 }
 
 impl TxnRequest {
-    /// Whether nothing in it can write: every operation of both branches is a range.
+    /// Returns `true` if every operation in both branches is a range.
     ///
-    /// A nested transaction counts as a write, whatever it holds, as in etcd.
+    /// As in etcd, a nested transaction counts as a write regardless of its contents.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.ops().all(|op| matches!(op, RequestOp::Range(_)))
     }
 
-    /// Whether it is [read-only](Self::is_read_only) and every range may be answered locally.
+    /// Returns `true` if the transaction is [read-only](Self::is_read_only) and every range is
+    /// serializable.
     #[must_use]
     pub fn is_serializable(&self) -> bool {
         self.ops().all(|op| matches!(op, RequestOp::Range(range) if range.serializable))
@@ -177,70 +181,70 @@ pub enum RequestOp {
     Put(PutRequest),
     /// A deletion.
     DeleteRange(DeleteRangeRequest),
-    /// A transaction in the transaction. Its guards see the state before the outermost one.
+    /// A nested transaction. Its comparisons see the state before the outermost transaction.
     Txn(TxnRequest),
-    /// An operation in which nothing is set; refused by `validate`.
+    /// An operation with no request set. Validation rejects it.
     Empty,
 }
 
-/// One guard of a transaction: `target` of each key in the range against the operand.
+/// A transaction condition that compares a field of each key in a range with an operand.
 ///
-/// A range without keys behaves like one missing key: all numbers are zero, and a comparison
-/// of values is false whatever it asks.
+/// An empty range behaves like one missing key: numeric fields are zero, and any value comparison
+/// is false.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// The relation that must hold, the key's property on the left.
+    /// The comparison operator. The key's field is the left operand.
     pub result: CompareResult,
-    /// The property, and what it is compared with.
+    /// The field to compare, and the operand.
     pub target: CompareTarget,
-    /// The first key. Never empty in a valid request.
+    /// The key, or the start of the range. Must not be empty.
     pub key: Bytes,
-    /// As in [`RangeRequest::range_end`]; the relation must hold for every key.
+    /// The end of the range; see [`RangeRequest::range_end`]. The comparison must be true for every
+    /// key in the range.
     pub range_end: Bytes,
 }
 
-/// The relation of a [`Compare`].
+/// The operator of a [`Compare`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "etcd's protocol fixes the list")]
 pub enum CompareResult {
-    /// The two are equal.
+    /// The field equals the operand.
     #[default]
     Equal,
-    /// The key's is greater.
+    /// The field is greater than the operand.
     Greater,
-    /// The key's is less.
+    /// The field is less than the operand.
     Less,
-    /// The two differ.
+    /// The field does not equal the operand.
     NotEqual,
-    /// A number that the protocol does not define: always holds, as in etcd.
+    /// A value that the protocol does not define. As in etcd, the comparison is always true.
     Unknown,
 }
 
-/// The property of a key that a [`Compare`] looks at, with the operand.
+/// The field that a [`Compare`] tests, together with the operand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "etcd's protocol fixes the list")]
 pub enum CompareTarget {
-    /// How often the key was put since it was created.
+    /// The number of puts since the key was created.
     Version(i64),
     /// The revision that created the key.
     Create(i64),
     /// The revision that last changed the key.
     Mod(i64),
-    /// The value, byte by byte.
+    /// The value, compared bytewise.
     Value(Bytes),
     /// The lease that the key is attached to.
     Lease(i64),
-    /// A number that the protocol does not define: equal to whatever it is compared with, as
-    /// in etcd.
+    /// A value that the protocol does not define. As in etcd, it always compares as equal.
     Unknown,
 }
 
-/// Forgets the history before a revision; what is alive at it stays readable.
+/// Discards the history before a revision. Keys that exist at that revision remain readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactRequest {
-    /// The first revision that stays readable.
+    /// The oldest revision that remains readable.
     pub revision: i64,
-    /// The client waits until the space is given back. The store answers at once all the
-    /// same; see [`Store::wait_compacted`](crate::Store::wait_compacted).
+    /// Whether the client waits for disk space to be reclaimed. The store responds immediately
+    /// either way; use [`Store::wait_compacted`](crate::Store::wait_compacted) to wait.
     pub physical: bool,
 }

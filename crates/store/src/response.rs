@@ -5,112 +5,112 @@
 
 use bytes::Bytes;
 
-/// The answer to a [`Request`](crate::Request).
+/// The response to a [`Request`](crate::Request).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "one for each request, and no other")]
 pub enum Response {
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a deletion.
+    /// The response to a deletion.
     DeleteRange(DeleteRangeResponse),
-    /// To a transaction.
+    /// The response to a transaction.
     Txn(TxnResponse),
-    /// To a compaction.
+    /// The response to a compaction.
     Compact(CompactResponse),
 }
 
-/// A key as it is at some revision.
+/// A key-value pair and its metadata at some revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The revision that created the key, after its last deletion.
+    /// The revision at which the key was most recently created.
     pub create_revision: i64,
     /// The revision that last changed the key.
     pub mod_revision: i64,
-    /// How often the key was put since it was created; 1 for a new key.
+    /// The number of puts since the key was created. A new key has version 1.
     pub version: i64,
-    /// The value; empty when only keys were asked for.
+    /// The value. Empty if the request set `keys_only`.
     pub value: Bytes,
     /// The lease that the key is attached to, or zero.
     pub lease: i64,
 }
 
-/// The answer to a range.
+/// The response to a [`RangeRequest`](crate::RangeRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResponse {
-    /// The current revision, also when an old one was read.
+    /// The current revision, even if an older revision was read.
     pub revision: i64,
-    /// The keys, sorted and cut as asked.
+    /// The matching key-value pairs, after sorting and applying the limit.
     pub kvs: Vec<KeyValue>,
-    /// Whether the limit left out keys that pass the filters.
+    /// Whether the limit excluded any matching keys.
     pub more: bool,
-    /// Keys in the range at the revision read, before limit and filters.
+    /// The number of keys in the range at the requested revision, ignoring the limit and filters.
     pub count: i64,
 }
 
-/// The answer to a put.
+/// The response to a [`PutRequest`](crate::PutRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutResponse {
     /// The revision of the put.
     pub revision: i64,
-    /// The key as it was before, if asked for and there was one.
+    /// The previous key-value pair, if it was requested and the key existed.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// The answer to a deletion.
+/// The response to a [`DeleteRangeRequest`](crate::DeleteRangeRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteRangeResponse {
     /// The revision of the deletion, or the current one when nothing was deleted.
     pub revision: i64,
-    /// How many keys were deleted.
+    /// The number of keys deleted.
     pub deleted: i64,
-    /// The keys as they were before, in their order, if asked for.
+    /// The deleted key-value pairs in key order, if they were requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// The answer to a transaction.
+/// The response to a [`TxnRequest`](crate::TxnRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnResponse {
-    /// The revision after the transaction. Zero in a nested one, where etcd leaves the header
-    /// empty.
+    /// The revision after the transaction. Zero for a nested transaction, where etcd leaves the
+    /// header empty.
     pub revision: i64,
-    /// Whether all guards held.
+    /// Whether every comparison was true.
     pub succeeded: bool,
-    /// One for each operation of the branch that was taken.
+    /// One response for each operation in the executed branch.
     pub responses: Vec<ResponseOp>,
 }
 
-/// The answer to one operation of a transaction.
+/// The response to one operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "one for each operation, and no other")]
 pub enum ResponseOp {
-    /// To a range.
+    /// The response to a range.
     Range(RangeResponse),
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a deletion.
+    /// The response to a deletion.
     DeleteRange(DeleteRangeResponse),
-    /// To a nested transaction.
+    /// The response to a nested transaction.
     Txn(TxnResponse),
 }
 
-/// The answer to a compaction.
+/// The response to a [`CompactRequest`](crate::CompactRequest).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactResponse {
     /// The current revision.
     pub revision: i64,
 }
 
-/// What members of a cluster compare to find that they differ.
+/// A hash of the key-value history. Members compare it to detect divergence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HashKv {
-    /// CRC-32C of every event that is kept up to `hash_revision`, in revision order.
+    /// The CRC-32C of all retained events up to `hash_revision`, in revision order.
     pub hash: u32,
-    /// The compact revision, -1 if nothing was ever compacted. Hashes taken under different
-    /// ones cannot be compared.
+    /// The compact revision, or -1 if the store was never compacted. Hashes with different compact
+    /// revisions are not comparable.
     pub compact_revision: i64,
-    /// The revision up to which was hashed.
+    /// The last revision included in the hash.
     pub hash_revision: i64,
     /// The current revision.
     pub revision: i64,

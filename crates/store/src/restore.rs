@@ -55,40 +55,42 @@ const REVISION_MAX: i64 = i64::MAX / 2;
 const NUMBER_MAX: u64 = u64::MAX / 2;
 const GENERATION_MAX: u32 = u32::MAX / 2;
 
-/// Why a snapshot was not restored. The store is as it was, but after [`Fatal`](Self::Fatal).
+/// An error restoring a snapshot. The store is unchanged, except possibly after
+/// [`Fatal`](Self::Fatal).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The bytes cannot be read.
+    /// Reading the snapshot failed.
     #[error("cannot read the snapshot")]
     Read(#[source] io::Error),
-    /// The bytes end in the middle.
+    /// The snapshot ended unexpectedly.
     #[error("the snapshot is truncated")]
     Truncated,
-    /// It is of a version of this software that this one does not know.
+    /// The snapshot has a format version that this release does not support.
     #[error("unsupported snapshot format version {found}; this release supports version {VERSION}")]
     Version {
-        /// The format that it says it has.
+        /// The format version of the snapshot.
         found: u32,
     },
-    /// The bytes are no snapshot, or damaged.
+    /// The input is corrupt or is not a snapshot.
+    #[doc(alias = "corrupt", alias = "corruption")]
     #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
-    /// The disk failed. If it did so before the last step, the store goes on; its
-    /// [`check`](Store::check) says whether.
+    /// The disk failed. The store remains usable if the failure occurred before the final switch to
+    /// the new state; call [`check`](Store::check) to find out.
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
 
 impl Store {
-    /// Replaces the whole state by that of a snapshot, which stands for the log up to index and
-    /// term `at`. When this returns it is durable, and [`applied`](Self::applied) is `at`.
+    /// Replaces the entire state with a snapshot that covers the log up to `at`, an `(index, term)`
+    /// pair. On success, the new state is durable and [`applied`](Self::applied) returns `at`.
     ///
-    /// Blocks for as long as it takes; reads go on meanwhile, in the state that was.
+    /// Blocks until the restore completes. Concurrent reads are served from the old state.
     ///
     /// # Errors
     ///
-    /// [`RestoreError`]: the bytes are not right, or the disk has failed.
+    /// Returns [`RestoreError`] if the snapshot is invalid or the disk fails.
     pub fn restore(&self, at: (u64, u64), from: &mut dyn io::Read) -> Result<(), RestoreError> {
         let old = self.shared();
         old.check()?;

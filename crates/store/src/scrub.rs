@@ -7,7 +7,7 @@ use crate::{
     store::{Store, chance},
 };
 
-/// Where the next piece begins. The default is the beginning of history.
+/// The position at which [`Store::scrub`] continues. The default is the first segment.
 #[derive(Clone, Debug, Default)]
 pub struct ScrubCursor {
     /// The place of the next segment in history.
@@ -17,16 +17,16 @@ pub struct ScrubCursor {
 }
 
 impl Store {
-    /// Reads about `bytes_max` of the segments from `cursor` on and verifies them; after the last
-    /// one comes the first again. Returns how many bytes it has read. No lock is held meanwhile.
+    /// Reads and verifies about `bytes_max` bytes of segment data, starting at `cursor` and
+    /// wrapping around after the last segment. Returns the number of bytes read. No lock is held
+    /// during the reads.
     ///
-    /// The store stays open after an error: whoever reads what is damaged is refused, and all else
-    /// is as good as before. The cursor is at the next segment then.
+    /// A scrub error does not close the store, so intact data remains readable. After an error, the
+    /// cursor points to the next segment.
     ///
     /// # Errors
     ///
-    /// [`Fatal::Corrupt`] for bytes that are not what was written, or that the disk does not give
-    /// back.
+    /// Returns [`Fatal::Corrupt`] if data is corrupt or unreadable.
     pub fn scrub(&self, cursor: &mut ScrubCursor, bytes_max: u64) -> Result<u64, Fatal> {
         let mut segments = self.shared().state.read().segments.in_order();
         let next = segments.partition_point(|(_, held)| held.header.last_seq < cursor.seq);
@@ -51,8 +51,9 @@ impl Store {
         Ok(read)
     }
 
-    /// The beginning of a segment by chance. Whoever begins there gets everywhere in time, however
-    /// often the process is started anew.
+    /// Returns a cursor at the start of a random segment. A random start ensures that all segments
+    /// are eventually scrubbed, even if the process restarts frequently.
+    #[doc(alias = "random_cursor")]
     #[must_use]
     pub fn scrub_anywhere(&self) -> ScrubCursor {
         let segments = self.shared().state.read().segments.in_order();

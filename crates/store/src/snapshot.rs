@@ -32,9 +32,9 @@ pub(crate) const SEGMENT: u8 = 1;
 /// Frames are handed on when this much has come together.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// The state of a [`Store`] at one moment. Nothing that is written later shows in it.
+/// An immutable point-in-time view of a [`Store`].
 ///
-/// While it lives, the files that it needs take space, be they removed from the store or not.
+/// It keeps its segment files open, so their disk space is not reclaimed until it is dropped.
 pub struct StoreSnapshot {
     pub(crate) history: History,
 }
@@ -48,12 +48,12 @@ impl fmt::Debug for StoreSnapshot {
 }
 
 impl Store {
-    /// Freezes the state as it is after the last command that was applied. Quick: nothing is
-    /// copied and nothing is written.
+    /// Takes a snapshot of the state after the last applied command. This is cheap, because no data
+    /// is copied or written.
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the store has failed.
+    /// Returns [`Fatal`] if the store has failed.
     pub fn snapshot(&self) -> Result<StoreSnapshot, Fatal> {
         let shared = self.shared();
         let mut state = shared.write_state()?;
@@ -62,23 +62,24 @@ impl Store {
 }
 
 impl StoreSnapshot {
-    /// Index and term of the last command in it.
+    /// Returns the log index and term of the last command in the snapshot.
     #[must_use]
     pub fn applied(&self) -> (u64, u64) {
         (self.history.position.applied_index, self.history.position.applied_term)
     }
 
-    /// The revision that it is at.
+    /// Returns the revision of the snapshot.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.history.position.revision
     }
 
-    /// Writes all of it, in pieces of about 1 MiB. Blocks; the store can be used beside it.
+    /// Writes the snapshot to `out` in blocks of about 1 MiB. This call blocks, but the store can
+    /// be used concurrently.
     ///
     /// # Errors
     ///
-    /// Those of `out`, and damage in the store: every frame is verified on its way.
+    /// Returns any error from `out`, or an error if a frame fails checksum verification.
     pub fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         let mut writer = Writer { out, crc: 0, waiting: Vec::new(), frames: 0, failure: None };
         let parts = &self.history.parts;

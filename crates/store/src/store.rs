@@ -75,27 +75,29 @@ const FRAME_BYTES: usize = 8 << 20;
 /// How many fetched values wait to be put back into memory, at most.
 const FETCHED_MAX: usize = 4096;
 
-/// What can be set when a store is opened. The defaults suit a server.
+/// Configuration for a [`Store`]. The defaults are suitable for a server.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Newest values kept in memory, in bytes.
+    /// The size of the in-memory cache of latest values, in bytes. Defaults to 256 MiB.
     pub value_cache_bytes: usize,
-    /// Events are written out when they take this many bytes,
+    /// The number of buffered bytes that triggers a flush. Defaults to 8 MiB.
     pub flush_bytes: usize,
-    /// or when the first of them has waited this long.
+    /// The maximum time that an event is buffered before a flush starts. Defaults to 100 ms.
     pub flush_interval: Duration,
-    /// `apply` waits for the disk when this many bytes are not written out.
+    /// The number of unflushed bytes above which [`Store::apply`] blocks. Defaults to 64 MiB.
+    #[doc(alias = "backpressure")]
     pub pending_bytes_max: usize,
-    /// A file of events is sealed when it has this many bytes. At most 1 GiB.
+    /// The size at which a segment file is sealed, at most 1 GiB. Defaults to 64 MiB.
     pub segment_bytes: u64,
-    /// The index is written to disk whenever so many bytes of events have been written: a
-    /// start reads the last of these checkpoints, and the events after it.
+    /// The number of event bytes written between index checkpoints. Recovery loads the latest
+    /// checkpoint and replays the events after it. Defaults to 256 MiB.
     pub checkpoint_bytes: u64,
-    /// Mixed into the checksums of a new store, so that nothing that a client stores can pass
-    /// for a record of ours. By default it is left to chance.
+    /// The secret that salts the checksums of a new store, so that client data cannot be mistaken
+    /// for a frame. Defaults to a random value.
     pub secret: u64,
-    /// Whether a thread writes events out and compacts. Without it, as a simulator wants it,
-    /// nothing happens but in [`Store::flush`] and [`Store::compact_step`].
+    /// Whether a background thread flushes and compacts. Defaults to `true`. If it is `false`, as
+    /// in deterministic simulation, the caller must call [`Store::flush`] and
+    /// [`Store::compact_step`].
     pub background: bool,
 }
 
@@ -120,10 +122,11 @@ pub(crate) fn chance() -> u64 {
     RandomState::new().hash_one(())
 }
 
-/// etcd's data model on disk.
+/// A persistent MVCC key-value store that implements etcd's data model.
 ///
-/// Dropping it stops its thread and writes nothing: what is not durable is in the replicated
-/// log. [`close`](Self::close) writes everything out first.
+/// Dropping the store stops its background thread without flushing; the unflushed commands can be
+/// replayed from the Raft log. Use [`close`](Self::close) to flush first.
+#[doc(alias = "mvcc")]
 #[derive(Debug)]
 pub struct Store {
     live: RwLock<Live>,
@@ -131,13 +134,13 @@ pub struct Store {
     watchers: Arc<Watchers>,
 }
 
-/// A command of the state machine, of any kind.
+/// Any command that can be applied to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreCommand {
-    /// A request of a client.
+    /// A client request.
     Request(Request),
-    /// Something that is done to leases.
+    /// A lease operation.
     Lease(LeaseCommand),
     /// An update of the metadata table.
     Metadata(MetadataCommand),
@@ -146,7 +149,8 @@ pub enum StoreCommand {
 }
 
 impl StoreCommand {
-    /// Whether it may store something: see [`Request::needs_space`].
+    /// Returns `true` if the command counts against the storage quota. See
+    /// [`Request::needs_space`].
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match self {
@@ -157,31 +161,32 @@ impl StoreCommand {
     }
 }
 
-/// The answer to a [`StoreCommand`].
+/// The result of applying a [`StoreCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// To a request.
+    /// The response to a request.
     Response(Response),
-    /// To a request whose answer is large or on disk.
+    /// The response to a request, with its large or on-disk parts deferred.
     Unread(Unread),
-    /// To what was done to leases.
+    /// The response to a lease operation.
     Lease(LeaseResponse),
-    /// To an update of the metadata table.
+    /// The response to a metadata update.
     Metadata {
         /// The current revision, which the update did not change.
         revision: i64,
     },
 }
 
-/// The end of a file that a crash had torn.
+/// A torn write that recovery truncated from the end of a segment.
+#[doc(alias = "TornTail", alias = "torn_write")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// Which file.
+    /// The path of the segment.
     pub path: PathBuf,
-    /// Where it ends now.
+    /// The file length after truncation.
     pub offset: u64,
-    /// How many bytes were cut there.
+    /// The number of bytes removed.
     pub bytes: u64,
 }
 
@@ -260,23 +265,24 @@ impl fmt::Debug for Shared {
 }
 
 impl Store {
-    /// Opens the store in the directory `path`, or makes an empty one.
+    /// Opens the store in the directory `path`, or creates an empty one.
     ///
-    /// What it holds is a consistent state at [`applied`](Self::applied): commands after that
-    /// have to be applied again, from the log.
+    /// The store recovers to a consistent state at [`applied`](Self::applied). The caller must
+    /// reapply later commands from the log.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], when it is in use, of an unknown format, damaged or unreadable.
+    /// Returns [`OpenError`] if the store is locked, corrupt or unreadable, or has an unsupported
+    /// format.
     pub fn open(path: &Path, options: StoreOptions) -> Result<Self, OpenError> {
         Self::open_on(Arc::new(RealDisk), path, options)
     }
 
-    /// As [`open`](Self::open), on any disk.
+    /// Like [`open`](Self::open), but uses the given disk.
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     pub fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -288,12 +294,12 @@ impl Store {
             .map_err(|error| OpenError::Io { path: path.to_owned(), source: Arc::new(error) })
     }
 
-    /// An empty store that lives and dies with the process. It still writes its files, to
-    /// memory, so that everything but the disk is as in a real one.
+    /// Creates an empty, non-persistent store. It writes its files to an in-memory disk and
+    /// otherwise behaves like a persistent store.
     ///
     /// # Errors
     ///
-    /// When the operating system gives no thread.
+    /// Fails if the background thread cannot be spawned.
     pub fn in_memory(options: StoreOptions) -> std::io::Result<Self> {
         let disk = Arc::new(MemoryDisk::volatile());
         Self::open_on(disk, Path::new("/"), options).map_err(|error| match error {
@@ -325,20 +331,20 @@ impl Store {
         Ok(())
     }
 
-    /// Applies commands that follow each other in the log. `upto` is the index and term of
-    /// the last one, or of a later entry that holds no command.
+    /// Applies a batch of `(index, term, request)` tuples in log order. `upto` is the index and
+    /// term of the last request, or of a later entry that contains no command.
     ///
-    /// Waits for the disk only when too much is pending. Each command is atomic. A batch that
-    /// writes a lot becomes visible and durable in parts.
+    /// Blocks on disk I/O if more than [`StoreOptions::pending_bytes_max`] bytes are unflushed.
+    /// Each command is atomic, but a large batch may become visible and durable in several parts.
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the disk has failed. Refusals are not errors but answers.
+    /// Returns [`Fatal`] if the disk has failed. A rejected request produces a [`StoreError`] in
+    /// the returned vector instead.
     ///
     /// # Panics
     ///
-    /// If a command was applied before: the caller has lost its place in the log, and to go on
-    /// would corrupt the data.
+    /// Panics if a command was already applied, because applying it again would corrupt the data.
     pub fn apply(
         &self,
         batch: &[(u64, u64, Request)],
@@ -360,15 +366,15 @@ impl Store {
         outcomes.into_iter().map(read).collect()
     }
 
-    /// As [`apply`](Self::apply), for commands of all kinds.
+    /// Like [`apply`](Self::apply), but accepts any [`StoreCommand`].
     ///
     /// # Errors
     ///
-    /// As [`apply`](Self::apply).
+    /// Same as [`apply`](Self::apply).
     ///
     /// # Panics
     ///
-    /// As [`apply`](Self::apply).
+    /// Same as [`apply`](Self::apply).
     pub fn apply_commands(
         &self,
         batch: &[(u64, u64, StoreCommand)],
@@ -386,8 +392,10 @@ impl Store {
         })
     }
 
-    /// Whether a command can be applied within some microseconds: nobody holds the store, there is room,
-    /// and no file has to be read. So it is with most writes to single keys.
+    /// Returns `true` if the command can be applied within microseconds: the store is not locked,
+    /// there is no backpressure, and no disk read is needed. This is true for most single-key
+    /// writes.
+    #[doc(alias = "non_blocking", alias = "fast_path")]
     #[must_use]
     pub fn is_brief(&self, command: &StoreCommand) -> bool {
         let (StoreCommand::Request(request) | StoreCommand::Bounded(request)) = command else {
@@ -447,45 +455,47 @@ impl Store {
         shared.wake_writer(bytes);
     }
 
-    /// All leases.
+    /// Returns all leases.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
         self.shared().state.read().tables.leases().values().copied().collect()
     }
 
-    /// A lease, if it exists.
+    /// Returns the lease with the given ID, if it exists.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<Lease> {
         self.shared().state.read().tables.leases().get(&id).copied()
     }
 
-    /// The first key of a lease that is not less than `from`.
+    /// Returns the first key attached to the lease that is greater than or equal to `from`.
     #[must_use]
     pub fn next_lease_key(&self, id: i64, from: Bytes) -> Option<Bytes> {
         self.shared().state.read().leases.keys_from(id, from).next().cloned()
     }
 
-    /// The keys of a lease, sorted.
+    /// Returns the keys attached to the lease, in sorted order.
     #[must_use]
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.shared().state.read().leases.keys_of(id).cloned().collect()
     }
 
-    /// Answers a range from the current state; the caller has seen to it that the state is as
-    /// new as the client may ask.
+    /// Reads a range from the local state. For a linearizable read, the caller must first ensure
+    /// that the store is up to date.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Compacted`], [`StoreError::FutureRevision`], or that the disk failed.
+    /// Returns [`StoreError::Compacted`] or [`StoreError::FutureRevision`] if the revision is
+    /// unavailable, and [`StoreError::Fatal`] if the disk fails.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
         self.range_within(request, ReadBounds::NONE)
     }
 
-    /// As [`range`](Self::range), for a read that may be large or take long.
+    /// Like [`range`](Self::range), but with a memory limit and cancellation.
     ///
     /// # Errors
     ///
-    /// As [`range`](Self::range), and [`StoreError::NeedsRoom`] or [`StoreError::Unwanted`].
+    /// Returns the errors of [`range`](Self::range), [`StoreError::NeedsRoom`] if the limit is
+    /// exceeded, and [`StoreError::Unwanted`] if the read is canceled.
     pub fn range_within(
         &self,
         request: &RangeRequest,
@@ -494,14 +504,15 @@ impl Store {
         self.range_page(request, usize::MAX, bounds)
     }
 
-    /// As [`range_within`](Self::range_within), but no more of the range than takes about `page_bytes`
-    /// in memory, from its first key on. [`more`](RangeResponse::more) says whether there may be keys
-    /// after the last of the page, or of the limit, and they are not counted. For ranges in the order
-    /// of the keys; `usize::MAX` is no page but the whole answer.
+    /// Like [`range_within`](Self::range_within), but returns only the first page of the range,
+    /// about `page_bytes` in size. The range must be sorted by key.
+    ///
+    /// [`more`](RangeResponse::more) indicates that keys may remain after the page or the limit;
+    /// those keys are not counted. Pass `usize::MAX` to disable paging.
     ///
     /// # Errors
     ///
-    /// As [`range_within`](Self::range_within).
+    /// Same as [`range_within`](Self::range_within).
     pub fn range_page(
         &self,
         request: &RangeRequest,
@@ -528,8 +539,8 @@ impl Store {
         })
     }
 
-    /// As [`range`](Self::range), for one key, if that takes no time: nobody writes for long at this
-    /// moment, and the value is in memory and short. For threads that must not wait.
+    /// A non-blocking [`range`](Self::range) for a single key. Returns `None` if the request has a
+    /// range end, a writer holds the lock for too long, or the value is large or not in memory.
     #[must_use]
     pub fn try_get(&self, request: &RangeRequest) -> Option<Result<RangeResponse, StoreError>> {
         if !request.range_end.is_empty() {
@@ -556,29 +567,28 @@ impl Store {
         is_at_hand.then(|| shared.finish(selection))
     }
 
-    /// Answers a transaction that is [read-only](TxnRequest::is_read_only), all of it at one
-    /// revision.
+    /// Executes a [read-only](TxnRequest::is_read_only) transaction at a single revision.
     ///
     /// # Errors
     ///
-    /// As [`range`](Self::range).
+    /// Same as [`range`](Self::range).
     ///
     /// # Panics
     ///
-    /// If the transaction could write: that has to go through the log.
+    /// Panics if the transaction is not read-only. Writes must go through the log.
     pub fn txn_read(&self, txn: &TxnRequest) -> Result<TxnResponse, StoreError> {
         self.txn_read_within(txn, ReadBounds::NONE)
     }
 
-    /// As [`txn_read`](Self::txn_read), for a transaction that may be large or take long.
+    /// Like [`txn_read`](Self::txn_read), but with a memory limit and cancellation.
     ///
     /// # Errors
     ///
-    /// As [`range_within`](Self::range_within).
+    /// Same as [`range_within`](Self::range_within).
     ///
     /// # Panics
     ///
-    /// As [`txn_read`](Self::txn_read).
+    /// Same as [`txn_read`](Self::txn_read).
     pub fn txn_read_within(
         &self,
         txn: &TxnRequest,
@@ -621,45 +631,46 @@ impl Store {
         Ok(read(&shared, true)?.expect("nothing is compacted while the lock is held"))
     }
 
-    /// How many keys there are.
+    /// Returns the number of live keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.shared().figures.keys.load(Ordering::Relaxed)
     }
 
-    /// How long it has taken to make durable what was applied, a write at a time.
+    /// Returns a histogram of flush latencies.
     #[must_use]
     pub fn write_times(&self) -> WriteTimes {
         self.shared().write_timer.read()
     }
 
-    /// Index and term of the last entry of the log that is applied.
+    /// Returns the index and term of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> (u64, u64) {
         let position = self.shared().state.read().position;
         (position.applied_index, position.applied_term)
     }
 
-    /// The last entry whose effects survive a power failure. The log may be purged up to here
-    /// and no further.
+    /// Returns the index of the last entry whose effects are durable. The log must not be purged
+    /// beyond this index.
     #[must_use]
     pub fn durable_applied(&self) -> u64 {
         self.shared().durable_applied.load(Ordering::Acquire)
     }
 
-    /// The current revision. An empty store has 1, as in etcd.
+    /// Returns the current revision. As in etcd, an empty store is at revision 1.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.shared().figures.revision.load(Ordering::Acquire)
     }
 
-    /// The first revision that is readable, or -1 if nothing was ever compacted, as in etcd.
+    /// Returns the oldest readable revision. As in etcd, this is -1 if the store was never
+    /// compacted.
     #[must_use]
     pub fn compact_revision(&self) -> i64 {
         self.shared().figures.compact_revision.load(Ordering::Acquire)
     }
 
-    /// Bytes of the files, but for checkpoints of the index.
+    /// Returns the size of the store's files in bytes, excluding index checkpoints.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         let shared = self.shared();
@@ -667,7 +678,7 @@ impl Store {
         STATE_BYTES + shared.figures.disk_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the events that are kept, on disk or on the way there.
+    /// Returns the size of the retained events in bytes, including unflushed events.
     #[must_use]
     pub fn size_in_use_bytes(&self) -> u64 {
         let shared = self.shared();
@@ -675,45 +686,45 @@ impl Store {
         shared.figures.live_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the disk was full when it was written to last. What was applied meanwhile waits
-    /// in memory, and is tried again every `flush_interval`.
+    /// Returns `true` if the last write failed because the disk was full. Unflushed events stay in
+    /// memory, and the flush is retried every `flush_interval`.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared().is_full()
     }
 
-    /// Whether the store still works: the error that closed it, if not. The writer thread
-    /// meets errors of which no caller hears until it applies something.
+    /// Checks whether the store is still usable. Use this to detect a failure of the background
+    /// thread without waiting for the next command.
     ///
     /// # Errors
     ///
-    /// What went wrong, once and for all.
+    /// Returns the fatal error that closed the store.
     pub fn check(&self) -> Result<(), Fatal> {
         self.shared().check()
     }
 
-    /// Makes everything that is applied durable. When the disk is full it returns without
-    /// having done so, and [`is_full`](Self::is_full) says so.
+    /// Makes all applied commands durable. If the disk is full, returns `Ok` without doing so;
+    /// check [`is_full`](Self::is_full).
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the disk has failed.
+    /// Returns [`Fatal`] if the disk has failed.
     pub fn flush(&self) -> Result<(), Fatal> {
         self.shared().flush()
     }
 
-    /// Does a little of the compaction or the checkpoint that is due. Returns whether there was
-    /// anything to do. For stores without a thread of their own.
+    /// Performs one step of a pending compaction or checkpoint. Returns `true` if there was work to
+    /// do. Use this when [`StoreOptions::background`] is `false`.
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the disk has failed.
+    /// Returns [`Fatal`] if the disk has failed.
     pub fn compact_step(&self) -> Result<bool, Fatal> {
         self.shared().upkeep_step()
     }
 
-    /// Waits until what the compaction at `revision` made superfluous is removed, for at most
-    /// `timeout`. Returns whether it is. Blocks; not for an async task.
+    /// Waits until the compaction at `revision` has removed the obsolete data. Returns `false` if
+    /// `timeout` elapses first. This method blocks, so do not call it from an async task.
     #[must_use]
     pub fn wait_compacted(&self, revision: i64, timeout: Duration) -> bool {
         let shared = self.shared();
@@ -726,22 +737,24 @@ impl Store {
         !waited.timed_out()
     }
 
-    /// [Finishes](Self::finish), and closes the files.
+    /// Calls [`finish`](Self::finish) and closes the files.
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the disk has failed.
+    /// Returns [`Fatal`] if the disk has failed.
     pub fn close(self) -> Result<(), Fatal> {
         self.finish()
     }
 
-    /// Stops the thread and makes everything durable, the index with it, and what tells damage
-    /// from a torn end. When the disk is full it returns without having done so. Nothing may be
-    /// applied after it.
+    /// Stops the background thread, flushes all events, writes an index checkpoint and records the
+    /// durable position. Do not apply commands afterwards.
+    ///
+    /// If the disk is full, returns `Ok` without persisting the remaining data.
     ///
     /// # Errors
     ///
-    /// [`Fatal`] when the disk has failed.
+    /// Returns [`Fatal`] if the disk has failed.
+    #[doc(alias = "shutdown")]
     pub fn finish(&self) -> Result<(), Fatal> {
         self.live.write().stop();
         let shared = self.shared();
@@ -751,8 +764,9 @@ impl Store {
         shared.tell(&mut flushed).map_err(|fatal| shared.fail(fatal))
     }
 
-    /// From now on [`apply`](Self::apply) waits for no disk, however much is pending. For a
-    /// process that is about to end and must not wait for a full disk to be emptied.
+    /// Disables backpressure, so that [`apply`](Self::apply) no longer waits for flushes. Call this
+    /// during shutdown to avoid blocking on a full disk.
+    #[doc(alias = "disable_backpressure")]
     pub fn wait_no_more(&self) {
         // A restore that is under way takes it over.
         let live = self.live.read();
@@ -760,8 +774,8 @@ impl Store {
         live.shared.room.notify_all();
     }
 
-    /// What a crash had torn and the opening has cut, if it has cut anything. It was not
-    /// durable, so the log has it.
+    /// Returns the torn write that was truncated when the store was opened, if any. That data was
+    /// never durable, so the Raft log still contains it.
     #[must_use]
     pub fn torn(&self) -> Option<Torn> {
         self.shared().torn.clone()
@@ -794,18 +808,19 @@ impl Store {
     }
 }
 
-/// Bounds a read.
+/// The memory limit and cancellation check for a read.
 #[derive(Clone, Copy)]
 #[expect(clippy::exhaustive_structs, reason = "callers make it")]
 pub struct ReadBounds<'a> {
-    /// What the answer may need in memory, in bytes.
+    /// The maximum memory that the response may use, in bytes.
     pub bytes_max: usize,
-    /// Whether somebody still waits for it. Asked between two steps.
+    /// A callback that returns `false` to cancel the read. It is called between steps of the read.
+    #[doc(alias = "cancel")]
     pub is_wanted: &'a dyn Fn() -> bool,
 }
 
 impl ReadBounds<'_> {
-    /// None at all.
+    /// No memory limit and no cancellation.
     pub const NONE: Self = ReadBounds { bytes_max: usize::MAX, is_wanted: &|| true };
 }
 

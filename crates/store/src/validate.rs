@@ -16,16 +16,18 @@ use crate::{
     },
 };
 
-/// How many guards or operations a list of a transaction may hold; etcd's default of
-/// `--max-txn-ops`.
+/// The default limit on the comparisons or operations in one list of a transaction. It matches
+/// etcd's default for `--max-txn-ops`.
 pub const TXN_OPS_MAX: usize = 128;
 
-/// Whether `request` may be proposed. Of a transaction each list may hold at most
-/// `txn_ops_max` items, and a nested one has what the longest list of its parent leaves.
+/// Validates a request before it is proposed.
+///
+/// Each list in a transaction may contain at most `txn_ops_max` items. The limit for a nested
+/// transaction is its parent's limit minus the length of the parent's longest list.
 ///
 /// # Errors
 ///
-/// The first [`RequestError`] in etcd's order of checks.
+/// Returns the first [`RequestError`] found. The checks run in the same order as in etcd.
 pub fn validate(request: &Request, txn_ops_max: usize) -> Result<(), RequestError> {
     match request {
         Request::Put(put) => put.validate(),
@@ -36,11 +38,11 @@ pub fn validate(request: &Request, txn_ops_max: usize) -> Result<(), RequestErro
 }
 
 impl RangeRequest {
-    /// Whether the range makes sense by itself.
+    /// Validates the request without reading the store.
     ///
     /// # Errors
     ///
-    /// [`RequestError::EmptyKey`] or [`RequestError::InvalidSortOption`].
+    /// Returns [`RequestError::EmptyKey`] or [`RequestError::InvalidSortOption`].
     pub fn validate(&self) -> Result<(), RequestError> {
         check_key(&self.key)?;
         let is_known =
@@ -69,11 +71,11 @@ impl DeleteRangeRequest {
 }
 
 impl TxnRequest {
-    /// Whether the transaction makes sense by itself; see [`validate`].
+    /// Validates the transaction without reading the store. See [`validate`].
     ///
     /// # Errors
     ///
-    /// The first [`RequestError`] in etcd's order of checks.
+    /// Returns the first [`RequestError`] found. The checks run in the same order as in etcd.
     pub fn validate(&self, txn_ops_max: usize) -> Result<(), RequestError> {
         self.check_ops(txn_ops_max)?;
         check_writes(&self.success)?;

@@ -30,14 +30,14 @@ use hub::{Found, Hub, Missed};
 /// What an event takes in memory beside key and value. Rounded up.
 const EVENT_BYTES: usize = 256;
 
-/// A write to one key.
+/// A put or deletion of one key, as delivered to watchers.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct WatchEvent {
-    /// The key as it is from then on; of a deletion only the key and its revision.
+    /// The new key-value pair. For a deletion, only the key and `mod_revision` are set.
     pub kv: KeyValue,
-    /// The key as it was before, if there was one, and a watcher of it wanted to know. It is gone
-    /// once it is compacted.
+    /// The previous key-value pair, if the key existed and a watcher requested it. `None` if it has
+    /// been compacted.
     pub prev_kv: Option<KeyValue>,
     encoded: OnceLock<Bytes>,
 }
@@ -47,18 +47,18 @@ impl WatchEvent {
         Self { kv, prev_kv, encoded: OnceLock::new() }
     }
 
-    /// Whether it is a deletion.
+    /// Returns `true` if the event is a deletion.
     #[must_use]
     pub fn is_deletion(&self) -> bool {
         self.kv.version == 0
     }
 
-    /// What `encode` makes of it. Made once for all who are told of it.
+    /// Returns the encoded event. `encode` runs only once, and all watchers share the result.
     pub fn encoded_by(&self, encode: impl FnOnce(&Self) -> Bytes) -> &Bytes {
         self.encoded.get_or_init(|| encode(self))
     }
 
-    /// What it takes in memory, about.
+    /// Returns the approximate memory usage of the event, in bytes.
     #[must_use]
     pub fn cost(&self) -> usize {
         // Once as it is here, and once as it is sent.
@@ -67,55 +67,59 @@ impl WatchEvent {
     }
 }
 
-/// Names a watcher of a stream. No two of a store are the same.
+/// The ID of a watcher, unique within a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WatcherId(u64);
 
-/// What a client wants to be told of.
+/// The keys and start revision to watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers make it")]
 pub struct WatchRequest {
-    /// The first key.
+    /// The key, or the start of the range.
     pub key: Bytes,
-    /// As in [`RangeRequest::range_end`].
+    /// The end of the range. See [`RangeRequest::range_end`].
     pub range_end: Bytes,
-    /// The first revision to be told of. Zero or less: what comes from now on.
+    /// The first revision to deliver. Zero or less delivers only future events.
     pub start_revision: i64,
-    /// Whether to tell what a key was before.
+    /// Whether events include the previous key-value pair.
     pub prev_kv: bool,
 }
 
-/// What there is for watchers of a stream.
+/// A notification returned by [`WatchStream::take`].
+#[doc(alias = "WatchNotification")]
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "there is no third thing")]
 pub enum Told {
-    /// Events that these are to be told of, in order. All of a revision are together.
+    /// Events to deliver to the listed watchers, in revision order. A revision is never split
+    /// across notifications.
     Events(Vec<WatcherId>, Vec<Arc<WatchEvent>>),
-    /// It is behind: [`Store::read_missed`] has what it lacks, and may take a while.
+    /// The watcher is lagging and must catch up with [`Store::read_missed`], which may block.
+    #[doc(alias = "unsynced", alias = "lagging")]
     Behind(WatcherId),
 }
 
-/// A part of what a watcher has missed.
+/// A batch of historical events for a lagging watcher.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct MissedEvents {
-    /// Events, in order. All of a revision are together.
+    /// The events, in revision order. A revision is never split across batches.
     pub events: Vec<Arc<WatchEvent>>,
     /// The first revision that is left, if it is not all.
     rest: Option<i64>,
 }
 
-/// How many watch, for whoever measures.
+/// Watch statistics for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchCounts {
-    /// Streams that are open.
+    /// The number of open streams.
     pub streams: usize,
-    /// Watchers of all streams.
+    /// The number of watchers across all streams.
     pub watchers: usize,
-    /// Those of them that have to read what they have missed from the disk.
+    /// The number of lagging watchers that must catch up from disk.
+    #[doc(alias = "unsynced", alias = "slow")]
     pub behind: usize,
-    /// Events in memory that one of the others has not taken yet.
+    /// The number of buffered events that an up-to-date watcher has not yet consumed.
     pub pending_events: usize,
 }
 
@@ -177,7 +181,7 @@ impl Publisher<'_> {
     }
 }
 
-/// The watchers of one client. They end when it is dropped.
+/// A group of watchers that belong to one client. Dropping the stream cancels them.
 pub struct WatchStream {
     watchers: Arc<Watchers>,
     id: u64,
@@ -196,8 +200,11 @@ impl Drop for WatchStream {
 }
 
 impl WatchStream {
-    /// What there is for some of the watchers: `None` if all have everything. Takes `bytes_max` for all
-    /// of them together, and no more than one revision for one of them beyond that.
+    /// Takes the next notification, or returns `None` if all watchers are up to date.
+    ///
+    /// `bytes_max` limits the total across all notified watchers. It can be exceeded by at most one
+    /// revision for one watcher.
+    #[doc(alias = "poll", alias = "next")]
     #[must_use]
     pub fn take(&self, bytes_max: usize) -> Option<Told> {
         Some(match self.watchers.hub.lock().take(self.id, bytes_max)? {
@@ -208,7 +215,9 @@ impl WatchStream {
         })
     }
 
-    /// The client has been told of these: its watcher goes on after them.
+    /// Advances a lagging watcher past a batch from [`Store::read_missed`]. Call this after
+    /// delivering the batch.
+    #[doc(alias = "advance", alias = "resume")]
     pub fn go_on(&self, watcher: WatcherId, after: &MissedEvents) {
         self.watchers.hub.lock().end_history(watcher.0, after.rest);
     }
@@ -226,19 +235,21 @@ impl WatchStream {
         Ok((WatcherId(id), revision))
     }
 
-    /// Ends a watcher.
+    /// Cancels a watcher.
+    #[doc(alias = "cancel")]
     pub fn unwatch(&self, watcher: WatcherId) {
         self.watchers.hub.lock().unwatch(watcher.0);
     }
 
-    /// The revision that watchers are told of now.
+    /// Returns the latest revision published to watchers.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.watchers.hub.lock().revision()
     }
 
-    /// The revision up to which all watchers of this stream were told of everything. `None` while
-    /// there is something for one of them.
+    /// Returns the revision up to which every watcher in the stream has received all events, or
+    /// `None` if any watcher has pending events.
+    #[doc(alias = "progress")]
     #[must_use]
     pub fn synced(&self) -> Option<i64> {
         self.watchers.hub.lock().synced(self.id)
@@ -246,8 +257,10 @@ impl WatchStream {
 }
 
 impl Store {
-    /// Opens a stream of watchers. `wake` is called whenever there is something to
-    /// [take](WatchStream::take), by whoever writes: it must return at once, and not call the store.
+    /// Opens a watch stream.
+    ///
+    /// The writing thread calls `wake` whenever the stream has a notification to
+    /// [take](WatchStream::take). The callback must not block or call into the store.
     #[must_use]
     pub fn open_watch_stream(&self, wake: Arc<dyn Fn() + Send + Sync>) -> WatchStream {
         let watchers = Arc::clone(self.watchers());
@@ -255,12 +268,13 @@ impl Store {
         WatchStream { watchers, id }
     }
 
-    /// Adds a watcher to a stream. Returns it, and the revision at which the store is. Waits until
-    /// nothing is being applied.
+    /// Adds a watcher to a stream, and returns its ID and the current revision. Blocks while a
+    /// batch is being applied.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Compacted`] if it wants events that may be gone, or that the store has failed.
+    /// Returns [`StoreError::Compacted`] if the start revision has been compacted, and
+    /// [`StoreError::Fatal`] if the store has failed.
     pub fn watch(
         &self,
         stream: &WatchStream,
@@ -269,7 +283,7 @@ impl Store {
         self.hold_still(|state| stream.add(state, request))?
     }
 
-    /// As [`watch`](Self::watch), if that takes no time. For threads that must not wait.
+    /// A non-blocking [`watch`](Self::watch). Returns `None` if the store is busy.
     #[must_use]
     pub fn try_watch(
         &self,
@@ -280,30 +294,32 @@ impl Store {
         Some(added.unwrap_or_else(|fatal| Err(fatal.into())))
     }
 
-    /// Events that wait for slow watchers take so many bytes of memory, 64 MiB by default. Whoever is
-    /// slower reads on from the disk.
+    /// Sets the memory limit for events buffered for slow watchers. The default is 64 MiB. Watchers
+    /// that fall further behind catch up from disk.
     pub fn set_watch_bytes_max(&self, bytes_max: usize) {
         self.watchers().hub.lock().bytes_max = bytes_max;
     }
 
-    /// How many watchers there are.
+    /// Returns the number of watchers.
     #[must_use]
     pub fn watcher_count(&self) -> usize {
         self.watchers().hub.lock().watcher_count()
     }
 
-    /// How many watchers there are, and how far they are.
+    /// Returns statistics on streams, watchers and pending events.
     #[must_use]
     pub fn watch_counts(&self) -> WatchCounts {
         self.watchers().hub.lock().counts()
     }
 
-    /// Reads what a watcher has missed, for about `bytes_max` at a time. Reads files: not for a
-    /// thread that must not wait. [`WatchStream::go_on`] has to be called with it.
+    /// Reads the next batch of events, about `bytes_max` in size, for a lagging watcher. This
+    /// method blocks on disk I/O. Pass the result to [`WatchStream::go_on`] after delivering it.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Compacted`] if some of it is gone, or that the store has failed.
+    /// Returns [`StoreError::Compacted`] if the events have been compacted, and
+    /// [`StoreError::Fatal`] if the store has failed.
+    #[doc(alias = "catch_up")]
     pub fn read_missed(
         &self,
         watcher: WatcherId,

@@ -10,15 +10,16 @@ const FIRST: Duration = Duration::from_millis(1);
 
 const BUCKETS: usize = 14;
 
-/// How long the writes to the disk have taken since the store was opened.
+/// A histogram of flush latencies since the store was opened.
+#[doc(alias = "latency", alias = "histogram")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriteTimes {
-    /// Upper bounds, and how many writes took as long as that but longer than the bound before.
+    /// The inclusive upper bound and the count of each bucket. Counts are not cumulative.
     pub buckets: Vec<(Duration, u64)>,
-    /// How many took longer than all bounds.
+    /// The number of flushes that exceeded the largest bound.
     pub longer: u64,
-    /// What all of them took together.
+    /// The total duration of all flushes.
     pub total: Duration,
 }
 

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::LogError;
 
-/// A snapshot that can be read chunk by chunk, to be sent. It stays readable while this lives,
-/// whatever becomes of its name.
+/// An open snapshot that can be read chunk by chunk for sending. It remains readable even if the
+/// file is renamed or deleted.
 #[derive(Clone, Debug)]
 pub struct SnapshotSource {
     path: PathBuf,
@@ -33,22 +33,22 @@ impl SnapshotSource {
         Ok(Self { path, file, header, info })
     }
 
-    /// What it is.
+    /// Returns the snapshot's metadata.
     #[must_use]
     pub const fn info(&self) -> &SnapshotInfo {
         &self.info
     }
 
-    /// One chunk as it is sent: its length, its checksum, its data.
+    /// Reads one chunk in its transfer format: length, checksum and data.
     ///
     /// # Errors
     ///
-    /// [`LogError::Damaged`] if it is not what was written, or there is no such chunk.
+    /// Returns [`LogError::Damaged`] if the chunk is corrupt or `number` is out of range.
     pub fn chunk(&self, number: u64) -> Result<Bytes, LogError> {
         self.read(number).map(|(chunk, _)| chunk)
     }
 
-    /// Its bytes, from their beginning.
+    /// Returns a reader that starts at the beginning of the snapshot data.
     #[must_use]
     pub fn reader(&self) -> SnapshotReader {
         SnapshotReader::new(self.clone())
@@ -74,10 +74,10 @@ impl SnapshotSource {
     }
 }
 
-/// Reads the bytes of a snapshot from their beginning, with one chunk in memory.
+/// Reads snapshot data sequentially, buffering one chunk at a time.
 ///
-/// Damage is an error of kind `InvalidData` that holds the [`LogError`], and nothing of a chunk
-/// that is damaged is ever handed out.
+/// Each chunk is verified before any of its bytes are returned. Corruption is reported as an
+/// `InvalidData` error that wraps a [`LogError`].
 #[derive(Debug)]
 pub struct SnapshotReader {
     source: SnapshotSource,
@@ -92,7 +92,7 @@ impl SnapshotReader {
         Self { source, next: 0, checksum: 0, rest: Bytes::new() }
     }
 
-    /// What is read.
+    /// Returns the snapshot's metadata.
     #[must_use]
     pub const fn info(&self) -> &SnapshotInfo {
         &self.source.info

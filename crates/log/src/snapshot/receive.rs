@@ -14,18 +14,18 @@ use super::{
 };
 use crate::LogError;
 
-/// What becomes of a snapshot that is offered.
+/// The result of [`Snapshots::receive`].
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a receiver that overlooks one must not compile")]
 pub enum Receiving {
-    /// It is here already, verified and durable.
+    /// A verified, durable copy of the snapshot already exists.
     Here,
-    /// To be written here.
+    /// The snapshot is needed. Write its chunks to this receiver.
     Wanted(SnapshotReceiver),
 }
 
-/// A snapshot that is being received. When it is dropped before it is finished, what was put
-/// stays for the next attempt.
+/// An incoming snapshot transfer. If it is dropped before it finishes, the received chunks are kept
+/// so that the transfer can resume.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     snapshots: Snapshots,
@@ -85,19 +85,20 @@ impl SnapshotReceiver {
         self.header = (0 < self.next).then_some(header);
     }
 
-    /// The first chunk that is not here; their count when all are.
+    /// Returns the number of the next chunk to receive, or the chunk count if all have arrived.
     #[must_use]
     pub const fn next_chunk(&self) -> u64 {
         self.next
     }
 
-    /// Writes the next chunk, as [`SnapshotSource::chunk`](super::SnapshotSource::chunk) gave it.
+    /// Writes the next chunk, as returned by
+    /// [`SnapshotSource::chunk`](super::SnapshotSource::chunk).
     ///
     /// # Errors
     ///
-    /// [`LogError::BadChunk`] if it is not the next one, or not what its sender wrote: nothing
-    /// was written, and [`next_chunk`](Self::next_chunk) can be asked for once more.
-    /// [`LogError::Replaced`] if another receiver was opened. All other errors are of the disk.
+    /// Returns [`LogError::BadChunk`] if the chunk is out of order or corrupt. Nothing is written
+    /// in that case, so request [`next_chunk`](Self::next_chunk) again. Returns
+    /// [`LogError::Replaced`] if a newer receiver was opened. All other errors are disk errors.
     pub fn put(&mut self, number: u64, chunk: &[u8]) -> Result<(), LogError> {
         self.snapshots.check_turn(self.turn)?;
         let crc = self
@@ -162,12 +163,14 @@ impl SnapshotReceiver {
         Ok(header)
     }
 
-    /// Verifies the whole and makes it durable under its name. Nothing of it counts before.
+    /// Verifies the complete snapshot, syncs it and renames it into place. The snapshot is not
+    /// usable until this succeeds.
     ///
     /// # Errors
     ///
-    /// [`LogError::Damaged`] if the whole is not what was offered, or chunks are missing. All
-    /// other errors are of the disk. What was put stays if it is not to blame.
+    /// Returns [`LogError::Damaged`] if chunks are missing or the data does not match the offer,
+    /// and [`LogError::Replaced`] if a newer receiver was opened. All other errors are disk errors.
+    /// The partial file is kept unless it is corrupt or a sync failed.
     pub fn finish(self) -> Result<SnapshotInfo, LogError> {
         self.snapshots.check_turn(self.turn)?;
         let result = self.complete();

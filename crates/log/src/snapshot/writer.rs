@@ -11,8 +11,8 @@ use super::{
 };
 use crate::LogError;
 
-/// Takes the bytes of a snapshot. Nothing counts before [`finish`](Self::finish); when it is
-/// dropped before, or has failed, nothing is left of it.
+/// Writes a new snapshot to a temporary file. The file is deleted unless [`finish`](Self::finish)
+/// succeeds.
 #[derive(Debug)]
 pub struct SnapshotFileWriter {
     snapshots: Snapshots,
@@ -46,14 +46,14 @@ impl SnapshotFileWriter {
         Ok(writer)
     }
 
-    /// Makes the snapshot durable, reads it back, and gives it its name. It is the one with its
-    /// index from then on; of older ones the newest is kept, for the case that this one rots.
+    /// Syncs the snapshot, verifies it by reading it back, and renames it into place. The previous
+    /// snapshot is kept as a fallback in case this one becomes corrupt.
     ///
     /// # Errors
     ///
-    /// [`LogError::NoSpace`], or as the file system says; [`LogError::Damaged`] if what is read
-    /// back is not what was written. Earlier snapshots are as they were, and the log takes no
-    /// harm: try again later.
+    /// Returns [`LogError::Damaged`] if verification fails, [`LogError::NoSpace`] if the disk is
+    /// full, or another I/O error. Earlier snapshots and the log are unaffected, so the snapshot
+    /// can be retried later.
     pub fn finish(mut self) -> Result<SnapshotInfo, LogError> {
         if CHUNK_HEAD_BYTES < self.chunk.len() || self.info.chunk_count == 0 {
             self.write_chunk()?;
@@ -105,7 +105,7 @@ impl io::Write for SnapshotFileWriter {
         Ok(self.take(bytes)?)
     }
 
-    /// Does nothing: what is not finished is not there.
+    /// Does nothing. Use [`finish`](SnapshotFileWriter::finish) to make the snapshot durable.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -12,14 +12,10 @@ use std::{
 
 use super::Lease;
 
-/// By so much leases end later than their time. For so long after a renewal was proposed others of the
-/// same lease need no command of their own: none that is answered by then promises more.
+/// The extra time that a lease lives beyond its TTL, so that renewals can be coalesced.
 ///
-/// ```text
-///   proposed       applied here or elsewhere                       ends
-///      │◄─ SLACK ─►│                                               │
-///      │     ▲ renewed again: promised are a whole TTL from here ─►│
-/// ```
+/// For this long after a renewal is proposed, further renewals of the same lease need no new
+/// command, because the pending deadline already guarantees them a full TTL.
 pub const RENEWAL_SLACK: Duration = Duration::from_millis(500);
 
 /// When leases end. Times are those of any clock that only goes forward.

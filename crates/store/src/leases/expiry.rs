@@ -11,9 +11,11 @@ const EXPIRED_MAX: usize = 1_000;
 /// What has not ended by then is tried again.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Follows the leases of a store and ends them, if its server leads.
+/// Tracks the deadlines of a store's leases and produces expiry commands on the leader.
 ///
-/// All times are those of one clock, which goes on while the machine is suspended.
+/// All `now` arguments must come from one monotonic clock that keeps running while the machine is
+/// suspended.
+#[doc(alias = "lessor")]
 #[derive(Debug, Default)]
 pub struct LeaseExpiry {
     deadlines: LeaseDeadlines,
@@ -22,16 +24,19 @@ pub struct LeaseExpiry {
 }
 
 impl LeaseExpiry {
-    /// How often to [look](Self::look).
+    /// The interval at which to call [`look`](Self::look).
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Commands have changed these leases. To be told when they are applied.
+    /// Updates the deadlines of the given leases. Call this after applying commands that changed
+    /// them.
+    #[doc(alias = "update")]
     pub fn follow(&mut self, now: Duration, store: &Store, ids: impl IntoIterator<Item = i64>) {
         ids.into_iter().for_each(|id| self.deadlines.follow(now, id, store.lease(id)));
     }
 
-    /// The store was opened, or holds another state. Nobody knows when leases that are new here were
-    /// renewed: they have all of their time.
+    /// Reloads all leases after the store was opened or restored. Leases that were not already
+    /// tracked get their full TTL, because their renewal time is unknown.
+    #[doc(alias = "reload")]
     pub fn follow_all(&mut self, now: Duration, store: &Store) {
         let leases = store.leases();
         let ids: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
@@ -39,14 +44,14 @@ impl LeaseExpiry {
         leases.into_iter().for_each(|lease| self.deadlines.follow(now, lease.id, Some(lease)));
     }
 
-    /// How long a lease lives on.
+    /// Returns the time until a lease expires, or `None` if it is not tracked.
     #[must_use]
     pub fn remaining(&self, now: Duration, id: i64) -> Option<Duration> {
         self.deadlines.remaining(now, id)
     }
 
-    /// Moves a lease's deadline forward to `ends`, unless the lease was renewed after `renewed_at`.
-    /// A restarted member uses this to adopt the leader's deadline.
+    /// Moves a lease's deadline earlier, to `ends`, unless the lease was renewed after
+    /// `renewed_at`. A restarted member uses this to adopt the leader's deadline.
     pub fn shorten(&mut self, id: i64, renewed_at: u64, ends: Duration) {
         self.deadlines.shorten(id, renewed_at, ends);
     }
@@ -63,8 +68,11 @@ impl LeaseExpiry {
         self.deadlines.is_empty()
     }
 
-    /// The command to propose, if leases have ended and this server leads. Clients that could not
-    /// renew while nobody led, or while this server stood still, have two election timeouts to do so.
+    /// Returns an expiry command to propose if this server is the leader and leases have expired.
+    ///
+    /// After an election or a long process pause, expiry is suspended for two election timeouts.
+    /// This gives clients time to send the renewals that they could not send earlier.
+    #[doc(alias = "poll", alias = "tick")]
     pub fn look(
         &mut self,
         now: Duration,
