@@ -26,38 +26,38 @@ const SEGMENT: [Field; 13] = [
     ("magic", 8, Text),
     ("version", 4, Number),
     ("salt", 4, Hex),
-    ("number of the segment", 8, Number),
-    ("length of the file", 8, Number),
-    ("seq of the last record before", 8, Number),
-    ("crc of the last record before", 4, Hex),
+    ("segment number", 8, Number),
+    ("file length", 8, Number),
+    ("previous record: seq", 8, Number),
+    ("previous record: crc", 4, Hex),
     ("zero", 4, Number),
     ("store", 8, Hex),
-    ("last entry before: index", 8, Number),
-    ("last entry before: term", 8, Number),
+    ("previous entry: index", 8, Number),
+    ("previous entry: term", 8, Number),
     ("hard state: term, vote, commit", 24, Nothing),
     CRC,
 ];
 
 const RECORD: [Field; 14] = [
     ("len", 4, Number),
-    ("crc of what follows, after that of the record before", 4, Hex),
+    ("crc, seeded with the previous crc", 4, Hex),
     ("seq", 8, Number),
     ("index of the first entry", 8, Number),
     ("hard state: term", 8, Number),
     ("hard state: vote", 8, Number),
     ("hard state: commit", 8, Number),
-    ("count of entries", 4, Number),
+    ("entry count", 4, Number),
     ("group", 4, Number),
     ("kind", 1, Number),
-    ("flags: 1 = the hard state is new", 1, Number),
+    ("flags (1: new hard state)", 1, Number),
     ("mask", 1, Number),
     ("version", 1, Number),
-    ("crc of the header, after the salt", 4, Hex),
+    ("header crc, seeded with the salt", 4, Hex),
 ];
 
 const ENTRY: [Field; 6] = [
-    ("entry: len of the data", 4, Number),
-    ("entry: crc of the data", 4, Hex),
+    ("entry: data length", 4, Number),
+    ("entry: data crc", 4, Hex),
     ("entry: term", 8, Number),
     ("entry: kind", 1, Number),
     ("entry: zero", 3, Nothing),
@@ -65,52 +65,52 @@ const ENTRY: [Field; 6] = [
 ];
 
 const START: [Field; 5] = [
-    ("the log starts after: index", 8, Number),
-    ("the log starts after: term", 8, Number),
-    ("membership in force there: index", 8, Number),
-    ("membership in force there: term", 8, Number),
-    ("len of the membership", 4, Number),
+    ("log starts after: index", 8, Number),
+    ("log starts after: term", 8, Number),
+    ("membership entry: index", 8, Number),
+    ("membership entry: term", 8, Number),
+    ("membership length", 4, Number),
 ];
 
 const MEMBERSHIP: [Field; 10] = [
     ("membership: version", 1, Number),
     ("membership: next id", 8, Number),
-    ("membership: count of members", 4, Number),
+    ("membership: member count", 4, Number),
     ("member: id", 8, Number),
     ("member: role", 1, Number),
     ("member: store is known", 1, Number),
     ("member: store", 8, Number),
-    ("member: len of the address", 4, Number),
+    ("member: address length", 4, Number),
     ("member: address", 4, Text),
-    ("member: len of the context", 4, Number),
+    ("member: context length", 4, Number),
 ];
 
-const NO_OUTGOING: Field = ("membership: count of outgoing voters", 4, Number);
+const NO_OUTGOING: Field = ("membership: outgoing voter count", 4, Number);
 
 const SMALL_FILE: [Field; 3] =
-    [("magic", 8, Text), ("version", 4, Number), ("len of the content", 4, Number)];
+    [("magic", 8, Text), ("version", 4, Number), ("content length", 4, Number)];
 
 const SNAPSHOT: [Field; 6] = [
     ("magic", 8, Text),
     ("version", 4, Number),
-    ("len of the data of a chunk", 4, Number),
-    ("the snapshot stands for the log up to: index", 8, Number),
-    ("the snapshot stands for the log up to: term", 8, Number),
-    ("len of the membership", 4, Number),
+    ("chunk size", 4, Number),
+    ("last included entry: index", 8, Number),
+    ("last included entry: term", 8, Number),
+    ("membership length", 4, Number),
 ];
 
 const CHUNK: [Field; 2] =
-    [("chunk: len of the data", 4, Number), ("chunk: crc of place, len and data", 4, Hex)];
+    [("chunk: data length", 4, Number), ("chunk: crc of position, length and data", 4, Hex)];
 
 const SNAPSHOT_END: [Field; 5] = [
-    ("magic of the end", 8, Text),
-    ("count of chunks", 8, Number),
-    ("len of all chunks, heads and data", 8, Number),
-    ("crc of the crcs of all chunks", 4, Hex),
-    ("crc of the end, after that of the header", 4, Hex),
+    ("trailer magic", 8, Text),
+    ("chunk count", 8, Number),
+    ("total chunk length", 8, Number),
+    ("crc of all chunk crcs", 4, Hex),
+    ("trailer crc, seeded with the header crc", 4, Hex),
 ];
 
-const CRC: Field = ("crc of all above", 4, Hex);
+const CRC: Field = ("crc of the preceding bytes", 4, Hex);
 
 fn entry(index: u64, payload: Payload) -> Entry {
     Entry::new(EntryId::new(index, 5), payload)
@@ -229,7 +229,7 @@ fn first_segment(first: &[u8]) -> Vec<(&'static str, String)> {
     };
     let data = [("entry: data", 15, Text), ("zero", 1, Nothing)];
     let membership_fields = [&ENTRY[..], &MEMBERSHIP, &[NO_OUTGOING, padding(57)]].concat();
-    let masked_fields = [("masked entry, of 40 zeros", 64, Nothing)];
+    let masked_fields = [("masked entry of 40 zero bytes", 64, Nothing)];
     vec![
         ("segment header", render(&first[..100], &SEGMENT)),
         ("hard state", render(vote, &RECORD)),

@@ -21,14 +21,14 @@ use kontiki_store::{
 
 const STATE: [Field; 10] = [
     ("magic", 8, Text),
-    ("version of small files", 4, Number),
-    ("len of the content", 4, Number),
-    ("version of the store", 4, Number),
+    ("small file version", 4, Number),
+    ("content length", 4, Number),
+    ("store version", 4, Number),
     ("epoch", 8, Number),
     ("secret", 8, Hex),
-    ("durable: seq of the segment", 8, Number),
-    ("durable: end in its file", 8, Number),
-    ("durable: seq of the frame", 8, Number),
+    ("durable: segment seq", 8, Number),
+    ("durable: end offset", 8, Number),
+    ("durable: frame seq", 8, Number),
     CRC,
 ];
 
@@ -41,16 +41,16 @@ const SEGMENT: [Field; 11] = [
     ("last seq", 8, Number),
     ("generation", 4, Number),
     ("zero", 4, Number),
-    ("seq of the last frame before", 8, Number),
+    ("seq of the previous frame", 8, Number),
     ("zero", 4, Number),
     CRC,
 ];
 
 const FRAME: [Field; 14] = [
-    ("crc of all from byte 8 on, after the salt", 4, Hex),
-    ("crc of bytes 8 to 72, after the salt", 4, Hex),
+    ("crc of bytes 8..len, seeded with the salt", 4, Hex),
+    ("crc of bytes 8..72, seeded with the salt", 4, Hex),
     ("len", 4, Number),
-    ("kind: 1 = batch, 2 = rewritten", 1, Number),
+    ("kind (1: batch, 2: rewritten)", 1, Number),
     ("version", 1, Number),
     ("zero", 2, Number),
     ("seq", 8, Number),
@@ -59,30 +59,30 @@ const FRAME: [Field; 14] = [
     ("term", 8, Number),
     ("revision", 8, Number),
     ("compact revision", 8, Nothing),
-    ("count of records", 4, Number),
-    ("len of the leases", 4, Number),
+    ("record count", 4, Number),
+    ("trailer length", 4, Number),
 ];
 
 const RECORD: [Field; 10] = [
-    ("record: crc of what follows", 4, Hex),
+    ("record: crc of the remaining bytes", 4, Hex),
     ("record: len", 4, Number),
-    ("record: kind: 1 = put, 2 = deletion", 1, Number),
+    ("record: kind (1: put, 2: deletion)", 1, Number),
     ("record: zero", 3, Nothing),
     ("record: sub revision", 4, Number),
     ("record: main revision", 8, Number),
     ("record: create revision", 8, Number),
     ("record: version", 8, Number),
     ("record: lease", 8, Number),
-    ("record: len of the key", 4, Number),
+    ("record: key length", 4, Number),
 ];
 
 const CHECKPOINT: [Field; 11] = [
     ("magic", 8, Text),
     ("version", 4, Number),
     ("epoch", 8, Number),
-    ("history up to: seq of the segment", 8, Number),
-    ("history up to: end in its file", 8, Number),
-    ("history up to: seq of the frame", 8, Number),
+    ("covers up to: segment seq", 8, Number),
+    ("covers up to: end offset", 8, Number),
+    ("covers up to: frame seq", 8, Number),
     ("index", 8, Number),
     ("term", 8, Number),
     ("revision", 8, Number),
@@ -91,12 +91,12 @@ const CHECKPOINT: [Field; 11] = [
 ];
 
 const BLOCK: [Field; 3] = [
-    ("block: len of the content", 4, Number),
-    ("block: count of keys, 0 in the footer", 4, Number),
+    ("block: content length", 4, Number),
+    ("block: key count (0 in the footer)", 4, Number),
     ("block: crc of len, count and content", 4, Hex),
 ];
 
-const CRC: Field = ("crc of all above", 4, Hex);
+const CRC: Field = ("crc of the preceding bytes", 4, Hex);
 
 fn open(dir: &Path) -> Store {
     let options = StoreOptions { secret: 7, background: false, ..StoreOptions::default() };
@@ -153,7 +153,7 @@ fn examples(dir: &Path) -> Vec<(&'static str, String)> {
     let content = usize::from(blocks[0]);
     let (block, footer) = blocks.split_at(12 + content);
     let entries = [("two keys", content, Nothing)];
-    let segments = [("count of keys, and the segments", footer.len() - 12, Nothing)];
+    let segments = [("key count and segment list", footer.len() - 12, Nothing)];
     vec![
         ("state", render(&read("STATE"), &STATE)),
         ("segment header", render(header, &SEGMENT)),
