@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that every link within a built book leads to a file that is there, and to a place in it.
+"""Checks that every internal link in the built book points to an existing file and anchor.
 
     tools/check-links.py target/book
 """
@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 
 class Page(HTMLParser):
-    """The places of a page that can be led to, and where it leads."""
+    """The anchors and links of a page."""
 
     def __init__(self, text):
         super().__init__()
@@ -27,7 +27,7 @@ class Page(HTMLParser):
 
 
 def main(book):
-    # What mdBook makes for its own use repeats the links of others.
+    # These generated pages only repeat links from other pages.
     own = {"404.html", "toc.html"}
     pages = {path: Page(path.read_text()) for path in book.rglob("*.html") if path.name not in own}
     broken, count = [], 0
@@ -41,7 +41,7 @@ def main(book):
             if target.is_dir():
                 target /= "index.html"
             place = unquote(parts.fragment)
-            # Behind `=` stands what the page of a run is to show.
+            # A fragment that contains `=` holds trace viewer parameters, not an anchor.
             is_place = place and "=" not in place and target in pages
             if not target.is_file() or (is_place and place not in pages[target].places):
                 broken.append(f"{path.relative_to(book)}: {link}")

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Makes docs/election.png, the picture of an election in the README. Needs Chromium and Python.
+# Regenerates docs/election.png, a screenshot of the trace viewer. Requires Chromium and Python.
 #
-#   tools/election-picture.sh             with `cargo run --release`
-#   tools/election-picture.sh PROGRAM     with this `kontiki`
+#   tools/election-picture.sh             uses `cargo run --release`
+#   tools/election-picture.sh PROGRAM     uses the given `kontiki` binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if (($# > 0)); then kontiki=("$1"); else kontiki=(cargo run --release --); fi
@@ -10,7 +10,7 @@ if (($# > 0)); then kontiki=("$1"); else kontiki=(cargo run --release --); fi
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 "${kontiki[@]}" labs reelection_2a --seed 7 --picture "$scratch/run.html"
-# Below the page the window has the height of a browser's bars, in which nothing is drawn.
+# The window size includes the browser's toolbars, which leaves a blank strip that is cropped below.
 timeout 60 chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars \
     --user-data-dir="$scratch/profile" --window-size=1180,787 --virtual-time-budget=3000 \
     --screenshot="$scratch/run.png" "file://$scratch/run.html#theme=light&event=118"
@@ -25,7 +25,7 @@ while at < len(data):
     at += 12 + length
 width, before, depth, colours = struct.unpack(">IIBB", chunks[b"IHDR"][:10])
 rows = zlib.decompress(chunks[b"IDAT"])
-rows = rows[: len(rows) // before * height]  # each row stands for itself or on the one above
+rows = rows[: len(rows) // before * height]  # PNG filters only refer to earlier rows
 with open(target, "wb") as out:
     out.write(data[:8])
     for kind, content in [

@@ -75,7 +75,7 @@ function openLog(node, event) {
   node.durable = last;
   node.commit = event.commit;
   node.applied = event.applied;
-  node.disk = event.damaged ? `damaged: ${event.damaged[0]} to ${event.damaged[1]}` : "";
+  node.disk = event.damaged ? `entries ${event.damaged.join(" to ")} corrupt` : "";
 }
 
 /**
@@ -130,17 +130,17 @@ const CHANGES = {
     node.disk = "full";
   },
   write_failed: (node) => {
-    node.disk = "failed";
+    node.disk = "write error";
   },
   bit_flip: (node) => {
-    node.disk = "a bit flipped";
+    node.disk = "bit flipped";
   },
   set_back: (node) => {
-    node.disk = "set back to an older copy";
+    node.disk = "rolled back";
   },
   disk_unusable: (node) => {
     node.life = "gone";
-    node.disk = "damaged";
+    node.disk = "corrupt";
   },
   power_loss: (node) => {
     node.life = "down";
@@ -175,7 +175,7 @@ function split(nodes, cut) {
   const names = (/** @type {number[]} */ group) => group.map((node) => `n${node}`).join(" ");
   const small = groups.filter((group) => group.length * 2 <= nodes.length);
   const away = new Set(groups.length > 1 ? small.flat() : []);
-  if (!cut.size) return { text: "all links are whole", away };
+  if (!cut.size) return { text: "all links up", away };
   // Links that are cut inside of no two groups alone are named one by one.
   const between = groups.reduce(
     (sum, group) => sum + group.length * (nodes.length - group.length),
@@ -184,7 +184,7 @@ function split(nodes, cut) {
   if (between === cut.size) return { text: `partition: ${groups.map(names).join(" | ")}`, away };
   const links = [...cut].map((link) => `n${link.replace(">", " → n")}`);
   const more = links.length > 4 ? ` and ${links.length - 4} more` : "";
-  return { text: `cut: ${links.slice(0, 4).join(", ")}${more}`, away };
+  return { text: `links down: ${links.slice(0, 4).join(", ")}${more}`, away };
 }
 
 export class Run {

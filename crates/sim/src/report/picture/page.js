@@ -22,7 +22,7 @@ const HEIGHT_MAX = 15_000_000;
 function byId(id, type) {
   const found = document.getElementById(id);
   if (found instanceof type) return found;
-  throw new Error(`the page has no ${id}`);
+  throw new Error(`element #${id} not found`);
 }
 
 const scroller = byId("scroller", HTMLDivElement);
@@ -176,7 +176,7 @@ function haystack(i) {
 
 function tellMatches() {
   const at = found.indexOf(selected) + 1;
-  const count = found.length === 0 ? "nothing found" : `${at || "–"} of ${found.length}`;
+  const count = found.length === 0 ? "no matches" : `${at || "–"} of ${found.length}`;
   matches.textContent = search.value.trim() ? count : "";
 }
 
@@ -196,17 +196,17 @@ function show(index) {
   const { head, events, failure } = run;
   document.title = `${head.run} – Kontiki`;
   byId("name", HTMLElement).textContent = head.run;
-  const count = `${head.nodes} servers, seed ${head.seed}, ${events.length.toLocaleString("en")} events`;
+  const count = `${head.nodes} nodes, seed ${head.seed}, ${events.length.toLocaleString("en")} events`;
   byId("facts", HTMLElement).textContent = count;
   byId("replay", HTMLElement).textContent = head.replay;
   const last = events[events.length - 1];
   const isCut = last && last.event !== "end" && failure < 0;
   verdict.className = failure < 0 ? "passed" : "failed";
   verdict.textContent = failure < 0 ? "✓ passed" : `✕ failed at ${seconds(events[failure].at)} s`;
-  if (isCut) verdict.textContent = "the trace ends early";
+  if (isCut) verdict.textContent = "incomplete trace";
   verdict.disabled = failure < 0;
   problem.hidden = events.length > 0;
-  if (!events.length) problem.textContent = "Nothing has happened in this run.";
+  if (!events.length) problem.textContent = "This run has no events.";
   arrange();
   if (failure >= 0) select(failure);
   else if (events.length) select(run.remarks[0] ?? run.elections[0] ?? 0);
@@ -359,7 +359,7 @@ applyTheme();
 width = scroller.clientWidth;
 if (traces.length === 0) {
   problem.hidden = false;
-  problem.textContent = "There is no run in this page.";
+  problem.textContent = "This page contains no trace.";
 } else {
   listRuns();
   const remark = Number(asked.get("remark") ?? 0);

@@ -7,8 +7,8 @@ import { nodeName, seconds, sentence } from "./words.js";
 
 /** So many entries of the logs are shown, in one scale for all. */
 const CELLS = 14;
-/** What stands beside the name of a node. */
-const FACTS = ["", "", "term", "vote", "commit", "applied"];
+/** Columns of the status table. */
+const COLUMNS = ["node", "role", "term", "vote", "commit", "applied"];
 /** So many of them in words. */
 const CONTENTS = 8;
 
@@ -38,10 +38,15 @@ export function showMoment(panel, run, event) {
   const first = last - CELLS + 1;
   const split = run.splitAt(event);
   panel.replaceChildren(
-    element("div", "head names", FACTS.map((name) => element("span", "", name))),
-    ruler(first, last),
-    ...[...nodes].map(([id, node]) => nodeRow(run, id, node, first, last)),
-    element("p", "links", split ? `Links: ${split.text}` : "Links: all are whole"),
+    statusTable(nodes),
+    element("div", "logs", [
+      element("h2", "", "Logs (each cell shows the term of an entry)"),
+      labeledRow("index", "ruler", ruler(first, last)),
+      ...[...nodes].map(([id, node]) =>
+        labeledRow(nodeName(id), node.life, logCells(run, id, node, first, last)),
+      ),
+    ]),
+    element("p", "links", `Network: ${split?.text ?? "all links up"}`),
     contents(run, nodes, last),
   );
 }
@@ -58,15 +63,56 @@ export function momentWords(run, event) {
 }
 
 /**
+ * The role, term, vote and indexes of each node. The logs are rendered separately, so that their
+ * index ruler cannot be mistaken for a row of this table.
+ * @param {Map<number, NodeState>} nodes
+ */
+function statusTable(nodes) {
+  const headings = COLUMNS.map((name) => element("th", "", name));
+  return element("table", "status", [
+    element("thead", "", [element("tr", "", headings)]),
+    element("tbody", "", [...nodes].map(([id, node]) => statusRow(id, node))),
+  ]);
+}
+
+/**
+ * @param {number} id
+ * @param {NodeState} node
+ */
+function statusRow(id, node) {
+  const isLeader = node.life === "up" && node.role === "leader";
+  const roleClass = isLeader ? `role term-${node.term % HUES}` : "role";
+  const role = element("td", roleClass, `${isLeader ? "★ " : ""}${stateWord(node)}`);
+  if (node.disk) role.append(element("div", "disk bad", `disk: ${node.disk}`));
+  const vote = node.vote ? nodeName(node.vote) : "–";
+  const values = [node.term, vote, node.commit, node.applied];
+  return element("tr", node.life, [
+    element("td", "node", nodeName(id)),
+    role,
+    ...values.map((value) => element("td", "", String(value))),
+  ]);
+}
+
+/**
+ * A row of the log grid.
+ * @param {string} label
+ * @param {string} className
+ * @param {HTMLElement} cells
+ */
+function labeledRow(label, className, cells) {
+  return element("div", `log-row ${className}`, [element("span", "label", label), cells]);
+}
+
+/**
+ * The log indexes of the columns. Long numbers do not fit in one cell, so most are omitted.
  * @param {number} first
  * @param {number} last
  */
 function ruler(first, last) {
+  const step = last < 100 ? 1 : 5;
   const cells = [];
   for (let index = first; index <= last; index++) {
-    const isNamed = index === first || index === last || index % 5 === 0;
-    const isNear = index !== last && last - index < 2 && last > 99;
-    cells.push(element("span", "", isNamed && !isNear ? String(index) : ""));
+    cells.push(element("span", "", index % step === 0 ? String(index) : ""));
   }
   return element("div", "log scale", cells);
 }
@@ -78,26 +124,16 @@ function ruler(first, last) {
  * @param {number} first
  * @param {number} last
  */
-function nodeRow(run, id, node, first, last) {
-  const isLeader = node.life === "up" && node.role === "leader";
-  const state = element("b", isLeader ? `role term-${node.term % HUES}` : "role", "");
-  state.textContent = `${isLeader ? "★ " : ""}${stateWord(node)}`;
-  const vote = node.vote ? nodeName(node.vote) : "–";
-  const facts = [node.term, vote, node.commit, node.applied].map((value, i) => {
-    const fact = element("span", "", String(value));
-    fact.setAttribute("aria-label", `${FACTS[i + 2]} ${value}`);
-    return fact;
-  });
-  const head = element("div", "head", [element("b", "node", nodeName(id)), state, ...facts]);
-  if (node.disk) head.append(element("span", "disk bad", `disk: ${node.disk}`));
+function logCells(run, id, node, first, last) {
   const cells = [];
   for (let index = first; index <= last; index++) cells.push(cell(run, node, index));
   const end = node.start + node.terms.length;
-  const ends = end ? `ends with ${end}@${node.terms.at(-1) ?? "…"}` : "empty";
-  const log = element("div", "log", end < first ? [element("span", "short", ends)] : cells);
+  const summary = end ? `ends at ${end}@${node.terms.at(-1) ?? "…"}` : "empty";
+  const log = element("div", "log", end < first ? [element("span", "short", summary)] : cells);
+  const range = `entries ${node.start + 1} to ${end}, durable up to ${node.durable}`;
   log.setAttribute("role", "img");
-  log.setAttribute("aria-label", `log from ${node.start + 1} to ${end}, on disk to ${node.durable}`);
-  return element("div", `state ${node.life}`, [head, log]);
+  log.setAttribute("aria-label", `Log of ${nodeName(id)}: ${node.terms.length ? range : summary}`);
+  return log;
 }
 
 /**
@@ -109,7 +145,7 @@ function cell(run, node, index) {
   const term = node.terms[index - node.start - 1];
   if (index <= node.start && index > 0) {
     const gone = element("span", "cell gone", "·");
-    gone.title = `${index} is in a snapshot`;
+    gone.title = `entry ${index} is compacted`;
     return gone;
   }
   if (term === undefined) return element("span", "cell none", "");
@@ -117,7 +153,7 @@ function cell(run, node, index) {
   const isDurable = index <= node.durable;
   const kinds = `${isCommitted ? " committed" : ""}${isDurable ? "" : " volatile"}`;
   const made = element("span", `cell term-${term % HUES}${kinds}`, String(term));
-  const notes = `${isCommitted ? ", committed" : ""}${isDurable ? "" : ", not on its disk yet"}`;
+  const notes = `${isCommitted ? ", committed" : ""}${isDurable ? "" : ", not yet durable"}`;
   made.title = `${index}@${term}: ${run.contents.get(`${index}@${term}`) ?? "?"}${notes}`;
   return made;
 }
@@ -142,14 +178,14 @@ function contents(run, nodes, last) {
       rows.push(
         element("tr", "", [
           element("td", "entry", entry),
-          element("td", "holds", run.contents.get(entry) ?? "written before this trace"),
+          element("td", "holds", run.contents.get(entry) ?? "not in this trace"),
           element("td", "who", names.length === nodes.size ? "all" : names.join(" ")),
         ]),
       );
     }
   }
-  if (!rows.length) return element("p", "links", "No log has an entry yet.");
-  const heads = ["entry", "holds", "in the logs of"].map((name) => element("th", "", name));
+  if (!rows.length) return element("p", "links", "All logs are empty.");
+  const heads = ["entry", "content", "nodes"].map((name) => element("th", "", name));
   return element("table", "contents", [
     element("thead", "", [element("tr", "", heads)]),
     element("tbody", "", rows),

@@ -25,12 +25,12 @@ export function messageWords(event) {
 }
 
 /** @param {number | null | undefined} node */
-export const nodeName = (node) => (node ? `n${node}` : "nobody");
+export const nodeName = (node) => (node ? `n${node}` : "none");
 
 /** @param {TraceEvent} event */
 function writeWords(event) {
   const parts = [];
-  if (event.reset_to) parts.push(`drops its log for the snapshot of ${event.reset_to}`);
+  if (event.reset_to) parts.push(`resets its log to snapshot ${event.reset_to}`);
   if (event.terms) {
     const last = event.first + event.terms.length - 1;
     const ends = `${last}@${event.terms.at(-1)}`;
@@ -41,22 +41,22 @@ function writeWords(event) {
     const vote = event.vote ? `, vote for ${nodeName(event.vote)}` : "";
     parts.push(`${parts.length ? "and " : "writes "}term ${event.term}${vote}`);
   }
-  return parts.join(" ") || "writes nothing";
+  return parts.join(" ") || "issues an empty write";
 }
 
 /** @param {TraceEvent} event */
 function roleWords(event) {
   switch (event.role) {
     case "leader":
-      return `leads term ${event.term}`;
+      return `becomes leader in term ${event.term}`;
     case "candidate":
-      return `candidate in term ${event.term}`;
+      return `becomes candidate in term ${event.term}`;
     case "pre-candidate":
-      return `asks for pre-votes after term ${event.term}`;
+      return `starts a pre-vote in term ${event.term}`;
     case "follower":
       return event.leader
         ? `follows ${nodeName(event.leader)} in term ${event.term}`
-        : `term ${event.term}, knows no leader`;
+        : `has no leader in term ${event.term}`;
     default:
       return `${event.role} in term ${event.term}`;
   }
@@ -65,50 +65,52 @@ function roleWords(event) {
 /** @type {Record<string, (event: TraceEvent) => string>} */
 const WORDS = {
   send: messageWords,
-  receive: () => "arrives",
+  receive: () => "delivered",
   lose: (event) =>
-    ({ down: "lost: it is down", cut: "lost: the link is cut", stranger: "refused: another disk" })[
-      /** @type {string} */ (event.why)
-    ] ?? "lost",
-  open: (event) => `opens its log: last ${event.last}, term ${event.term}`,
+    ({
+      down: "dropped: receiver is down",
+      cut: "dropped: link is partitioned",
+      stranger: "rejected: sender has the wrong data directory",
+    })[/** @type {string} */ (event.why)] ?? "dropped",
+  open: (event) => `opens its log: last entry ${event.last}, term ${event.term}`,
   write: writeWords,
-  durable: (event) => `durable up to ${event.last}`,
-  write_failed: () => "write failed: it stops",
+  durable: (event) => `syncs its log up to ${event.last}`,
+  write_failed: () => "stops after a write error",
   commit: (event) => `commits ${event.index}`,
-  apply: (event) => `applied ${event.index}`,
+  apply: (event) => `applies ${event.index}`,
   role: roleWords,
-  purge: (event) => `forgets entries up to ${event.upto}`,
+  purge: (event) => `compacts its log up to ${event.upto}`,
   membership: (event) => {
     const names = (/** @type {number[]} */ ids) => ids.map(nodeName).join(" ");
-    const before = event.outgoing.length ? ` and ${names(event.outgoing)}` : "";
-    return `voters ${names(event.voters)}${before}`;
+    const before = event.outgoing.length ? `, outgoing voters ${names(event.outgoing)}` : "";
+    return `uses voters ${names(event.voters)}${before}`;
   },
-  disk_full: () => "disk full",
-  snapshot: (event) => `snapshot of ${event.last}`,
-  snapshot_offer: (event) => `offers ${nodeName(event.to)} its snapshot of ${event.last}`,
-  snapshot_receive: (event) => `has the snapshot of ${event.last} from ${nodeName(event.from)}`,
-  restore: (event) => `restores the snapshot of ${event.last}`,
-  disk_unusable: () => "cannot start: its disk is damaged",
-  ask: (event) => `client asks: ${event.kind} #${event.request}`,
+  disk_full: () => "runs out of disk space",
+  snapshot: (event) => `creates snapshot ${event.last}`,
+  snapshot_offer: (event) => `offers snapshot ${event.last} to ${nodeName(event.to)}`,
+  snapshot_receive: (event) => `receives snapshot ${event.last} from ${nodeName(event.from)}`,
+  restore: (event) => `restores snapshot ${event.last}`,
+  disk_unusable: () => "cannot start: disk is corrupt",
+  ask: (event) => `receives ${event.kind} request #${event.request}`,
   answer: (event) => {
     const where = event.entry ? ` as ${event.entry}` : event.index ? ` at ${event.index}` : "";
-    return `answers #${event.request}: ${event.outcome}${where}`;
+    return `responds to #${event.request}: ${event.outcome}${where}`;
   },
-  watch: (event) => `watcher ${event.client} from revision ${event.from_revision}`,
-  notify: (event) => `tells watcher ${event.client} up to ${event.upto_revision}`,
+  watch: (event) => `starts watcher ${event.client} at revision ${event.from_revision}`,
+  notify: (event) => `notifies watcher ${event.client} up to revision ${event.upto_revision}`,
   power_loss: () => "loses power",
   kill: () => "is killed",
   start: () => "starts",
   pause: () => "is paused",
-  resume: () => "goes on",
-  bit_flip: () => "a bit on its disk flips",
-  set_back: () => "an older copy of its disk is put back",
-  cut: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is cut`,
-  heal: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is whole again`,
-  narrow: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} loses large packets`,
-  slow: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is slow`,
+  resume: () => "resumes",
+  bit_flip: () => "has a bit flipped on disk",
+  set_back: () => "has its disk rolled back",
+  cut: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is partitioned`,
+  heal: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is restored`,
+  narrow: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} drops large packets`,
+  slow: (event) => `${nodeName(event.from)} → ${nodeName(event.to)} is throttled`,
   remark: (event) => String(event.text),
-  end: () => "the run has passed",
+  end: () => "run passed",
   failure: (event) => String(event.what),
 };
 
@@ -129,13 +131,13 @@ export function sentence(event, sent) {
   const ends = () => `${nodeName(event.from)} → ${nodeName(event.to)}`;
   switch (event.event) {
     case "send": {
-      const fate = { lost: " (lost)", twice: " (arrives twice)" }[
+      const fate = { lost: " (lost)", twice: " (duplicated)" }[
         /** @type {string} */ (event.fate)
       ];
       return `${ends()} term ${event.term}: ${words(event)}${fate ?? ""}`;
     }
     case "receive":
-      return `arrives, ${ends()}${sent ? `: ${words(sent)}` : ""}`;
+      return `delivered, ${ends()}${sent ? `: ${words(sent)}` : ""}`;
     case "lose":
       return `${words(event)}, ${ends()}${sent ? `: ${words(sent)}` : ""}`;
     default:
