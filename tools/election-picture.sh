@@ -9,11 +9,14 @@ if (($# > 0)); then kontiki=("$1"); else kontiki=(cargo run --release --); fi
 
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
-"${kontiki[@]}" labs reelection_2a --seed 7 --picture "$scratch/run.html"
+"${kontiki[@]}" labs reelection_2a --seed 7 --picture "$scratch/run.html" --trace "$scratch/run.jsonl"
+# Select the second election. The viewer counts events from 0 and skips the header and `entry` lines.
+event="$(awk 'NR > 1 && !/"event":"entry"/ { if (/"role":"leader"/ && ++elections == 2) print events; events++ }' \
+    "$scratch/run.jsonl")"
 # The window size includes the browser's toolbars, which leaves a blank strip that is cropped below.
 timeout 60 chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars \
     --user-data-dir="$scratch/profile" --window-size=1180,787 --virtual-time-budget=3000 \
-    --screenshot="$scratch/run.png" "file://$scratch/run.html#theme=light&event=118"
+    --screenshot="$scratch/run.png" "file://$scratch/run.html#theme=light&event=$event"
 python3 - "$scratch/run.png" docs/election.png 700 <<'END'
 import struct, sys, zlib
 

@@ -286,7 +286,7 @@ function rowWords({ run }, i) {
  */
 function lossWords({ run, layout }, i) {
   const lost = (layout.together.get(i) ?? [i]).filter((sent) => run.events[sent].fate === "lost");
-  return lost.length ? `  not delivered to ${lost.map((sent) => nodeName(run.events[sent].to)).join(" ")}` : "";
+  return lost.length ? `  dropped: ${lost.map((sent) => nodeName(run.events[sent].to)).join(" ")}` : "";
 }
 
 /**

@@ -181,7 +181,7 @@ function split(nodes, cut) {
     (sum, group) => sum + group.length * (nodes.length - group.length),
     0,
   );
-  if (between === cut.size) return { text: `partition: ${groups.map(names).join(" | ")}`, away };
+  if (between === cut.size) return { text: `network partition: ${groups.map(names).join(" | ")}`, away };
   const links = [...cut].map((link) => `n${link.replace(">", " → n")}`);
   const more = links.length > 4 ? ` and ${links.length - 4} more` : "";
   return { text: `links down: ${links.slice(0, 4).join(", ")}${more}`, away };

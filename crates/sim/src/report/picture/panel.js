@@ -46,7 +46,7 @@ export function showMoment(panel, run, event) {
         labeledRow(nodeName(id), node.life, logCells(run, id, node, first, last)),
       ),
     ]),
-    element("p", "links", `Network: ${split?.text ?? "all links up"}`),
+    element("p", "links", split?.text ?? "all links up"),
     contents(run, nodes, last),
   );
 }
@@ -152,7 +152,8 @@ function cell(run, node, index) {
   const isCommitted = index <= node.commit;
   const isDurable = index <= node.durable;
   const kinds = `${isCommitted ? " committed" : ""}${isDurable ? "" : " volatile"}`;
-  const made = element("span", `cell term-${term % HUES}${kinds}`, String(term));
+  const label = term < 100 ? String(term) : `..${term % 10}`; // a cell fits two digits
+  const made = element("span", `cell term-${term % HUES}${kinds}`, label);
   const notes = `${isCommitted ? ", committed" : ""}${isDurable ? "" : ", not yet durable"}`;
   made.title = `${index}@${term}: ${run.contents.get(`${index}@${term}`) ?? "?"}${notes}`;
   return made;
