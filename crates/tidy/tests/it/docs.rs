@@ -47,15 +47,16 @@ fn every_name_in_the_map_of_the_protocol_exists() {
         "## Replication",
         "## Durability",
         "## Reads",
-        "## Clients",
-        "## Transfer",
+        "## Proposals",
+        "## Leadership transfer",
         "## Membership",
         "## Priority",
         "## Snapshots",
         "## Log compaction",
-        "## Damaged logs",
+        "## Log corruption",
+        "## State machine loss",
         "## Lease reads",
-        "## A full disk",
+        "## Full disks",
     ] {
         let rows = table(&page.text, heading);
         assert!(!rows.is_empty(), "{heading} has no rows");
@@ -92,7 +93,7 @@ fn every_script_of_the_protocol_is_on_the_map() {
     }
     let mut expected = String::from("\n");
     for (topic, names) in topics {
-        expected += &format!("- [{topic}](../{SCRIPTS}{topic})\n");
+        expected += &format!("- `{SCRIPTS}{topic}`\n");
         for name in names.iter().filter(|name| !rules.contains(*name)) {
             expected += &format!("  - {name}\n");
         }
@@ -146,6 +147,11 @@ fn assert_names_exist(page: &str) {
 #[test]
 fn every_name_in_the_architecture_exists() {
     assert_names_exist("ARCHITECTURE.md");
+}
+
+#[test]
+fn every_name_in_the_design_decisions_exists() {
+    assert_names_exist("docs/design-decisions.md");
 }
 
 #[test]
