@@ -1,4 +1,4 @@
-//! The layout and ownership of `--data-dir`. Keep `docs/operations.md` in sync with it.
+//! The layout and ownership of `--data-dir`. Keep `docs/operations/` in sync with it.
 
 use std::{
     fs,
