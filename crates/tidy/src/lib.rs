@@ -1,12 +1,12 @@
-//! The rules of the house as tests.
+//! Helpers for the repository checks.
 //!
-//! What ARCHITECTURE.md and CONTRIBUTING.md promise about the tree is checked here, so that it
-//! stays true whoever changes it. The rules are in `tests/`; this file only reads the tree. A
-//! rule that makes the code worse in one place is broken there with an entry in its list of
-//! exceptions and a reason, never by deleting the rule.
+//! The tests in `tests/` enforce the rules in ARCHITECTURE.md and CONTRIBUTING.md. This library
+//! only reads and parses files. If a rule is harmful in one place, add an exception with a reason
+//! instead of deleting the rule.
 
 mod imports;
 mod manifests;
+mod markdown;
 
 use std::{
     fs,
@@ -15,6 +15,7 @@ use std::{
 
 pub use imports::{Import, imports};
 pub use manifests::{Manifest, manifests};
+pub use markdown::{anchors, links};
 
 /// The root of the repository.
 #[must_use]
@@ -26,18 +27,18 @@ pub fn root() -> PathBuf {
 /// A file of the repository.
 #[derive(Clone, Debug)]
 pub struct File {
-    /// From the root, with slashes.
+    /// The path relative to the repository root, with forward slashes.
     pub path: String,
-    /// All of it.
+    /// The contents.
     pub text: String,
 }
 
 impl File {
-    /// Reads a file, given from the root.
+    /// Reads a file, given its path relative to the repository root.
     ///
     /// # Panics
     ///
-    /// When it is not there, or is not text.
+    /// Panics if the file is missing or is not UTF-8.
     #[must_use]
     pub fn read(path: &str) -> Self {
         let text = fs::read_to_string(root().join(path));
@@ -51,24 +52,23 @@ impl File {
         self.text.lines().count()
     }
 
-    /// The part before the unit tests, which by custom are the last module of a file.
+    /// The text before the unit tests, which by convention are the last module of a file.
     #[must_use]
     pub fn without_tests(&self) -> &str {
         self.text.split("#[cfg(test)]").next().unwrap_or_default()
     }
 
-    /// The lines, each with its number, that are code: no comments, no documentation.
+    /// The lines that are not comments, with their line numbers.
     pub fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         (1..).zip(self.text.lines()).filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 }
 
-/// All files below `dir` whose names end with `.` and `extension`, sorted. Build directories are
-/// left out.
+/// Returns the files below `dir` with the given extension, sorted. Skips build directories.
 ///
 /// # Panics
 ///
-/// When one of them cannot be read.
+/// Panics if a file cannot be read.
 #[must_use]
 pub fn files(dir: &str, extension: &str) -> Vec<File> {
     let mut paths = Vec::new();
@@ -95,13 +95,36 @@ fn walk(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
     }
 }
 
+/// Returns every UTF-8 file in the repository, sorted. Skips symlinks and generated directories.
+#[must_use]
+pub fn text_files() -> Vec<File> {
+    const GENERATED: [&str; 6] =
+        [".git", "target", "node_modules", "runs", "kontiki-data", "sqlite-data"];
+    let (mut found, mut pending) = (Vec::new(), vec![String::new()]);
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(root().join(&dir)).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if GENERATED.contains(&name.as_str()) || entry.path().is_symlink() {
+                continue;
+            }
+            if entry.path().is_dir() {
+                pending.push(format!("{dir}{name}/"));
+            } else if let Ok(text) = fs::read_to_string(entry.path()) {
+                found.push(File { path: format!("{dir}{name}"), text });
+            }
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    found
+}
+
 /// The sources of all crates, tests included.
 #[must_use]
 pub fn sources() -> Vec<File> {
     [files("crates", "rs"), files("tools", "rs")].concat()
 }
 
-/// What stands between single backticks in a page, outside of fenced blocks, without repetition.
+/// Returns the distinct inline code spans of a page, excluding fenced blocks.
 #[must_use]
 pub fn quoted(page: &str) -> Vec<String> {
     let mut found = Vec::new();

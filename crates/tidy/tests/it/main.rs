@@ -2,5 +2,7 @@
 
 mod crates;
 mod docs;
+mod errors;
 mod layers;
+mod links;
 mod sources;
