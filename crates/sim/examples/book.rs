@@ -1,12 +1,12 @@
-//! Plays the worlds of the book's first part with the real code, and draws them.
+//! Generates the trace viewer pages and figures of the Learning Raft chapters.
 //!
 //! ```text
-//! cargo run -p kontiki-sim --example book               every page, and the small pictures
+//! cargo run -p kontiki-sim --example book               all pages and figures
 //! cargo run -p kontiki-sim --example book -- election   the page of one chapter
 //! ```
 //!
-//! The pages go to `docs/book/runs`, which is not a part of the repository, the pictures to
-//! `docs/book/pictures`, which is.
+//! Pages are written to `docs/book/runs`, which is ignored by git. Figures are written to
+//! `docs/book/pictures`, which is checked in.
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
 use std::{cell::RefCell, error::Error, fs, io::BufWriter, path::Path, rc::Rc};
@@ -22,7 +22,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(&runs)?;
     if let Some(name) = std::env::args().nth(1) {
         let names = CHAPTERS.map(|chapter| chapter.name).join(", ");
-        let chapter = chapter_named(&name).ok_or(format!("the chapters are {names}"))?;
+        let chapter =
+            chapter_named(&name).ok_or(format!("unknown chapter; choose from {names}"))?;
         return draw(chapter, &runs);
     }
     CHAPTERS.iter().try_for_each(|chapter| draw(chapter, &runs))?;

@@ -1,11 +1,11 @@
-//! The long run of the log's property test: random work, crashes and faults against a model.
+//! Runs the log's property test at length: random operations and faults, checked against a model.
 //!
 //! ```text
 //! cargo run --release -p kontiki-sim --example log_torture -- --ops 1000000 [--seed 1]
 //! ```
 //!
-//! It prints what it saw. A panic names the seed and the step at which the log and its model
-//! part; the same command with that seed gets there again.
+//! It prints event counts. If the log diverges from the model, it panics with the seed and step.
+//! Pass that seed to reproduce the failure.
 
 #[path = "../tests/it/log_disk/model.rs"]
 mod model;
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
 
 #[expect(clippy::print_stdout, reason = "this is what the program is for")]
 fn report(ops: u64, seen: &Seen) {
-    println!("{ops} operations, no difference. {seen:#?}");
+    println!("{ops} operations matched the model. {seen:#?}");
 }
 
 #[expect(clippy::print_stderr, reason = "this is what the program is for")]

@@ -1,6 +1,6 @@
-//! Runs random worlds:
+//! Runs randomized simulations:
 //! `cargo run --release -p kontiki-sim --example swarm -- [SEED] [RUNS] [KIND …]`.
-//! `kontiki sim` does the same with more comfort.
+//! `kontiki sim` offers more options.
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
 use kontiki_sim::swarm::{Kind, Options, fails_here, run_many, shrink};
@@ -25,10 +25,13 @@ fn main() {
     if let (1, Some(failed)) = (runs, report.failures.first()) {
         println!("\nseed {}:\n{}\n", failed.seed, failed.text);
         if let Some(shrunk) = shrink(&failed.scenario, TRIES, &mut fails_here) {
-            println!("{}\nafter {} tries:\n{}", shrunk.what, shrunk.tries, shrunk.scenario);
+            println!(
+                "{}\nminimized in {} attempts:\n{}",
+                shrunk.what, shrunk.tries, shrunk.scenario
+            );
         }
     }
-    println!("{runs} worlds from seed {first} on, {} failed:", report.failures.len());
+    println!("{runs} runs starting at seed {first}, {} failed:", report.failures.len());
     for (what, count) in report.seen.rows() {
         println!("  {count:>12} {what}");
     }

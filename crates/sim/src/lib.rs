@@ -1,9 +1,16 @@
-//! Kontiki's deterministic simulator: network, disks, clocks, fault injection, checkers and labs.
+//! Kontiki's deterministic simulator, with fault injection and correctness checkers.
 //!
-//! A [`World`] runs a cluster of real [`Replica`](kontiki::Replica)s and logs on one thread, in
-//! virtual time. The same seed always produces the same run. After every event, the Raft invariants
-//! are checked against the nodes' state and what their disks have acknowledged. With the `server`
-//! feature, the nodes can also run the etcd-compatible server.
+//! A [`World`] runs a cluster of real [`Replica`](kontiki::Replica)s and logs on one thread, with a
+//! simulated network, disks and clocks. The same seed always produces the same run. After every
+//! event, the Raft invariants are checked against each node's state and durable storage.
+//!
+//! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
+//! - [`labs`] runs the lab tests of MIT's distributed systems course.
+//! - [`linear`] checks client histories for linearizability.
+//! - [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
+//! - [`Picture`], [`JsonTrace`] and [`ShivizLog`] record runs for inspection.
+//!
+//! With the `server` feature, the nodes can also run the etcd-compatible server.
 
 mod check;
 pub mod labs;

@@ -1,4 +1,4 @@
-//! Output for people: traces, diagrams and the runs shown in the book.
+//! Traces, the trace viewer and the runs shown in the Learning Raft chapters.
 
 pub mod book;
 pub(crate) mod picture;

@@ -1,9 +1,9 @@
-//! A scenario: all that is done to a world, as data and as text.
+//! Scenarios: the parameters and fault schedule of a simulation run, and their text format.
 //!
-//! A seed is drawn into a scenario before the world begins, so that a failing one can be made
-//! smaller step by step, and kept. In the text nothing is left to be drawn: it names the world,
-//! every fault and its time. What a link does with its seventeenth message is a hash of the
-//! world's seed and of that, so it stays what it is when a fault is taken away.
+//! A seed is expanded into a scenario before the run starts, so that a failing scenario can be
+//! minimized and saved as a regression test. The text lists the cluster's parameters and every
+//! fault with its time. Remaining random decisions, such as whether to drop a message, are derived
+//! from the seed and a stable key, so removing a fault does not change them.
 //!
 //! ```text
 //! kontiki scenario 1
@@ -20,55 +20,59 @@ use crate::{
     world::{Setup, machine::MachineKind},
 };
 
-/// What is done to a world.
+/// The parameters and fault schedule of a simulation run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// The world.
+    /// The cluster, network and disk parameters.
     pub setup: Setup,
-    /// How many clients there are.
+    /// The number of clients.
     pub clients: u64,
-    /// When the faults end.
+    /// The virtual time at which fault injection ends.
     pub end: Duration,
-    /// What becomes of the nodes that the liveness phase can do without: 0 they are healed as
-    /// well, 1 they are down, 2 they run and are cut off.
+    /// The state of nodes outside the chosen quorum during the liveness phase: 0 for healthy, 1 for
+    /// down, or 2 for running but partitioned.
     pub rest: u64,
-    /// With whom the choice of the nodes begins that the liveness phase needs.
+    /// The starting offset for choosing the quorum of the liveness phase.
     pub first: u64,
-    /// The operator takes servers away without a look at the others.
+    /// Whether the operator removes members without checking the health of the remaining ones.
     pub is_careless: bool,
-    /// What the cluster is tried with at last.
+    /// The trial to run after the faults have ended.
     pub trial: Trial,
-    /// What is done, in order.
+    /// The steps, in chronological order.
     pub steps: Vec<Step>,
 }
 
-/// One thing that is done at one time.
+/// A fault or operator action scheduled at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// When.
+    /// The virtual time of the step.
     pub at: Duration,
-    /// What.
+    /// The action to perform.
     pub what: What,
-    /// To whom, and how: see [`What`].
+    /// The action's arguments. See [`What`].
     pub args: [u64; 2],
 }
 
-/// Stands for whoever leads when the step is taken.
+/// A step argument that refers to the node that is the leader when the step runs.
 pub const LEADER: u64 = u64::MAX;
 
 macro_rules! whats {
     ($($(#[$doc:meta])* $name:ident $word:literal $count:literal,)*) => {
-        /// What can be done. A node is a number that counts around the nodes that there are, or
-        /// the leader; a member counts around the committed membership.
+        /// A fault or operator action in a scenario.
+        ///
+        /// A node argument is either [`LEADER`] or a number that wraps around the existing nodes. A
+        /// member argument wraps around the committed membership.
+        #[doc(alias = "StepKind", alias = "fault")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[expect(clippy::exhaustive_enums, reason = "a player that overlooks one must not compile")]
         pub enum What { $($(#[$doc])* $name,)* }
 
         impl What {
-            /// All of them.
+            /// All actions.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Its word in the text, and how many arguments follow.
+            /// Returns the action's keyword in the text format and its number of arguments.
+            #[doc(alias = "keyword")]
             #[must_use]
             pub const fn word(self) -> (&'static str, usize) {
                 match self { $(Self::$name => ($word, $count),)* }
@@ -78,85 +82,91 @@ macro_rules! whats {
 }
 
 whats! {
-    /// The power of a node fails.
+    /// Simulates a power loss on a node.
     Crash "crash" 1,
-    /// The power of all nodes fails.
+    /// Simulates a power loss on all nodes.
     CrashAll "crash-all" 0,
-    /// A process is killed.
+    /// Kills a node's process.
     Kill "kill" 1,
-    /// A node is started.
+    /// Starts a node.
     Start "start" 1,
-    /// All nodes are started, and those that stand still go on.
+    /// Starts all stopped nodes and resumes all paused nodes.
     StartAll "start-all" 0,
-    /// A process stands still.
+    /// Pauses a node's process.
     Pause "pause" 1,
-    /// A process goes on.
+    /// Resumes a paused process.
     Resume "resume" 1,
-    /// One direction of a link is cut.
+    /// Partitions one direction of a link.
     Cut "cut" 2,
-    /// All links of a node are cut.
+    /// Partitions a node from all peers.
     Isolate "isolate" 1,
-    /// A node hears, and is not heard.
+    /// Drops all outgoing messages of a node.
     Mute "mute" 1,
-    /// A node is heard, and does not hear.
+    /// Drops all incoming messages of a node.
     Deafen "deafen" 1,
-    /// The nodes of the bits of the argument are cut off from the others.
+    /// Partitions the nodes in a bit mask from the rest of the cluster.
+    #[doc(alias = "partition")]
     Split "split" 1,
-    /// Two sides hear each other only through this node.
+    /// Partitions the cluster into two groups that can both still reach the given node.
     Bridge "bridge" 2,
-    /// Large packets from a node vanish (1), or those to it (2), or both (3).
+    /// Drops a node's large packets. The second argument selects outgoing (1), incoming (2) or both
+    /// (3).
+    #[doc(alias = "MTU")]
     Narrow "narrow" 2,
-    /// The links of a node carry so many bytes in a second.
+    /// Limits a node's links to the given number of bytes per second.
     Slow "slow" 2,
-    /// A machine is suspended: its process stands still, and so does the clock.
+    /// Suspends a machine, which pauses both its process and its clock.
     Suspend "suspend" 1,
-    /// The clock of a node jumps ahead by so many milliseconds.
+    /// Advances a node's clock by the given number of milliseconds.
     Jump "clock-jumps" 2,
-    /// All links of a node are healed.
+    /// Restores all links of a node.
     Heal "heal" 1,
-    /// All links are healed.
+    /// Restores all links.
     HealAll "heal-all" 0,
-    /// From now on so many messages in a million are lost.
+    /// Sets the message loss rate, in parts per million.
     Loss "loss" 1,
-    /// The leader hands over to this node, or, with 0, to the best.
+    /// Transfers leadership to the given node. With 0, the leader chooses the target.
     Transfer "transfer" 1,
-    /// The operation after so many others of a node's disk fails with `EIO`.
+    /// Makes a node's disk fail with `EIO` after the given number of operations.
     DiskFails "disk-fails" 2,
-    /// A disk has room for so many more bytes.
+    /// Limits a node's free disk space to the given number of bytes.
     DiskFull "disk-full" 2,
-    /// All disks have room again.
+    /// Removes the capacity limit from all disks.
     DiskSpace "disk-space" 0,
-    /// The next `sync` of a node's disk takes so many milliseconds.
+    /// Delays the next `sync` on a node's disk by the given number of milliseconds.
     Stall "stall" 2,
-    /// A node loses its power, and a bit on its disk is flipped.
+    /// Simulates a power loss on a node and flips a bit on its disk.
+    #[doc(alias = "corruption")]
     Rot "rot" 2,
-    /// A disk is gone for ever.
+    /// Permanently destroys a node's disk.
     Destroy "destroy" 1,
-    /// A node makes a snapshot.
+    /// Creates a snapshot on a node.
     Snapshot "snapshot" 1,
-    /// A learner is added; with 1 it becomes a voter by itself.
+    /// Adds a learner. With 1, the learner is promoted automatically.
     AddLearner "add-learner" 1,
-    /// A member becomes a voter.
+    /// Promotes a learner to voter.
     Promote "promote" 1,
-    /// A member becomes a learner.
+    /// Demotes a voter to learner.
     Demote "demote" 1,
-    /// A member is removed.
+    /// Removes a member.
     Remove "remove" 1,
-    /// A member is replaced by a new server.
+    /// Replaces a member with a new node.
     Replace "replace" 1,
-    /// A member gets another address.
+    /// Changes a member's address.
     Update "update" 1,
-    /// A node is started anew with the newer version.
+    /// Restarts a node with the newer version.
     Upgrade "upgrade" 1,
-    /// A node is started anew with the older version, if the newer ones did not all run yet.
+    /// Restarts a node with the older version, unless every node has already run the newer one.
     Downgrade "downgrade" 1,
-    /// As `rot`, also while the members change.
+    /// Like [`Rot`](Self::Rot), but also allowed during a membership change.
     RotInChange "rot-in-change" 2,
-    /// A copy is made of all that a node has on its disk.
+    /// Saves a copy of a node's disk.
     BackUp "back-up" 1,
-    /// A node loses its power, that copy takes the place of what is on its disk, and it is started.
+    /// Simulates a power loss on a node, rolls its disk back to the saved copy, and restarts it.
+    #[doc(alias = "rollback")]
     SetBack "set-back" 1,
-    /// A node loses its power, and its log what was written last, with something before that.
+    /// Simulates a power loss on a node, then flips one bit in its last log write and one earlier
+    /// in the same segment.
     RotAtEnd "rot-at-end" 2,
 }
 
@@ -336,18 +346,19 @@ impl fmt::Display for Step {
     }
 }
 
-/// A line of a text that is no scenario.
+/// The error returned when a scenario cannot be parsed.
+#[doc(alias = "ParseError")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoScenario {
-    /// Which line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What it says.
+    /// The text of the invalid line.
     pub text: String,
 }
 
 impl fmt::Display for NoScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {} is not understood: {}", self.line, self.text)
+        write!(f, "cannot parse scenario line {}: {}", self.line, self.text)
     }
 }
 
@@ -432,7 +443,7 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named() {
         let error = "kontiki scenario 1\nat 5 explode 1\n".parse::<Scenario>().unwrap_err();
-        assert_eq!(error.to_string(), "line 2 is not understood: at 5 explode 1");
+        assert_eq!(error.to_string(), "cannot parse scenario line 2: at 5 explode 1");
         for line in ["set colour 3", "at 5 crash", "at 5 crash 1 2", "set seed x"] {
             assert!(format!("{HEADING}\n{line}").parse::<Scenario>().is_err(), "{line}");
         }

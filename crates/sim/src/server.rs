@@ -1,4 +1,4 @@
-//! Simulates the shipped server: its request handlers, background tasks and state machine.
+//! Simulates the etcd-compatible server: its request handlers, background tasks and state machine.
 //!
 //! They run on the nodes, disks and network of a [`World`], under the faults of a [`Scenario`].
 //! Simulated clients use etcd's API, and every response is checked against the committed log.
@@ -49,19 +49,19 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// Faults and Raft events.
+    /// Counts of faults and Raft events.
     pub seen: Seen,
-    /// Server events.
+    /// Counts of server events.
     pub coverage: Coverage,
     /// A hash of all events, responses and final disk contents.
     pub digest: u64,
 }
 
-/// Runs the scenario of one seed.
+/// Runs the server scenario generated from `seed`.
 ///
 /// # Errors
 ///
-/// If a check fails.
+/// Returns an error if a check fails.
 pub fn run(seed: u64) -> Result<Summary, Failure> {
     play(&draw(seed, &[]), Rc::default())
 }

@@ -1,10 +1,13 @@
-//! Random worlds: random size, random weather, random faults, clients with a history.
+//! Swarm testing: simulation runs with a random cluster size, random faults and concurrent clients.
 //!
-//! Each seed is drawn into a [`Scenario`], which is then played. A run has two phases. In the
-//! *safety* phase anything may go wrong at any time, and the invariants must hold. In the
-//! *liveness* phase the faults end, at least for a quorum: within bounded time there must be a
-//! leader, a fresh write must be acknowledged, all must catch up, every request must be answered,
-//! and what the clients have seen must be linearizable.
+//! Each seed is expanded into a [`Scenario`], which runs in two phases:
+//!
+//! - In the *safety* phase, any fault can occur at any time and the invariants must hold.
+//! - In the *liveness* phase, faults stop for at least a quorum. Within a bounded time, the cluster
+//!   must elect a leader, acknowledge a new write, bring the connected nodes up to date and
+//!   complete every request.
+//!
+//! Finally, the client history is checked for linearizability.
 
 mod bounds;
 mod clients;
@@ -34,30 +37,31 @@ pub(crate) use play::Play;
 #[cfg(feature = "server")]
 pub(crate) use runner::run_seeds;
 
-/// Runs the world of this seed.
+/// Runs the scenario generated from `seed`.
 ///
 /// # Errors
 ///
-/// When an invariant breaks, the cluster does not come round, or the history is not
-/// linearizable.
+/// Returns an error if an invariant is violated, the cluster does not recover, or the client
+/// history is not linearizable.
 pub fn run(seed: u64) -> Result<Seen, Failure> {
     play(&draw(seed))
 }
 
-/// As [`run`], with the digest of all that happened.
+/// Like [`run`], but also returns a hash of all events.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// See [`run`].
 pub fn run_with_digest(seed: u64) -> Result<(Seen, u64), Failure> {
     Play::new(&draw(seed)).run()
 }
 
-/// Plays a scenario.
+/// Runs a scenario.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// See [`run`].
+#[doc(alias = "replay")]
 pub fn play(scenario: &Scenario) -> Result<Seen, Failure> {
     play_recorded(scenario, Recorder::default())
 }
@@ -70,18 +74,21 @@ fn play_recorded(scenario: &Scenario, recorder: Recorder) -> Result<Seen, Failur
     }
     let mut play = Play::new(scenario);
     if scenario.trial == Trial::Server {
-        return Err(play.world.failure("this scenario needs the `server` feature of kontiki-sim"));
+        return Err(play
+            .world
+            .failure("this scenario requires the `server` feature of kontiki-sim"));
     }
     play.world.set_recorder(recorder);
     play.run().map(|(seen, _)| seen)
 }
 
-/// As [`play()`], and tells the listeners every event when it happens. `replay` is the command that
-/// plays the scenario once more.
+/// Like [`play()`], but passes each event to `listeners` as it occurs. `replay` is the command that
+/// reproduces the run.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// See [`run`].
+#[doc(alias = "play_with_listeners", alias = "play_traced")]
 pub fn play_told(
     scenario: &Scenario,
     (name, replay): (String, String),

@@ -58,66 +58,66 @@ use crate::{
 pub struct Setup {
     /// Determines every random decision.
     pub seed: u64,
-    /// How many voters there are: 1 to 7.
+    /// The initial number of voters, from 1 to 7.
     pub nodes: u64,
-    /// How messages travel.
+    /// The network's latency and fault rates.
     pub network: NetworkSettings,
     /// The minimum and maximum sync latency.
     pub sync: (Duration, Duration),
-    /// How many writes in a million take up to a hundred times as long.
+    /// The rate of stalled writes, per million. A stalled write takes up to 100 times as long.
     pub stalls: u64,
     /// Optional file system behaviors.
     pub disk: Habits,
-    /// How many reads of old entries in a million take seconds.
+    /// The rate of log reads that take several seconds, per million.
     pub slow_reads: u64,
     /// The minimum and maximum time to apply a batch.
     pub apply: (Duration, Duration),
-    /// Whether the state machine survives its process.
+    /// The type of state machine.
     pub machine: MachineKind,
     /// The maximum clock drift, in parts per million.
     pub clock_drift: u64,
     /// The maximum delay of a timer.
     pub timer_lateness: Duration,
-    /// How long a request may take.
+    /// The timeout for client requests.
     pub request_timeout: Duration,
     /// The applied bytes between automatic snapshots. Zero disables them.
     pub snapshot_bytes: u64,
-    /// As `snapshot_bytes`, counted in commands.
+    /// Like `snapshot_bytes`, but counted in commands.
     pub snapshot_commands: u64,
     /// The minimum and maximum time to write a snapshot.
     pub snapshot_time: (Duration, Duration),
     /// The size of a snapshot chunk.
     pub chunk_bytes: u64,
-    /// Snapshot chunks corrupted in transit, per million.
+    /// The rate of snapshot chunks corrupted in transit, per million.
     pub chunk_damage: u64,
-    /// Lost messages that are reported to their sender, per million.
+    /// The rate at which undelivered messages are reported to their sender, per million.
     pub given_back: u64,
     /// Whether the nodes have different election priorities.
     pub has_priorities: bool,
     /// Whether transports report the store IDs of their peers.
     pub has_stores: bool,
-    /// The settings of the nodes; identity and seed are filled in.
+    /// The node configuration. The simulator sets each node's identity and seed.
     pub config: Config,
-    /// The settings of their logs.
+    /// The log options.
     pub log: LogOptions,
-    /// The settings of their stores, where the state machine is one.
+    /// The store options, used with [`MachineKind::Store`].
     pub store: StoreOptions,
     /// The minimum and maximum delay before a store flushes.
     pub store_flush: (Duration, Duration),
-    /// The servers begin with an older version, and are upgraded one by one.
+    /// Whether the nodes start on an older version and undergo a rolling upgrade.
     pub has_versions: bool,
-    /// How many clients watch keys, where the state machine is a store.
+    /// The number of clients that watch keys. Requires [`MachineKind::Store`].
     pub watchers: u64,
-    /// How many clients have leases, where the state machine is a store.
+    /// The number of clients that hold leases. Requires [`MachineKind::Store`].
     pub lease_holders: u64,
-    /// How many clients take locks, where the state machine is a store.
+    /// The number of clients that acquire locks. Requires [`MachineKind::Store`].
     pub lockers: u64,
     /// The size of a store's event buffer for slow watchers.
     pub watch_bytes_max: usize,
 }
 
 impl Setup {
-    /// A world without faults: the labs' network, a quick disk, defaults everywhere else.
+    /// Creates a fault-free setup with the reliable lab network, a fast disk and default settings.
     #[must_use]
     pub fn new(seed: u64, nodes: u64) -> Self {
         let log =
@@ -161,7 +161,7 @@ pub(crate) const CLUSTER_ID: u64 = 0x6b6f_6e74_696b_6921;
 /// Small, so that a log has many segments and a restart is cheap.
 const SEGMENT_BYTES: u64 = 64 * 1024;
 
-/// A cluster, its network and its disks.
+/// A simulated cluster with its network and disks.
 #[derive(Debug)]
 #[doc(alias = "Simulator")]
 pub struct World {
@@ -253,7 +253,7 @@ impl Ord for ScheduledEvent {
 }
 
 impl World {
-    /// Creates the world. No process runs yet.
+    /// Creates a cluster with all nodes stopped.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let genesis = genesis(setup.nodes);
@@ -342,46 +342,46 @@ impl World {
         id
     }
 
-    /// Events go to this recorder, which outlives a world that panics.
+    /// Sets the event recorder. The caller can keep a reference to read the events after a panic.
     pub fn set_recorder(&mut self, recorder: Rc<RefCell<Recorder>>) {
         self.recorder = recorder;
     }
 
-    /// A run that takes longer than this, in virtual time, has failed.
+    /// Sets the virtual time after which the run fails.
     pub fn set_time_limit(&mut self, limit: Duration) {
         self.time_limit = Some(limit);
     }
 
-    /// All nodes, in order.
+    /// Returns all node IDs in ascending order.
     pub fn node_ids(&self) -> impl Iterator<Item = NodeId> + use<> {
         (1..=u64::try_from(self.nodes.len()).unwrap_or_default()).map(NodeId)
     }
 
-    /// The virtual time since the beginning.
+    /// Returns the virtual time since the start of the run.
     #[must_use]
     pub fn now(&self) -> Duration {
         Duration::from_nanos(self.now)
     }
 
-    /// A hash of all events so far.
+    /// Returns a hash of all events so far.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.recorder.borrow().digest()
     }
 
-    /// How many events and actions there were.
+    /// Returns the number of events and actions so far.
     #[must_use]
     pub fn event_count(&self) -> u64 {
         self.recorder.borrow().count()
     }
 
-    /// The traffic that a node has sent.
+    /// Returns the traffic that a node has sent.
     #[must_use]
     pub fn counts(&self, id: NodeId) -> Counts {
         self.nodes[place(id)].counts
     }
 
-    /// The traffic that all nodes have sent.
+    /// Returns the traffic that all nodes have sent.
     #[must_use]
     pub fn total_counts(&self) -> Counts {
         self.nodes.iter().fold(Counts::default(), |sum, node| Counts {
@@ -390,54 +390,55 @@ impl World {
         })
     }
 
-    /// How often a leader was elected.
+    /// Returns the number of times a leader was elected.
     #[must_use]
     pub fn leader_changes(&self) -> u64 {
         self.invariants.leader_changes
     }
 
-    /// The number of log truncations.
+    /// Returns the number of log truncations.
     #[must_use]
     pub fn truncations(&self) -> u64 {
         self.invariants.truncations
     }
 
-    /// How many in-flight log records were lost in crashes.
+    /// Returns the number of in-flight log records lost in crashes.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
         self.invariants.torn_records
     }
 
-    /// The last committed index.
+    /// Returns the highest committed index.
     #[must_use]
     pub fn committed_index(&self) -> Index {
         self.invariants.committed_index()
     }
 
-    /// The request behind the nth committed command, counting from 1 and skipping no-op entries.
+    /// Returns the request number of the nth committed command, counting from 1 and skipping no-op
+    /// entries.
     #[must_use]
     pub fn committed_command(&self, number: u64) -> Option<u64> {
         let at = usize::try_from(number.checked_sub(1)?).ok()?;
         self.committed_commands.get(at).copied()
     }
 
-    /// The last entry that this node's disk has acknowledged.
+    /// Returns the last entry that is durable on a node's disk.
     #[must_use]
     pub fn durable_last(&self, id: NodeId) -> kontiki_raft::EntryId {
         self.invariants.durable_last(id)
     }
 
-    /// A request by its number.
+    /// Looks up a request by its number.
     #[must_use]
     pub fn request(&self, number: u64) -> Option<&Request> {
         self.requests.get(number)
     }
 
-    /// Checks that the clients' history of the registers is linearizable.
+    /// Checks that the client history of every register is linearizable.
     ///
     /// # Errors
     ///
-    /// Returns the first register whose history is not.
+    /// Returns the first register that fails the check.
     pub fn check_linearizable(&self) -> Result<(), Box<NotLinearizable<u64, Bytes>>> {
         // Keys with appends are not registers. The reference model checks them.
         let appended: BTreeSet<u64> =
@@ -447,13 +448,13 @@ impl World {
         linear::check(&history)
     }
 
-    /// All requests, by number.
+    /// Returns all requests, indexed by request number.
     #[must_use]
     pub fn all_requests(&self) -> &[Request] {
         self.requests.all()
     }
 
-    /// A node's status, if it is running.
+    /// Returns a node's status, or `None` if the node is down.
     #[must_use]
     pub fn status(&self, id: NodeId) -> Option<NodeStatus> {
         let process = self.nodes[place(id)].process.as_ref()?;
@@ -469,33 +470,33 @@ impl World {
         })
     }
 
-    /// Whether a process runs there, paused or not.
+    /// Returns `true` if the node's process is running or paused.
     #[must_use]
     pub fn is_up(&self, id: NodeId) -> bool {
         self.nodes[place(id)].process.is_some()
     }
 
-    /// Whether a process runs there and is paused.
+    /// Returns `true` if the node's process is paused.
     #[must_use]
     pub fn is_paused(&self, id: NodeId) -> bool {
         self.nodes[place(id)].held.is_some()
     }
 
-    /// The size of the log entries that a node has not been asked to purge.
+    /// Returns the size in bytes of a node's log entries, excluding those scheduled for purging.
     #[must_use]
     pub fn state_bytes(&self, id: NodeId) -> usize {
         let asked = self.nodes[place(id)].process.as_ref().map_or(Index::ZERO, |p| p.purge_asked);
         self.invariants.bytes_after(id, asked)
     }
 
-    /// The size of a node's newest snapshot, in bytes.
+    /// Returns the size in bytes of a node's latest snapshot.
     #[must_use]
     pub fn snapshot_bytes(&self, id: NodeId) -> u64 {
         let process = self.nodes[place(id)].process.as_ref();
         process.and_then(|process| process.snapshots.newest()).map_or(0, |info| info.bytes)
     }
 
-    /// The disk of a node.
+    /// Returns a node's disk.
     #[must_use]
     pub fn disk(&self, id: NodeId) -> &Arc<SimDisk> {
         &self.nodes[place(id)].disk
@@ -503,11 +504,11 @@ impl World {
 
     // ------------------------------------------------------------------------- running
 
-    /// Processes the next event. Returns false if there is none.
+    /// Processes the next event. Returns `false` if no events are pending.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn step(&mut self) -> Result<bool, Failure> {
         let Some(Reverse(due)) = self.heap.pop() else { return Ok(false) };
         self.advance_to(self.now.max(due.at));
@@ -528,11 +529,11 @@ impl World {
         self.application.clone().map_or(Ok(()), |application| application.poll(self))
     }
 
-    /// Processes all events within this time.
+    /// Advances virtual time by `time`, processing all events that become due.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks, or the time limit is exceeded.
+    /// Returns an error if an invariant is violated or the time limit is exceeded.
     pub fn run_for(&mut self, time: Duration) -> Result<(), Failure> {
         let end = self.now + nanos(time);
         while self.heap.peek().is_some_and(|Reverse(due)| due.at <= end) {
@@ -541,18 +542,19 @@ impl World {
         self.advance_to(end);
         match self.time_limit {
             Some(limit) if limit < self.now() => {
-                Err(self.failure(format!("not done after {} s", limit.as_secs())))
+                Err(self
+                    .failure(format!("the run exceeded its time limit of {} s", limit.as_secs())))
             }
             _ => Ok(()),
         }
     }
 
     /// Runs until the condition holds or `time` has passed, checking after every event. Returns
-    /// whether it holds.
+    /// whether the condition holds.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks, or the time limit is exceeded.
+    /// Returns an error if an invariant is violated or the time limit is exceeded.
     pub fn run_until(
         &mut self,
         time: Duration,
@@ -592,17 +594,17 @@ impl World {
 
     // ----------------------------------------------------------------------------- disks
 
-    /// Simulates a power loss on copies of all disks. They must retain all acknowledged and
-    /// committed entries.
+    /// Simulates a power loss on a copy of each disk and verifies that all acknowledged and
+    /// committed entries survive.
     ///
     /// # Errors
     ///
-    /// When they do not.
+    /// Returns an error if a disk would lose such an entry.
     pub fn audit_disks(&mut self) -> Result<(), Failure> {
         self.audit().map_err(|broken| self.failure(broken))
     }
 
-    /// Digests the bytes of all disks into the trace.
+    /// Adds the contents of all disks to the run's digest.
     pub fn digest_disks(&mut self) {
         let mut recorder = self.recorder.borrow_mut();
         for node in &self.nodes {

@@ -195,7 +195,7 @@ impl InvariantChecker {
         if is_known || at == EntryId::ZERO || is_of_snapshot() {
             return Ok(());
         }
-        Err(format!("{id} goes by a membership of {at} that nobody has written: {membership:?}"))
+        Err(format!("{id} uses a membership at {at} that was never written: {membership:?}"))
     }
 
     /// Checks a membership that was reported to a client as committed.
@@ -208,7 +208,9 @@ impl InvariantChecker {
         self.assert_membership(id, at, membership)?;
         let committed = position(at.index).and_then(|at| self.committed.get(at));
         if membership.is_joint() || committed != Some(&at.term) {
-            return Err(format!("{id} says that the membership of {at} is in force for good"));
+            return Err(format!(
+                "{id} reports the joint or uncommitted membership at {at} as final"
+            ));
         }
         Ok(())
     }
@@ -291,7 +293,7 @@ impl InvariantChecker {
             if entry.id.index <= history.view.last().index {
                 let cut = history.view.last();
                 if leads.is_some() && leads == history.incarnation.leads {
-                    return Err(format!("{id} leads and cuts its log from {} on", entry.id));
+                    return Err(format!("leader {id} truncated its own log from {}", entry.id));
                 }
                 if !history.view.holds(entry.id) || cut.index != entry.id.index {
                     self.truncations += 1;
@@ -317,11 +319,16 @@ impl InvariantChecker {
     /// last entry: otherwise the reset could discard later, acknowledged entries.
     fn on_reset(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Violation> {
         if self.snapshot_meta(meta.last.index).as_ref() != Some(meta) {
-            return Err(format!("{id} takes over {meta:?}, which nothing committed stands for"));
+            return Err(format!(
+                "{id} installed a snapshot that does not match the committed log: {meta:?}"
+            ));
         }
         let history = self.history_mut(id);
         if history.view.covers(meta.last) {
-            return Err(format!("{id} drops its log for {}, which it holds", meta.last));
+            return Err(format!(
+                "{id} reset its log to snapshot {}, but already has that entry",
+                meta.last
+            ));
         }
         history.view.reset(meta.last);
         history.purged = history.purged.max(meta.last.index);
@@ -336,23 +343,24 @@ impl InvariantChecker {
             .history(id)
             .view
             .term_at(prev_index)
-            .ok_or_else(|| format!("{id} writes {} after a hole", entry.id))?;
+            .ok_or_else(|| format!("{id} wrote entry {} after a gap in its log", entry.id))?;
         let prev = EntryId { index: prev_index, term: prev_term };
         if let Some(known) = self.known(entry.id) {
             if known.prev_term != prev_term || known.entry != *entry {
                 return Err(format!(
-                    "{id} writes another {} than was written before, after {prev}",
+                    "{id} wrote a conflicting version of entry {} after {prev}",
                     entry.id
                 ));
             }
             return Ok(());
         }
         let request = command_of(entry).map(|command| command.request);
-        let before = self
-            .commands_upto(prev)
-            .ok_or_else(|| format!("{id} writes {} after {prev}, which nobody wrote", entry.id))?;
+        let before = self.commands_upto(prev).ok_or_else(|| {
+            format!("{id} wrote entry {} after {prev}, which was never written", entry.id)
+        })?;
         let commands = before + u64::from(request.is_some());
-        let at = position(entry.id.index).ok_or_else(|| format!("{id} writes index zero"))?;
+        let at =
+            position(entry.id.index).ok_or_else(|| format!("{id} wrote an entry at index 0"))?;
         if self.entries.len() <= at {
             self.entries.resize(at + 1, Vec::new());
         }
@@ -418,7 +426,7 @@ impl InvariantChecker {
     /// The log is about to be purged. If that fails half way, it may start anywhere before.
     pub(crate) fn on_purge(&mut self, id: NodeId, upto: EntryId) -> Result<(), Violation> {
         if self.committed.get(position(upto.index).unwrap_or(usize::MAX)) != Some(&upto.term) {
-            return Err(format!("{id} purges up to {upto}, which is not committed"));
+            return Err(format!("{id} purged up to uncommitted entry {upto}"));
         }
         let history = self.history_mut(id);
         history.purged = history.purged.max(upto.index);
@@ -429,7 +437,10 @@ impl InvariantChecker {
     pub(crate) fn on_purged(&mut self, id: NodeId, upto: EntryId) -> Result<bool, Violation> {
         let history = self.history_mut(id);
         if history.purged < upto.index {
-            return Err(format!("{id} was to purge up to {}, and purged {upto}", history.purged));
+            return Err(format!(
+                "{id} was asked to purge up to {}, but purged up to {upto}",
+                history.purged
+            ));
         }
         let is_later = history.durable.start().index < upto.index;
         history.view.purge(upto);
@@ -472,9 +483,7 @@ impl InvariantChecker {
     pub(crate) fn on_lost(&mut self, id: NodeId) -> Result<(), Violation> {
         let history = self.history_mut(id);
         if !std::mem::take(&mut history.was_rolled_back) {
-            return Err(format!(
-                "{id} takes its log for an older copy, and nobody has set it back"
-            ));
+            return Err(format!("{id} reported a rollback, but its disk was not rolled back"));
         }
         history.is_damaged = true;
         self.told_lost += 1;

@@ -1,14 +1,15 @@
-//! Checks client histories for linearizability: some total order must respect real time and explain
-//! every response. Server state is not consulted.
+//! Checks client histories for linearizability. A history is linearizable if some total order of
+//! its operations respects real time and produces every observed response. The checkers do not
+//! inspect server state.
 //!
-//! - [`check`]: reads and writes of registers, each register alone.
-//! - [`store`]: a store with etcd's revisions, where transactions and ranges couple keys. The
-//!   revisions in the answers give the order away, so that only outcomes that nobody knows are
-//!   searched for.
-//! - [`search`]: any other model.
+//! - [`check`] handles register reads and writes, and checks each register independently.
+//! - [`store`] handles a store with etcd's revisions, where transactions and ranges span keys. The
+//!   revisions in the responses determine the order, so only operations with an unknown outcome
+//!   require a search.
+//! - [`search`] handles any other model.
 //!
-//! An operation whose outcome is unknown may have happened at any time after its start, or
-//! never. One that certainly did not happen is to be left out of the history.
+//! An operation with an unknown outcome may take effect at any time after its invocation, or never.
+//! Omit operations that are known to have had no effect.
 
 mod search;
 pub mod store;
@@ -30,9 +31,9 @@ const SHOWN: usize = 6;
 /// One operation on one register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<K, V> {
-    /// Which register.
+    /// The register's key.
     pub key: K,
-    /// What was done.
+    /// The read or write, with its value.
     pub action: Action<V>,
     /// The invocation time. All operations must use the same clock.
     pub start: u64,
@@ -40,50 +41,54 @@ pub struct Operation<K, V> {
     pub end: Option<u64>,
 }
 
-/// What is done to a register. `None` stands for a register without a value.
+/// A register read or write. `None` means that the register has no value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a register can do nothing else")]
 pub enum Action<V> {
-    /// It was given this value.
+    /// Writes this value.
     Write(Option<V>),
-    /// It had this value.
+    /// A read that returned this value.
     Read(Option<V>),
 }
 
-/// Evidence that no valid order was found.
+/// A report of a register history for which no valid order was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotLinearizable<K, V> {
-    /// Of this register.
+    /// The register's key.
     pub key: K,
-    /// How many operations can be put in order before the search is stuck.
+    /// The length of the longest valid order that was found.
     pub ordered: usize,
-    /// The last of them.
+    /// The last operations in that order.
     pub before: Vec<Operation<K, V>>,
-    /// What the search is stuck at: the operation that has to come next and cannot.
+    /// The operation that must come next but is invalid at that point.
     pub stuck: Operation<K, V>,
-    /// Concurrent operations that do not help when ordered first.
+    /// Concurrent operations. Ordering them first does not make `stuck` valid.
     pub around: Vec<Operation<K, V>>,
-    /// False if the search budget ran out. That is not a pass.
+    /// `false` if the search budget was exhausted, in which case the result is inconclusive.
     pub is_decided: bool,
 }
 
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Display for NotLinearizable<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.is_decided {
-            return writeln!(f, "register {:?}: too many orders to try them all", self.key);
+            return writeln!(
+                f,
+                "register {:?}: the linearizability check exhausted its search budget",
+                self.key
+            );
         }
         writeln!(
             f,
-            "register {:?} is not linearizable: after {} operations, this one cannot follow",
+            "register {:?} is not linearizable: no valid order continues after {} operations",
             self.key, self.ordered
         )?;
         for operation in &self.before {
-            writeln!(f, "  after  {operation:?}")?;
+            writeln!(f, "  ordered    {operation:?}")?;
         }
-        writeln!(f, "  stuck  {:?}", self.stuck)?;
+        writeln!(f, "  invalid    {:?}", self.stuck)?;
         for operation in &self.around {
-            writeln!(f, "  beside {operation:?}")?;
+            writeln!(f, "  concurrent {operation:?}")?;
         }
         Ok(())
     }

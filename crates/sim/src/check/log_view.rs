@@ -78,10 +78,9 @@ impl LogView {
         }
         let first = delta.first;
         let (start, last) = (self.start, self.last());
-        let at = self
-            .position(first)
-            .filter(|&at| at <= self.terms.len())
-            .ok_or_else(|| format!("a write at {first} to a log of ({start}, {last}]"))?;
+        let at = self.position(first).filter(|&at| at <= self.terms.len()).ok_or_else(|| {
+            format!("write at index {first} is outside the log range ({start}, {last}]")
+        })?;
         self.terms.truncate(at);
         self.terms.extend_from_slice(&delta.terms);
         Ok(())

@@ -110,8 +110,8 @@ impl ReferenceModel {
         let expected = at.checked_sub(1).map_or(Some(&EMPTY), |at| self.history.revisions.get(at));
         if expected != Some(&(revision, compact)) {
             return Err(format!(
-                "the store of {id} at {applied} is at revision {revision}, compacted to \
-                 {compact}: {expected:?} is true"
+                "the store of {id} at {applied} has revision {revision} and compact revision \
+                 {compact}; expected {expected:?}"
             ));
         }
         let kept = self.history.between(compact, revision);
@@ -120,8 +120,8 @@ impl ReferenceModel {
         }
         let differs = kept.iter().zip(events).find(|(expected, found)| expected != found);
         Err(format!(
-            "the store of {id} at {applied} has {} events from {compact} on, and should have {}; \
-             the first that differ: {differs:?}",
+            "the store of {id} at {applied} has {} events since revision {compact}; expected {}; \
+             first difference: {differs:?}",
             events.len(),
             kept.len()
         ))
@@ -140,7 +140,9 @@ impl ReferenceModel {
         if expected.values().copied().eq(found) {
             return Ok(());
         }
-        Err(format!("the store of {id} at revision {revision} is read as {found:?}: {expected:?}"))
+        Err(format!(
+            "the store of {id} returned {found:?} at revision {revision}; expected {expected:?}"
+        ))
     }
 
     /// Checks events delivered from revision `next` by a store that is compacted to `compact`.
@@ -169,8 +171,7 @@ impl ReferenceModel {
         }
         let expected: Vec<_> = expected.iter().map(|&at| self.history.events.get(at)).collect();
         Err(format!(
-            "a watcher of {keys:?} that has all before revision {next} is told of {events:?}: \
-             {expected:?} is true"
+            "a watcher of {keys:?} at revision {next} received {events:?}; expected {expected:?}"
         ))
     }
 
@@ -183,7 +184,7 @@ impl ReferenceModel {
         let missed = self.history.watched(keys, next, upto).next();
         match missed.and_then(|at| self.history.events.get(at)) {
             None => Ok(()),
-            Some(event) => Err(format!("a watcher of {keys:?} was never told of {event:?}")),
+            Some(event) => Err(format!("a watcher of {keys:?} never received {event:?}")),
         }
     }
 
@@ -257,14 +258,14 @@ impl ReferenceModel {
                 Ok(())
             }
             (Effect::Done, Some(earlier)) => {
-                Err(format!("{stamp:?} took effect at {earlier}, and once more at {at}"))
+                Err(format!("{stamp:?} was applied twice, at {earlier} and at {at}"))
             }
             (Effect::Repeated(found), Some(&earlier)) if found == earlier => {
                 self.repeats += 1;
                 Ok(())
             }
             (Effect::Repeated(found), earlier) => {
-                Err(format!("{stamp:?} is taken for done at {found}, and was at {earlier:?}"))
+                Err(format!("{stamp:?} was reported as applied at {found}; expected {earlier:?}"))
             }
             (Effect::Stale | Effect::Refused, _) => Ok(()),
         }
@@ -284,9 +285,11 @@ impl ReferenceModel {
     ) -> Result<(), Violation> {
         match self.digests_at(at) {
             Some((expected, _)) if expected != digest => {
-                Err(format!("the state of {id} at {at} is not that of the log"))
+                Err(format!("the state of {id} at {at} differs from the reference model"))
             }
-            None if at != Index::ZERO => Err(format!("{id} has applied {at}, which nobody has")),
+            None if at != Index::ZERO => {
+                Err(format!("{id} applied {at}, which is not in the reference model"))
+            }
             _ => Ok(()),
         }
     }
@@ -300,7 +303,9 @@ impl ReferenceModel {
     ) -> Result<(), Violation> {
         let digest = sessions_digest(sessions);
         if self.digests_at(at).is_some_and(|(_, expected)| expected != digest) {
-            return Err(format!("the client sessions of {id} at {at} are not those of the log"));
+            return Err(format!(
+                "the client sessions of {id} at {at} differ from the reference model"
+            ));
         }
         Ok(())
     }
@@ -321,7 +326,7 @@ impl ReferenceModel {
         let expected =
             count.checked_sub(1).and_then(|last| versions.get(last)).and_then(|(_, v)| *v);
         if expected != value.map(bytes_digest) {
-            return Err(format!("key {key} was read as {value:?} at {at}, which it was not"));
+            return Err(format!("a read of key {key} at {at} returned the wrong value {value:?}"));
         }
         Ok(())
     }

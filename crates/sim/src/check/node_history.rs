@@ -108,7 +108,7 @@ impl NodeHistory {
             // A repaired node votes for its leader, in a term in which it cannot have voted before.
             if earlier.is_some_and(|earlier| earlier != vote) {
                 return Err(format!(
-                    "{} votes for {vote} in term {}, after it has voted for {earlier:?}",
+                    "{} voted for {vote} in term {}, but had already voted for {earlier:?}",
                     self.id, state.term
                 ));
             }
@@ -144,7 +144,10 @@ impl NodeHistory {
                 repaired.acknowledge(&pending)?;
             }
             if repaired.is_damaged || !repaired.is_durable(&found, state) {
-                return Err(format!("{} has forgotten that its log is damaged", self.id));
+                return Err(format!(
+                    "{} no longer reports its log as corrupt, but it was not repaired",
+                    self.id
+                ));
             }
             *self = repaired;
         }
@@ -168,8 +171,9 @@ impl NodeHistory {
             }
             if !self.is_durable(&found, state) {
                 return Err(format!(
-                    "the disk of {} had acknowledged {} after {} with {:?}, purged to {} at most, \
-                     and holds {} after {} with {state:?}",
+                    "the disk of {} lost acknowledged data: expected last entry {}, log start {} \
+                     and {:?}, purged up to at most {}; found last entry {}, log start {} and \
+                     {state:?}",
                     self.id,
                     before.0,
                     self.durable.start(),
@@ -242,7 +246,10 @@ impl NodeHistory {
         damaged: &RangeInclusive<Index>,
     ) -> Result<(), Violation> {
         if !self.may_be_damaged && !self.is_damaged && !self.was_rolled_back {
-            return Err(format!("the log of {} is damaged, and nobody has done it", self.id));
+            return Err(format!(
+                "the log of {} is corrupt, but no corruption was injected",
+                self.id
+            ));
         }
         let (last, lost) = (found.last().index, *damaged.start());
         // The in-flight record may have survived.
@@ -262,7 +269,8 @@ impl NodeHistory {
         };
         if !is_front_of(&self.durable) && !is_front_of(&with_record) {
             return Err(format!(
-                "{} says that it has lost {damaged:?}, and holds {last}; it held {}",
+                "{} reports lost entries {damaged:?} and last entry {last}, which is inconsistent \
+                 with its previous last entry {}",
                 self.id,
                 self.durable.last()
             ));
@@ -300,7 +308,7 @@ impl NodeHistory {
             return Ok(());
         }
         Err(format!(
-            "{} speaks of its vote for {candidate} in term {term}, but its disk holds {:?}",
+            "{} sent its vote for {candidate} in term {term}, but its durable state is {:?}",
             self.id, self.hard_state
         ))
     }
@@ -317,7 +325,10 @@ impl NodeHistory {
             || before.voted_for == after.voted_for;
         let keeps_commit = self.is_damaged || before.commit <= after.commit;
         if after.term < before.term || !keeps_vote || !keeps_commit {
-            return Err(format!("{} writes {after:?} after {before:?}", self.id));
+            return Err(format!(
+                "the hard state of {} regressed from {before:?} to {after:?}",
+                self.id
+            ));
         }
         Ok(())
     }

@@ -28,46 +28,47 @@ use crate::{
     workload::command::{Action as Change, Stamp},
 };
 
-/// A request of a client.
+/// A client request and its outcome.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The node that received it.
+    /// The node that received the request.
     pub node: NodeId,
-    /// When, in virtual time.
+    /// The virtual time at which the request was sent.
     pub asked: Duration,
-    /// What for.
+    /// The requested operation.
     pub ask: Ask,
-    /// The time and outcome of its completion. `None` while it is in flight.
+    /// The completion time and outcome, or `None` while the request is in flight.
     pub outcome: Option<(Duration, Outcome)>,
-    /// Where its command was committed.
+    /// The log entry in which the command was committed, if any.
     pub committed: Option<EntryId>,
     /// The highest index acknowledged before it was sent.
     floor: Index,
     deadline: Duration,
 }
 
-/// What a client wants.
+/// The operation that a client requests.
+#[doc(alias = "Operation", alias = "RequestKind")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a checker that overlooks a kind must not compile")]
 pub enum Ask {
-    /// A command in the log.
+    /// Proposes a command.
     Write {
-        /// What it does.
+        /// The command's effect on the state machine.
         action: Change,
-        /// The operation that this is an attempt of, if the client has a session.
+        /// Identifies the operation across retries, if the client has a session.
         stamp: Option<Stamp>,
     },
-    /// The value of a key.
+    /// Reads the value of a key.
     Read {
         /// The key.
         key: u64,
     },
-    /// A session for this client.
+    /// Opens a client session.
     Open {
-        /// Which client.
+        /// The client's ID.
         client: u64,
     },
-    /// Another membership.
+    /// Changes the membership.
     Change {
         /// If set, the request completes when the member added at this address is a voter.
         awaited: Option<Arc<str>>,
@@ -78,23 +79,23 @@ pub enum Ask {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a checker that overlooks an outcome must not compile")]
 pub enum Outcome {
-    /// The command was applied under this id.
+    /// The command was applied as this entry.
     Applied(EntryId),
-    /// The client has this session now.
+    /// This session was opened.
     Opened(SessionId),
-    /// The client has gone on to later operations of its session.
+    /// The request is an outdated retry. The session has already acknowledged its response.
     Stale,
-    /// The key had this value.
+    /// The read returned this value.
     Read(Option<Bytes>),
-    /// The membership was changed, in full with this entry.
+    /// The membership change completed with this entry.
     Changed(EntryId),
-    /// It was certainly not done.
+    /// The request was rejected and had no effect.
     Rejected(Rejection),
-    /// It was certainly lost.
+    /// The proposal's entry was overwritten and will never be committed.
     Superseded,
-    /// Nobody knows.
+    /// The request may or may not have taken effect.
     Unknown,
-    /// The process ended before it responded. The outcome is unknown.
+    /// The process exited before it responded. The outcome is unknown.
     Gone,
 }
 
@@ -188,7 +189,7 @@ impl Requests {
         usize::try_from(number)
             .ok()
             .and_then(|at| self.all.get_mut(at))
-            .ok_or_else(|| format!("request #{number} was never asked"))
+            .ok_or_else(|| format!("unknown request #{number}"))
     }
 
     /// Checks the response to a command. It took effect at `effect`, which is earlier for a retry.
@@ -201,7 +202,9 @@ impl Requests {
     ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         if request.committed != Some(at) {
-            return Err(format!("{node} answers #{number} with {at}: {request:?}"));
+            return Err(format!(
+                "{node} completed request #{number} with the wrong entry {at}: {request:?}"
+            ));
         }
         let (floor, stamp) = match &request.ask {
             Ask::Write { stamp, .. } => (request.floor, *stamp),
@@ -213,7 +216,8 @@ impl Requests {
         };
         if floor.is_none_or(|floor| effect <= floor) {
             return Err(format!(
-                "#{number} took effect at {effect}, but {floor:?} was answered before it was asked"
+                "request #{number} took effect at {effect}, but {floor:?} had completed before it \
+                 was sent"
             ));
         }
         self.close(node, now, number, Outcome::Applied(at))?;
@@ -232,7 +236,7 @@ impl Requests {
     ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         let Ask::Open { client } = request.ask else {
-            return Err(format!("#{number} is answered with {session}: {request:?}"));
+            return Err(format!("request #{number} unexpectedly opened {session}: {request:?}"));
         };
         self.close(node, now, number, Outcome::Opened(session))?;
         // The first acknowledged attempt wins.
@@ -256,7 +260,9 @@ impl Requests {
     ) -> Result<How, Violation> {
         let request = self.get_mut(number)?;
         if why != SessionRefusal::Answered {
-            return Err(format!("#{number} is refused, for {why}: {request:?}"));
+            return Err(format!(
+                "request #{number} was unexpectedly rejected ({why}): {request:?}"
+            ));
         }
         self.close(node, now, number, Outcome::Stale)?;
         Ok(How::Applied(at))
@@ -272,13 +278,15 @@ impl Requests {
         value: Option<Bytes>,
     ) -> Result<How, Violation> {
         if applied < index {
-            return Err(format!("{node} serves #{number} at {index}, and has applied {applied}"));
+            return Err(format!(
+                "{node} served read #{number} at index {index}, but has only applied {applied}"
+            ));
         }
         let request = self.get_mut(number)?;
         if index < request.floor {
             return Err(format!(
-                "{node} serves read #{number} at index {index}, but {} was answered before it \
-                 was asked: a stale read",
+                "stale read: {node} served read #{number} at index {index}, but index {} was \
+                 acknowledged before the read was sent",
                 request.floor
             ));
         }
@@ -296,7 +304,7 @@ impl Requests {
         (at, membership): (EntryId, &Membership),
     ) -> Result<(), Violation> {
         let Ask::Change { awaited } = &self.get_mut(number)?.ask else {
-            return Err(format!("{node} answers #{number} with a membership"));
+            return Err(format!("{node} unexpectedly returned a membership for request #{number}"));
         };
         let is_early = |member: &Member| {
             let by_hand = MemberRole::Learner { promotion: Promotion::ByHand };
@@ -305,7 +313,10 @@ impl Requests {
                 && member.role != by_hand
         };
         if let Some(early) = membership.members.iter().find(|member| is_early(member)) {
-            return Err(format!("{node} answers #{number} before {} votes", early.id));
+            return Err(format!(
+                "{node} completed request #{number} before {} became a voter",
+                early.id
+            ));
         }
         self.close(node, now, number, Outcome::Changed(at))
     }
@@ -320,11 +331,15 @@ impl Requests {
     ) -> Result<(), Violation> {
         let request = self.get_mut(number)?;
         if request.node != node || request.outcome.is_some() {
-            return Err(format!("{node} answers #{number} once more, {outcome:?}: {request:?}"));
+            return Err(format!(
+                "{node} sent a duplicate response {outcome:?} to request #{number}: {request:?}"
+            ));
         }
         let is_lost = matches!(outcome, Outcome::Rejected(_) | Outcome::Superseded);
         if let (true, Some(at)) = (is_lost, request.committed) {
-            return Err(format!("{node} says {outcome:?} of #{number}, committed as {at}"));
+            return Err(format!(
+                "{node} returned {outcome:?} for #{number}, which was committed as {at}"
+            ));
         }
         request.outcome = Some((now, outcome));
         let deadline = request.deadline;
@@ -346,12 +361,12 @@ impl Requests {
     pub(crate) fn on_committed(&mut self, number: u64, at: EntryId) -> Result<(), Violation> {
         let request = self.get_mut(number)?;
         if let Some(earlier) = request.committed.replace(at) {
-            return Err(format!("#{number} is committed as {at}, and was as {earlier}"));
+            return Err(format!("request #{number} was committed twice, as {earlier} and as {at}"));
         }
         match &request.outcome {
-            Some((_, lost @ (Outcome::Rejected(_) | Outcome::Superseded))) => {
-                Err(format!("#{number} is committed as {at}, and was answered {lost:?}"))
-            }
+            Some((_, lost @ (Outcome::Rejected(_) | Outcome::Superseded))) => Err(format!(
+                "request #{number} was committed as {at}, but had failed with {lost:?}"
+            )),
             _ => Ok(()),
         }
     }
@@ -369,7 +384,9 @@ impl Requests {
             let Some(request) = self.get(number) else { continue };
             if !is_excused(request.node) {
                 let node = request.node;
-                return Err(format!("{node} has not answered #{number}, due at {deadline:?}"));
+                return Err(format!(
+                    "{node} did not respond to request #{number} by its deadline of {deadline:?}"
+                ));
             }
         }
         Ok(())

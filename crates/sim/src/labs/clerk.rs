@@ -273,7 +273,7 @@ pub(crate) fn call(lab: &mut Lab, clerk: &mut Clerk, what: &Call) -> Done<Option
     const LONGEST: Duration = Duration::from_secs(60);
     clerk.begin(lab, what.clone());
     if !finish(lab, std::slice::from_mut(clerk), LONGEST)? {
-        return Err(lab.failure(format!("{what:?} has not ended after a minute")));
+        return Err(lab.failure(format!("{what:?} did not complete within a minute")));
     }
     Ok(clerk.last().and_then(|finished| finished.found.clone()))
 }
@@ -296,7 +296,7 @@ pub(crate) fn check(lab: &mut Lab, clerk: &mut Clerk, key: u64, expected: &str) 
     if found == expected {
         return Ok(());
     }
-    Err(lab.failure(format!("key {key} holds {found:?}, not {expected:?}")))
+    Err(lab.failure(format!("key {key} has value {found:?}; expected {expected:?}")))
 }
 
 /// All that a client has appended is there, once, in its order.
@@ -306,10 +306,10 @@ pub(crate) fn check_appends(lab: &Lab, client: u64, value: &str, count: u64) -> 
         let wanted = token(client, number);
         let at = value.find(&wanted);
         let Some(at) = at else {
-            return Err(lab.failure(format!("{wanted:?} is missing in {value:?}")));
+            return Err(lab.failure(format!("{wanted:?} is missing from {value:?}")));
         };
         if value.rfind(&wanted) != Some(at) {
-            return Err(lab.failure(format!("{wanted:?} is twice in {value:?}")));
+            return Err(lab.failure(format!("{wanted:?} appears twice in {value:?}")));
         }
         if last.is_some_and(|last| at <= last) {
             return Err(lab.failure(format!("{wanted:?} is out of order in {value:?}")));

@@ -34,7 +34,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) type Done<T = ()> = Result<T, Failure>;
 
-/// A cluster on which a scenario is played.
+/// A simulated cluster that runs one lab scenario.
 #[derive(Debug)]
 pub struct Lab {
     pub(crate) world: World,
@@ -202,7 +202,8 @@ impl Lab {
             return Ok(());
         }
         let largest = largest(&self.world);
-        Err(self.failure(format!("a log keeps more than {STATE_BYTES_MAX} B: {largest:?}")))
+        Err(self
+            .failure(format!("a log exceeds the limit of {STATE_BYTES_MAX} bytes: {largest:?}")))
     }
 
     pub(crate) fn set_unreliable(&mut self, is_unreliable: bool) {
@@ -244,7 +245,9 @@ impl Lab {
             leaders.sort_unstable();
             if let Some(pair) = leaders.windows(2).find(|pair| pair[0].0 == pair[1].0) {
                 let [(term, one), (_, other)] = [pair[0], pair[1]];
-                return Err(self.failure(format!("{one} and {other} both lead term {term}")));
+                return Err(
+                    self.failure(format!("{one} and {other} are both leaders in term {term}"))
+                );
             }
             if let Some(&(_, leader)) = leaders.last() {
                 return Ok(leader);
@@ -257,7 +260,7 @@ impl Lab {
         let leader =
             self.world.node_ids().find(|&id| self.is_connected(id) && self.leads(id).is_some());
         match leader {
-            Some(id) => Err(self.failure(format!("{id} leads without a quorum"))),
+            Some(id) => Err(self.failure(format!("{id} is the leader without a quorum"))),
             None => Ok(()),
         }
     }
@@ -267,7 +270,10 @@ impl Lab {
         let mut terms = self.world.node_ids().filter(|&id| self.is_connected(id));
         let first = terms.next().and_then(|id| self.term(id)).unwrap_or_default();
         match terms.find(|&id| self.term(id) != Some(first)) {
-            Some(id) => Err(self.failure(format!("{id} is not in term {first}"))),
+            Some(id) => {
+                Err(self
+                    .failure(format!("nodes disagree on the term: {id} is not in term {first}")))
+            }
             None => Ok(first),
         }
     }
@@ -410,7 +416,7 @@ impl Lab {
     fn no_agreement(&self, one: &One) -> Failure {
         let taken = self.world.now() - one.begun;
         self.failure(format!(
-            "no agreement of {} nodes on command {} within {} ms",
+            "fewer than {} nodes applied command {} within {} ms",
             one.expected,
             one.value,
             taken.as_millis()
@@ -441,7 +447,7 @@ impl Lab {
         let (holders, value) = self.committed(number);
         if holders < expected {
             return Err(self.failure(format!(
-                "only {holders} nodes have applied command number {number}, wanted {expected}"
+                "only {holders} nodes applied command {number}; expected {expected}"
             )));
         }
         Ok(value)
@@ -451,9 +457,10 @@ impl Lab {
     pub(crate) fn check_not_committed(&self, number: u64) -> Done {
         match self.committed(number).0 {
             0 => Ok(()),
-            holders => Err(self.failure(format!(
-                "{holders} nodes have applied command number {number}, which has no quorum"
-            ))),
+            holders => {
+                Err(self
+                    .failure(format!("{holders} nodes applied command {number} without a quorum")))
+            }
         }
     }
 

@@ -1,9 +1,10 @@
-//! The lab scenarios of the Raft course (MIT 6.824 / 6.5840), parts 2A to 3B, as simulations.
+//! Simulations of the lab tests from MIT's distributed systems course (6.824 / 6.5840), parts 2A to
+//! 3B.
 //!
-//! Every scenario keeps the facts of the course's tests: delays, loss, time limits, what is
-//! asserted, how many calls and bytes are allowed. On top, all invariants are checked after
-//! every event, disks are slow and crashes tear what was not synced, and each seed is another
-//! world.
+//! Each scenario keeps the parameters of the original test: delays, message loss, time limits,
+//! assertions, and limits on RPCs and bytes. In addition, all invariants are checked after every
+//! event, disks have latency, and crashes can tear unsynced writes. Each seed produces a different
+//! run.
 
 mod clerk;
 mod lab;
@@ -23,12 +24,12 @@ pub use runner::{Options, Progress, Run, UnknownScenario, current, run, run_one,
 
 use crate::report::trace::Failure;
 
-/// A scenario of the labs.
+/// A lab scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// Its name, as in the course.
+    /// The name of the corresponding test in the course.
     pub name: &'static str,
-    /// How many servers there are.
+    /// The number of nodes.
     pub nodes: u64,
     /// What its servers keep of the log.
     keeps: Keeps,
@@ -36,7 +37,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// The part of the course that it belongs to, as its name ends: `2a`.
+    /// Returns the lab part, such as `2a`. This is the suffix of the scenario's name.
     #[must_use]
     pub fn part(&self) -> &'static str {
         self.name.rsplit('_').next().unwrap_or_default()
@@ -55,7 +56,7 @@ pub(crate) enum Keeps {
     Bytes,
 }
 
-/// All scenarios, in the order of the course.
+/// All scenarios, in course order.
 pub const SCENARIOS: [Scenario; 52] = [
     scenario("initial_election_2a", 3, part_2a::initial_election),
     scenario("reelection_2a", 3, part_2a::reelection),
@@ -157,7 +158,7 @@ const fn compact(
     Scenario { name, nodes, keeps, play }
 }
 
-/// The scenario of this name.
+/// Looks up a scenario by name.
 #[must_use]
 pub fn scenario_named(name: &str) -> Option<&'static Scenario> {
     SCENARIOS.iter().find(|scenario| scenario.name == name)

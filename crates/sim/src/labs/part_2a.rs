@@ -11,14 +11,14 @@ pub(super) fn initial_election(lab: &mut Lab) -> Done {
     lab.sleep(Duration::from_millis(50))?;
     let term = lab.check_terms()?;
     if term.get() < 1 {
-        return Err(lab.failure(format!("a leader in term {term}")));
+        return Err(lab.failure(format!("a leader was elected in invalid term {term}")));
     }
     // That the term stays is only a warning in the course. Without faults there is no reason
     // for another election, so it is asked for here.
     lab.sleep(2 * ELECTION_TIMEOUT)?;
     let later = lab.check_terms()?;
     if later != term {
-        return Err(lab.failure(format!("an election without a fault: term {term}, then {later}")));
+        return Err(lab.failure(format!("the term changed from {term} to {later} without a fault")));
     }
     lab.check_one_leader()?;
     Ok(())

@@ -13,7 +13,7 @@ pub(super) fn basic_agree(lab: &mut Lab) -> Done {
         lab.check_not_committed(number)?;
         let agreed = lab.one(lab.nodes(), false)?;
         if agreed != number {
-            return Err(lab.failure(format!("command {number} was agreed on as {agreed}")));
+            return Err(lab.failure(format!("expected command {number}, got {agreed}")));
         }
     }
     Ok(())
@@ -29,13 +29,13 @@ pub(super) fn rpc_bytes(lab: &mut Lab) -> Done {
     for number in 2..12 {
         let agreed = lab.one_padded(lab.nodes(), false, COMMAND_BYTES)?;
         if agreed != number {
-            return Err(lab.failure(format!("command {number} was agreed on as {agreed}")));
+            return Err(lab.failure(format!("expected command {number}, got {agreed}")));
         }
     }
     let used = lab.bytes() - before;
     let allowed = lab.nodes() * SENT_BYTES + 50_000;
     if allowed < used {
-        return Err(lab.failure(format!("{used} bytes on the network, {allowed} allowed")));
+        return Err(lab.failure(format!("sent {used} bytes; the limit is {allowed}")));
     }
     Ok(())
 }
@@ -245,7 +245,7 @@ pub(super) fn count(lab: &mut Lab) -> Done {
     lab.check_one_leader()?;
     let used = lab.rpcs();
     if !(1..=30).contains(&used) {
-        return Err(lab.failure(format!("{used} RPCs to elect the first leader, 1 to 30 allowed")));
+        return Err(lab.failure(format!("the first election took {used} RPCs; expected 1 to 30")));
     }
     let mut agreed = false;
     for attempt in 0..5 {
@@ -266,7 +266,8 @@ pub(super) fn count(lab: &mut Lab) -> Done {
     lab.sleep(ELECTION_TIMEOUT)?;
     let used = lab.rpcs() - before;
     if 3 * 20 < used {
-        return Err(lab.failure(format!("{used} RPCs in an idle second, 60 allowed")));
+        return Err(lab
+            .failure(format!("the idle cluster sent {used} RPCs in one second; the limit is 60")));
     }
     Ok(())
 }
@@ -281,7 +282,9 @@ fn try_count(lab: &mut Lab, leader: NodeId) -> Done<bool> {
         match lab.submit(leader)? {
             Some(place) if place.term == first.term => {
                 if place.number != first.number + step {
-                    return Err(lab.failure(format!("command {} has a gap before", place.number)));
+                    return Err(
+                        lab.failure(format!("there is a gap before command {}", place.number))
+                    );
                 }
                 places.push(place);
             }
@@ -293,7 +296,7 @@ fn try_count(lab: &mut Lab, leader: NodeId) -> Done<bool> {
             Some(value) if value == place.value => {}
             Some(value) => {
                 let number = place.number;
-                return Err(lab.failure(format!("wrong value {value} as command {number}")));
+                return Err(lab.failure(format!("command {number} has the wrong value {value}")));
             }
             None => return Ok(false),
         }
@@ -304,7 +307,9 @@ fn try_count(lab: &mut Lab, leader: NodeId) -> Done<bool> {
     }
     let allowed = (WAITED + 1 + 3) * 3;
     if allowed < used {
-        return Err(lab.failure(format!("{used} RPCs for {WAITED} agreements, {allowed} allowed")));
+        return Err(lab.failure(format!(
+            "committing {WAITED} commands took {used} RPCs; the limit is {allowed}"
+        )));
     }
     Ok(true)
 }
@@ -320,6 +325,6 @@ fn submit_many(lab: &mut Lab, leader: NodeId) -> Done {
 pub(super) fn submit_to_leader(lab: &mut Lab, leader: NodeId) -> Done<Place> {
     match lab.submit(leader)? {
         Some(place) => Ok(place),
-        None => Err(lab.failure(format!("the leader {leader} refused a command"))),
+        None => Err(lab.failure(format!("leader {leader} rejected a command"))),
     }
 }

@@ -272,7 +272,7 @@ fn churn(lab: &mut Lab) -> Done {
     }
     for value in clients.iter().flat_map(|client| &client.values) {
         if !found.contains(value) {
-            return Err(lab.failure(format!("command {value} was committed and is gone")));
+            return Err(lab.failure(format!("committed command {value} was lost")));
         }
     }
     Ok(())

@@ -79,7 +79,7 @@ fn rounds(lab: &mut Lab, how: How) -> Done {
         }
     }
     if is_pointless(lab, how) {
-        return Err(lab.failure("nobody was given a snapshot"));
+        return Err(lab.failure("no snapshot was installed"));
     }
     Ok(())
 }
@@ -112,7 +112,9 @@ pub(super) fn all_crash(lab: &mut Lab) -> Done {
         lab.start_and_heal_all()?;
         let after = lab.one(nodes, true)?;
         if after <= before {
-            return Err(lab.failure(format!("command {after} comes after command {before}")));
+            return Err(
+                lab.failure(format!("command {after} is out of order after command {before}"))
+            );
         }
     }
     Ok(())
@@ -127,7 +129,9 @@ pub(super) fn init(lab: &mut Lab) -> Done {
         for _ in 0..count {
             let number = lab.one(nodes, true)?;
             if number <= last {
-                return Err(lab.failure(format!("command {number} comes after command {last}")));
+                return Err(
+                    lab.failure(format!("command {number} is out of order after command {last}"))
+                );
             }
             last = number;
         }

@@ -68,7 +68,7 @@ pub(super) fn generic(lab: &mut Lab, how: Generic) -> Done {
             lab.start_and_heal_all()?;
         }
         if !clerk::finish(lab, &mut clerks, Duration::from_secs(20))? {
-            return Err(lab.failure("clients wait for answers long after the faults have ended"));
+            return Err(lab.failure("client requests did not complete after the faults ended"));
         }
         lab.check_sizes()?;
         if !how.is_linearizable {
@@ -121,7 +121,7 @@ fn check_last_get(lab: &Lab, clerk: &Clerk, progress: &Progress) -> Done {
     let found = last.found.clone().unwrap_or_default();
     if matches!(last.call, Call::Get { .. }) && found != progress.value {
         let expected = &progress.value;
-        return Err(lab.failure(format!("a client has read {found:?}, and expected {expected:?}")));
+        return Err(lab.failure(format!("a client read {found:?}; expected {expected:?}")));
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ fn check_values(lab: &mut Lab, clerks: &mut [Clerk], progress: &mut [Progress]) 
         clerk::check_appends(lab, clerk.number(), &value, progress.count)?;
         if value != progress.value {
             let expected = &progress.value;
-            return Err(lab.failure(format!("a key holds {value:?}, not {expected:?}")));
+            return Err(lab.failure(format!("a key has value {value:?}; expected {expected:?}")));
         }
     }
     Ok(())
@@ -200,7 +200,7 @@ pub(super) fn speed(lab: &mut Lab) -> Done {
     if heartbeat / 3 * 1_000 < taken {
         let each = taken.as_secs_f64();
         return Err(
-            lab.failure(format!("an operation took {each:.1} ms, at most 33.3 are allowed"))
+            lab.failure(format!("operations took {each:.1} ms on average; the limit is 33.3 ms"))
         );
     }
     Ok(())
@@ -237,7 +237,7 @@ pub(super) fn unreliable_one_key(lab: &mut Lab) -> Done {
     let length: usize =
         (1..=CLIENTS).flat_map(|c| (0..APPENDS).map(move |n| token(c, n).len())).sum();
     if value.len() != length {
-        return Err(lab.failure(format!("{value:?} holds more than was appended")));
+        return Err(lab.failure(format!("{value:?} contains data that was never appended")));
     }
     Ok(())
 }
@@ -266,7 +266,7 @@ pub(super) fn one_partition(lab: &mut Lab) -> Done {
     reader.begin(lab, Call::Get { key: 1 });
     clerk::run_until(lab, &mut there, lab.world.now() + Duration::from_secs(1), |_, _| Ok(None))?;
     if there.iter().any(Clerk::is_idle) {
-        return Err(lab.failure("an operation has ended in the minority"));
+        return Err(lab.failure("an operation completed in the minority partition"));
     }
     clerk::check(lab, &mut here, 1, "14")?;
     clerk::put(lab, &mut here, 1, "16")?;
@@ -277,7 +277,9 @@ pub(super) fn one_partition(lab: &mut Lab) -> Done {
         clerk.connect(all.clone());
     }
     if !clerk::finish(lab, &mut there, Duration::from_secs(3))? {
-        return Err(lab.failure("an operation has not ended 3 s after the network was whole"));
+        return Err(
+            lab.failure("an operation did not complete within 3 s after the partition healed")
+        );
     }
     clerk::check(lab, &mut any, 1, "15")
 }

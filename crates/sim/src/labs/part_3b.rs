@@ -47,7 +47,7 @@ pub(super) fn snapshot_rpc(lab: &mut Lab) -> Done {
         clerk::check(lab, &mut any, key, value)?;
     }
     if lab.world.snapshots.installed == 0 {
-        return Err(lab.failure("nobody was given a snapshot"));
+        return Err(lab.failure("no snapshot was installed"));
     }
     Ok(())
 }
@@ -67,7 +67,7 @@ pub(super) fn snapshot_size(lab: &mut Lab) -> Done {
     for id in lab.world.node_ids() {
         let bytes = lab.world.snapshot_bytes(id);
         if SNAPSHOT_BYTES_MAX < bytes {
-            return Err(lab.failure(format!("the snapshot of {id} takes {bytes} B")));
+            return Err(lab.failure(format!("the snapshot of {id} is too large: {bytes} bytes")));
         }
     }
     Ok(())
@@ -113,7 +113,7 @@ pub(super) fn snapshot_unreliable_recover_concurrent_partition_linearizable(lab:
 fn generic(lab: &mut Lab, how: Generic) -> Done {
     part_3a::generic(lab, how)?;
     if lab.world.snapshots.made == 0 {
-        return Err(lab.failure("nobody has made a snapshot"));
+        return Err(lab.failure("no snapshot was created"));
     }
     Ok(())
 }

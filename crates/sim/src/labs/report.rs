@@ -4,50 +4,50 @@ use std::{fmt, time::Duration};
 
 use super::{Run, Scenario, runner::replay_command};
 
-/// What many runs came to.
+/// The results of a batch of lab runs.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// One row for each scenario.
     pub rows: Vec<Row>,
-    /// All runs, by scenario and seed.
+    /// All runs, sorted by scenario and seed.
     pub runs: Vec<Run>,
-    /// The runs that failed, by scenario and seed.
+    /// The failed runs, sorted by scenario and seed.
     pub failures: Vec<FailedRun>,
-    /// How long all of it took.
+    /// The elapsed wall-clock time.
     pub real_time: Duration,
 }
 
-/// What the runs of one scenario came to.
+/// The aggregated results of one scenario.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
-    /// The scenario.
+    /// The scenario's name.
     pub name: &'static str,
-    /// Runs that passed.
+    /// The number of runs that passed.
     pub passed: u64,
-    /// Runs that failed.
+    /// The number of runs that failed.
     pub failed: u64,
-    /// Time in the worlds, in all.
+    /// The total virtual time.
     pub virtual_time: Duration,
-    /// Time here, in all.
+    /// The total wall-clock time.
     pub real_time: Duration,
-    /// Messages, two to a call, in all.
+    /// The total number of RPCs, counting two messages as one RPC.
     pub rpcs: u64,
-    /// Bytes on the network, in all.
+    /// The total number of bytes sent.
     pub bytes: u64,
-    /// Events and actions, in all.
+    /// The total number of events and actions.
     pub events: u64,
 }
 
-/// A run that failed.
+/// A failed run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedRun {
-    /// The scenario.
+    /// The scenario's name.
     pub name: &'static str,
     /// The seed.
     pub seed: u64,
-    /// The command that runs it once more.
+    /// The command that replays the run.
     pub replay: String,
-    /// The last events, one line each, and what went wrong.
+    /// The most recent events, one per line, followed by the failure message.
     pub text: String,
 }
 
@@ -73,13 +73,13 @@ impl Report {
         Self { rows, runs, failures, real_time }
     }
 
-    /// Whether nothing failed.
+    /// Returns `true` if no run failed.
     #[must_use]
     pub fn has_passed(&self) -> bool {
         self.failures.is_empty()
     }
 
-    /// All rows in one.
+    /// Returns the sum of all rows.
     #[must_use]
     pub fn total(&self) -> Row {
         self.rows.iter().fold(Row { name: "total", ..Row::default() }, |sum, row| Row {
@@ -155,7 +155,7 @@ impl fmt::Display for Report {
             writeln!(f, "{}", failure.text)?;
             writeln!(f, "  to replay: {}", failure.replay)?;
         }
-        write!(f, "{:.1} s in all", self.real_time.as_secs_f64())
+        write!(f, "finished in {:.1} s", self.real_time.as_secs_f64())
     }
 }
 

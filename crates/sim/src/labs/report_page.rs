@@ -47,8 +47,8 @@ fn as_f64(count: u64) -> f64 {
 }
 
 impl Report {
-    /// A page that needs nothing else: parts, times, elections, messages, and the slowest seed of
-    /// each scenario.
+    /// Renders the report as a self-contained HTML page. It shows the run times, election counts,
+    /// message counts and slowest seed of each scenario, grouped by lab part.
     #[must_use]
     pub fn page(&self) -> String {
         let total = self.total();
@@ -60,9 +60,10 @@ impl Report {
             "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width\">\n\
              <title>Labs – Kontiki</title>\n<style>\n{STYLE}</style>\n\
-             <h1>Labs</h1>\n<p>{} runs of {} scenarios, {verdict}; {:.0} s in the worlds, {:.1} s here. \
-             A dot is a run: the further right, the more, and each column has one logarithmic scale. \
-             Beside it is the median. <code>kontiki labs NAME --seed N --open</code> draws a run.</p>\n\
+             <h1>Labs</h1>\n<p>{} runs of {} scenarios, {verdict}; {:.0} s of virtual time, \
+             {:.1} s of real time. Each dot is one run, plotted on a logarithmic scale per \
+             column. The number next to the dots is the median. To view a run, use \
+             <code>kontiki labs NAME --seed N --open</code>.</p>\n\
              <table>\n<thead><tr><th>scenario<th>runs",
             self.runs.len(),
             self.rows.len(),
@@ -94,7 +95,7 @@ impl Report {
              {elections} elections, {messages} messages</span></tr>\n",
             of_part.len()
         )
-        .expect("a string takes what is written");
+        .expect("writing to a String cannot fail");
         for scenario in SCENARIOS.iter().filter(|scenario| scenario.part() == part) {
             let runs: Vec<&Run> =
                 of_part.iter().copied().filter(|run| run.name == scenario.name).collect();

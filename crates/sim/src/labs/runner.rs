@@ -22,45 +22,45 @@ use crate::{
     world::node::Counts,
 };
 
-/// What is to be run.
+/// Options for [`run`] and [`run_told`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// How often each scenario is run. By default once if a seed is given, a hundred times
-    /// otherwise.
+    /// The number of runs per scenario. Defaults to 1 if a seed is given, and to 100 otherwise.
     pub runs: Option<u64>,
-    /// How many threads run worlds. By default as many as there are processors.
+    /// The number of worker threads. Defaults to the number of CPUs.
     pub jobs: Option<usize>,
-    /// The seed of the first run; each further run takes the next one. By default 1.
+    /// The seed of the first run. Later runs use consecutive seeds. Defaults to 1.
     pub seed: Option<u64>,
-    /// Which scenarios, or parts of the course like `2A`, in either case; all if empty.
+    /// The scenarios or lab parts (such as `2A`) to run, matched case-insensitively. If empty, all
+    /// scenarios run.
     pub names: Vec<String>,
 }
 
 impl Options {
-    /// Whether all that is named is there.
+    /// Validates the scenario and part names.
     ///
     /// # Errors
     ///
-    /// The first name that is neither that of a scenario nor of a part.
+    /// Returns the first name that matches neither a scenario nor a part.
     pub fn check(&self) -> Result<(), UnknownScenario> {
         chosen(&self.names).map(drop)
     }
 }
 
-/// How far the runs have come.
+/// The progress of a batch of lab runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
-    /// Runs that have ended.
+    /// The number of completed runs.
     pub done: u64,
-    /// Runs in all.
+    /// The total number of runs.
     pub total: u64,
-    /// Runs that have failed.
+    /// The number of failed runs.
     pub failed: u64,
-    /// The scenario of the run that has just ended.
+    /// The scenario of the most recently completed run.
     pub name: &'static str,
 }
 
-/// Neither a scenario nor a part has this name.
+/// The error returned for a name that matches neither a scenario nor a lab part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownScenario(pub String);
 
@@ -71,36 +71,36 @@ impl fmt::Display for UnknownScenario {
             SCENARIOS.iter().map(|scenario| scenario.part().to_uppercase()).collect();
         parts.dedup();
         let (parts, names) = (parts.join(", "), names.join(", "));
-        write!(f, "there is no scenario {}; there are the parts {parts}, and {names}", self.0)
+        write!(f, "unknown scenario {}; specify a part ({parts}) or a scenario: {names}", self.0)
     }
 }
 
 impl std::error::Error for UnknownScenario {}
 
-/// One run of one scenario.
+/// The result of running one scenario with one seed.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Which scenario.
+    /// The scenario's name.
     pub name: &'static str,
-    /// Under which seed.
+    /// The seed.
     pub seed: u64,
-    /// What it came to.
+    /// Whether the run passed, or why it failed.
     pub result: Result<(), Failure>,
-    /// How long it took in the world.
+    /// The elapsed virtual time.
     pub virtual_time: Duration,
-    /// How long it took here.
+    /// The elapsed wall-clock time.
     pub real_time: Duration,
-    /// What was put on the network.
+    /// The network traffic of all nodes.
     pub sent: Counts,
-    /// Events and actions.
+    /// The number of events and actions.
     pub events: u64,
-    /// How often a leader was elected.
+    /// The number of times a leader was elected.
     pub elections: u64,
-    /// All that happened, as one number: the same for the same seed.
+    /// A hash of all events. The same seed always produces the same digest.
     pub digest: u64,
 }
 
-/// Runs one scenario under one seed.
+/// Runs one scenario with one seed.
 #[must_use]
 pub fn run_one(scenario: &Scenario, seed: u64) -> Run {
     run_recorded(scenario, seed, Recorder::default())
@@ -129,7 +129,7 @@ fn run_recorded(scenario: &Scenario, seed: u64, recorder: Recorder) -> Run {
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-            .unwrap_or_else(|| "a panic without words".to_owned());
+            .unwrap_or_else(|| "panic without a message".to_owned());
         Err(Failure { what, at: recorder.now(), events: recorder.lines() })
     });
     Run {
@@ -145,12 +145,12 @@ fn run_recorded(scenario: &Scenario, seed: u64, recorder: Recorder) -> Run {
     }
 }
 
-/// Runs scenarios many times on several threads, a whole world on each. `progress` is called
-/// after each run, from any of the threads.
+/// Runs scenarios in parallel, with each run confined to one thread. `progress` is called after
+/// each run and may be called from any worker thread.
 ///
 /// # Errors
 ///
-/// When a name is not that of a scenario. Runs that fail are in the report.
+/// Returns an error if a name is unknown. Failed runs are listed in the report instead.
 pub fn run(
     options: &Options,
     progress: &(dyn Fn(Progress) + Sync),
@@ -185,12 +185,13 @@ pub fn run(
     Ok(Report::new(&scenarios, ended, stopwatch.elapsed()))
 }
 
-/// Runs scenarios one after the other on this thread, once each unless the options say
-/// otherwise, and tells the listeners every event of them when it happens.
+/// Runs scenarios sequentially on the current thread and passes each event to `listeners` as it
+/// occurs. Each scenario runs once unless [`Options::runs`] is set.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// See [`run`].
+#[doc(alias = "run_with_listeners", alias = "run_traced")]
 pub fn run_told(options: &Options, listeners: &Listeners) -> Result<Report, UnknownScenario> {
     let scenarios = chosen(&options.names)?;
     let stopwatch = Stopwatch::start();
@@ -261,7 +262,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Current>> = const { RefCell::new(None) };
 }
 
-/// The scenario and the seed that run on this thread: for a panic hook, as
+/// Returns the scenario and seed running on the current thread, for use in a panic hook. See also
 /// [`swarm::current`](crate::swarm::current).
 #[must_use]
 pub fn current() -> Option<(&'static str, u64)> {

@@ -20,7 +20,8 @@ const MODULES: [(&str, &str); 6] = [
 const PAGE: &str = include_str!("picture/page.html");
 const STYLE: &str = include_str!("picture/page.css");
 
-/// Draws runs into a page.
+/// A [`Listener`] that writes runs to a self-contained HTML trace viewer.
+#[doc(alias = "TraceViewer", alias = "html")]
 #[derive(Debug)]
 pub struct Picture<W> {
     out: W,
@@ -29,7 +30,7 @@ pub struct Picture<W> {
 }
 
 impl<W: io::Write> Picture<W> {
-    /// Streams the page to `out`.
+    /// Creates a listener that streams the HTML page to `out`.
     pub fn new(out: W) -> Self {
         let mut picture = Self { out, lines: JsonLines::default(), result: Ok(()) };
         picture.write(&program());

@@ -32,7 +32,7 @@ use crate::world::rng::splitmix;
 /// How many of the last events a failure shows.
 const NOTES_KEPT: usize = 48;
 
-/// Remembers the last events of a world and digests all of them.
+/// Keeps the most recent events of a run and computes a hash of all events.
 #[derive(Default)]
 pub struct Recorder {
     now: Duration,
@@ -50,7 +50,9 @@ impl fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Also reports each event to the listeners immediately, so that traces survive an abort.
+    /// Creates a recorder that also passes each event to `listeners` immediately, so that traces
+    /// survive an abort.
+    #[doc(alias = "with_listeners")]
     #[must_use]
     pub fn telling(listeners: Listeners) -> Self {
         Self { listener: Some(listeners), ..Self::default() }
@@ -83,25 +85,25 @@ impl Recorder {
         self.digest.write(bytes);
     }
 
-    /// A hash of all events so far.
+    /// Returns a hash of all events so far.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.digest.0
     }
 
-    /// How many events and actions there were.
+    /// Returns the number of events and actions so far.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The virtual time of the last event.
+    /// Returns the virtual time of the last event.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.now
     }
 
-    /// The last events, one line each.
+    /// Returns the most recent events, each formatted as one line.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.notes.iter().map(|(at, note)| line(*at, note)).collect()
@@ -458,10 +460,10 @@ impl fmt::Display for Note {
         match self {
             Self::Sent { message, fate: Fate::Travels } => write!(f, "{message}"),
             Self::Sent { message, fate: Fate::Lost } => write!(f, "{message}  (lost)"),
-            Self::Sent { message, fate: Fate::Twice } => write!(f, "{message}  (twice)"),
-            Self::Delivered(message) => write!(f, "    arrives: {message}"),
+            Self::Sent { message, fate: Fate::Twice } => write!(f, "{message}  (duplicated)"),
+            Self::Delivered(message) => write!(f, "    delivered: {message}"),
             Self::Undelivered { from, to, why, .. } => {
-                write!(f, "    a message of {from} is lost before {to}: {why}")
+                write!(f, "    dropped: {from} -> {to}: {why}")
             }
             Self::Opened { node, last, term, vote } => {
                 let vote = vote.map_or_else(|| "none".to_owned(), |vote| vote.to_string());
@@ -488,31 +490,35 @@ impl fmt::Display for Note {
             Self::Became { node, role, term, leader: None } => write!(f, "{node}/{term} {role}"),
             Self::Purged { node, upto } => write!(f, "{node} purged upto={upto}"),
             Self::Membership { node, at, voters: [incoming, outgoing] } => {
-                write!(f, "{node} goes by the membership of {at}: voters {}", Bits(*incoming))?;
-                if *outgoing == 0 { Ok(()) } else { write!(f, " and {}", Bits(*outgoing)) }
+                write!(f, "{node} uses membership {at}: voters {}", Bits(*incoming))?;
+                if *outgoing == 0 {
+                    Ok(())
+                } else {
+                    write!(f, ", outgoing voters {}", Bits(*outgoing))
+                }
             }
-            Self::Full { node } => write!(f, "{node} has a full disk"),
-            Self::SnapshotMade { node, last } => write!(f, "{node} has a snapshot of {last}"),
+            Self::Full { node } => write!(f, "{node} runs out of disk space"),
+            Self::SnapshotMade { node, last } => write!(f, "{node} creates snapshot {last}"),
             Self::SnapshotOffered { node, to, last } => {
-                write!(f, "{node} offers {to} its snapshot of {last}")
+                write!(f, "{node} offers snapshot {last} to {to}")
             }
             Self::SnapshotReceived { node, from, last } => {
-                write!(f, "{node} has the snapshot of {last} from {from}")
+                write!(f, "{node} receives snapshot {last} from {from}")
             }
-            Self::Restored { node, last } => write!(f, "{node} restores the snapshot of {last}"),
-            Self::Lost { node } => write!(f, "{node} cannot start: its disk is damaged"),
+            Self::Restored { node, last } => write!(f, "{node} restores snapshot {last}"),
+            Self::Lost { node } => write!(f, "{node} cannot start: disk is corrupt"),
             Self::Asked { node, request, is_read: true } => write!(f, "read #{request} at {node}"),
             Self::Asked { node, request, is_read: false } => {
                 write!(f, "proposal #{request} at {node}")
             }
             Self::Answered { node, request, how } => {
-                write!(f, "{node} answers #{request}: {how}")
+                write!(f, "{node} responds to #{request}: {how}")
             }
             Self::Watches { node, client, from } => {
-                write!(f, "watcher {client} begins at {node}, with revision {from}")
+                write!(f, "{node} starts watcher {client} at revision {from}")
             }
             Self::Told { node, client, upto } => {
-                write!(f, "{node} tells watcher {client} of revisions up to {upto}")
+                write!(f, "{node} notifies watcher {client} up to revision {upto}")
             }
             Self::Fault(fault) => write!(f, "{fault}"),
             Self::Rpc { node, id, method, event, .. } => {
@@ -540,9 +546,9 @@ impl fmt::Display for Bits {
 impl fmt::Display for Undelivered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Down => "it is down",
-            Self::Cut => "the link is cut",
-            Self::Stranger => "the sender has another data directory",
+            Self::Down => "receiver is down",
+            Self::Cut => "link is partitioned",
+            Self::Stranger => "sender has the wrong data directory",
         })
     }
 }
@@ -566,13 +572,13 @@ impl fmt::Display for Fault {
             Self::Stop(node) => write!(f, "--- {node} is killed"),
             Self::Start(node) => write!(f, "--- {node} starts"),
             Self::Pause(node) => write!(f, "--- {node} is paused"),
-            Self::SetBack(node) => write!(f, "--- an older copy of the disk of {node} is put back"),
-            Self::Rot(node) => write!(f, "--- a bit on the disk of {node} flips"),
-            Self::Resume(node) => write!(f, "--- {node} goes on"),
-            Self::Cut { from, to } => write!(f, "--- {from} -> {to} is cut"),
-            Self::Heal { from, to } => write!(f, "--- {from} -> {to} is whole again"),
-            Self::Narrow { from, to } => write!(f, "--- {from} -> {to} loses large packets"),
-            Self::Slow { from, to } => write!(f, "--- {from} -> {to} is slow"),
+            Self::SetBack(node) => write!(f, "--- {node} has its disk rolled back"),
+            Self::Rot(node) => write!(f, "--- {node} has a bit flipped on disk"),
+            Self::Resume(node) => write!(f, "--- {node} resumes"),
+            Self::Cut { from, to } => write!(f, "--- {from} -> {to} is partitioned"),
+            Self::Heal { from, to } => write!(f, "--- {from} -> {to} is restored"),
+            Self::Narrow { from, to } => write!(f, "--- {from} -> {to} drops large packets"),
+            Self::Slow { from, to } => write!(f, "--- {from} -> {to} is throttled"),
         }
     }
 }
@@ -580,11 +586,11 @@ impl fmt::Display for Fault {
 /// A failed check.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// What, in a sentence.
+    /// The failure message.
     pub what: String,
-    /// When, in virtual time.
+    /// The virtual time of the failure.
     pub at: Duration,
-    /// The last events before it.
+    /// The events that immediately preceded the failure.
     pub events: Vec<String>,
 }
 

@@ -139,7 +139,7 @@ impl Model {
         let saved = candidates
             .iter()
             .find(|state| state.keys == restored.keys && state.leases == restored.leases);
-        let saved = saved.ok_or("the restored keys and leases are not those of the backup")?;
+        let saved = saved.ok_or("the restored keys and leases do not match the backup")?;
         self.states.iter_mut().for_each(|state| state.auth = Rc::clone(&saved.auth));
         self.coverage.count(Covered::Restore);
         Ok(())

@@ -32,7 +32,7 @@ events! {
     Probe "members probed after the faults",
 }
 
-/// How often each class of server event occurred.
+/// Counts how often each class of server event occurred.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage([u64; NAMES.len()]);
 

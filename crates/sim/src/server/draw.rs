@@ -38,7 +38,8 @@ impl Parameters {
     }
 }
 
-/// Returns the server scenario of a seed, with the fault `kinds` enabled.
+/// Generates the server scenario for `seed`, with the given fault `kinds` enabled.
+#[doc(alias = "generate")]
 #[must_use]
 pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
     let mut scenario = swarm::draw_with(seed, kinds);

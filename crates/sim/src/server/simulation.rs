@@ -233,7 +233,7 @@ impl Application for Simulation {
                 return Ok(());
             }
         }
-        Err(world.failure("a task retries without ever waiting"))
+        Err(world.failure("a task is busy-looping without yielding"))
     }
 
     fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64) {

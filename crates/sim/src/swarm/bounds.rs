@@ -23,31 +23,31 @@ use crate::{
     },
 };
 
-/// What a cluster is tried with.
+/// A targeted test that bounds a cost, such as recovery time or network traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Trial {
-    /// Nothing.
+    /// No trial.
     None,
-    /// Nothing fails. Bounds the changes of leaders.
+    /// Injects no faults. Bounds the number of leader changes.
     Calm,
-    /// A follower that was away is behind slow links. Bounds the bytes that are sent to it.
+    /// A lagging follower catches up over slow links. Bounds the bytes sent to it.
     SlowLink,
-    /// Leaders die while the network loses messages. Bounds the time without a leader.
+    /// Leaders crash while the network drops messages. Bounds the time without a leader.
     LossyElections,
-    /// Large packets of the leader vanish. Bounds the time without a commit.
+    /// The network drops the leader's large packets. Bounds the time without a commit.
     LargePacketsLost,
-    /// The network card of one server fails again and again. Bounds the changes of leaders.
+    /// One node repeatedly loses its network connection. Bounds the number of leader changes.
     FlakyServer,
-    /// The leader dies while the disk of a follower is full. Bounds the time without a leader.
+    /// The leader crashes while a follower's disk is full. Bounds the time without a leader.
     FullFollower,
-    /// One state machine comes to another state than the others. Bounds the time until its node
-    /// finds that, and is repaired.
+    /// One state machine diverges. Bounds the time until its node detects the divergence and is
+    /// repaired.
     Diverged,
-    /// Operators take servers away that are needed, just after an election. Bounds the time without
-    /// a commit.
+    /// Right after an election, an operator tries to remove a member that is needed for quorum.
+    /// Bounds the time without a commit.
     NeededServerRemoved,
-    /// The nodes run the server throughout, and each of its services is probed at the end.
+    /// The nodes run the etcd-compatible server, and each of its services is probed at the end.
     /// Requires the `server` feature.
     Server,
 }
@@ -158,7 +158,8 @@ impl Play {
         if self.world.run_until(PATIENCE, is_round)? {
             return Ok(());
         }
-        Err(self.broken(&format!("not all are at one {PATIENCE:?} after a quiet start")))
+        Err(self
+            .broken(&format!("the cluster did not converge within {PATIENCE:?} without faults")))
     }
 
     fn broken(&self, what: &str) -> Failure {
@@ -199,16 +200,16 @@ impl Play {
         self.write_for(Duration::from_secs(20), every, 1_000)?;
         let changes = self.world.leader_changes() - before;
         if 0 < changes {
-            return Err(self.broken(&format!("{changes} changes of leader while nothing fails")));
+            return Err(self.broken(&format!("the leader changed {changes} times without faults")));
         }
         let is_unknown = |request: &&Request| {
             since <= request.asked && matches!(request.outcome, Some((_, Outcome::Unknown)))
         };
         let unknown = self.world.all_requests().iter().filter(is_unknown).count();
         if 0 < unknown {
-            return Err(self.broken(&format!(
-                "of {unknown} writes it is not known whether they took effect, while nothing fails"
-            )));
+            return Err(
+                self.broken(&format!("{unknown} writes had an unknown outcome without faults"))
+            );
         }
         Ok(())
     }
@@ -250,12 +251,14 @@ impl Play {
         let sent = self.world.network.bytes_to(follower) - before;
         if !has_all(&self.world) {
             return Err(self.broken(&format!(
-                "{follower} lacks something after {sent} bytes over a link of {rate} in a second, \
-                 and needs {needed}"
+                "{follower} did not catch up: it needed {needed} bytes and was sent {sent} at \
+                 {rate} bytes/s"
             )));
         }
         if needed * 6 / 5 + 50_000 < sent {
-            return Err(self.broken(&format!("{follower} needs {needed} bytes and is sent {sent}")));
+            return Err(
+                self.broken(&format!("{follower} needed {needed} bytes but was sent {sent}"))
+            );
         }
         Ok(())
     }
@@ -278,7 +281,7 @@ impl Play {
         if Duration::from_secs(4) < mean {
             let percent = loss / 10_000;
             return Err(self.broken(&format!(
-                "with {percent} % of the messages lost {ELECTIONS} elections take {mean:?} each"
+                "{ELECTIONS} elections took {mean:?} on average with {percent}% message loss"
             )));
         }
         Ok(())
@@ -290,7 +293,9 @@ impl Play {
         if self.world.run_until(PATIENCE, |world| leader(world).is_some())? {
             return Ok(self.world.now() - since);
         }
-        Err(self.broken(&format!("nobody leads for {PATIENCE:?}, though a quorum is connected")))
+        Err(self.broken(&format!(
+            "no leader was elected within {PATIENCE:?} despite a connected quorum"
+        )))
     }
 
     /// Whoever can send to nobody gives way to someone who can.
@@ -307,7 +312,7 @@ impl Play {
             }
         }
         let bytes = usize::try_from(draws.within(1_500..=20_000)).unwrap_or_default();
-        let why = format!("only large packets of {leader} are lost");
+        let why = format!("only large packets from {leader} were dropped");
         self.write_and_see(3 * BOUND, BOUND, bytes, &why)
     }
 
@@ -327,7 +332,9 @@ impl Play {
                 (committed, since) = (self.world.committed_index(), self.world.now());
             }
             if since + bound < self.world.now() {
-                return Err(self.broken(&format!("nothing commits for {bound:?}, though {why}")));
+                return Err(
+                    self.broken(&format!("nothing was committed for {bound:?}, although {why}"))
+                );
             }
         }
         Ok(())
@@ -351,7 +358,7 @@ impl Play {
             self.world.change_membership(next, ChangeSet::one(Change::Remove(old)))?;
             self.world.run_for(draws.millis(1..=100))?;
         }
-        self.write_and_see(2 * BOUND, BOUND, 100, "a quorum was there before a change")?;
+        self.write_and_see(2 * BOUND, BOUND, 100, "a quorum was available before the change")?;
         self.start_all_again()
     }
 
@@ -375,7 +382,8 @@ impl Play {
         let changes = self.world.leader_changes() - before;
         if CHANGES_MAX < changes {
             return Err(self.broken(&format!(
-                "{changes} changes of leader in 90 s, for {flaky} is preferred and often cut off"
+                "the leader changed {changes} times in 90 s because the preferred node {flaky} is \
+                 unreliable"
             )));
         }
         Ok(())
@@ -390,9 +398,9 @@ impl Play {
         self.world.flip(wrong);
         self.write_for(draws.millis(1..=8_000), Duration::from_millis(100), 100)?;
         if !self.world.run_until(BOUND, |world| world.has_diverged(wrong))? {
-            return Err(self.broken(&format!(
-                "{wrong} has another state than the others, and does not find it in {BOUND:?}"
-            )));
+            return Err(
+                self.broken(&format!("{wrong} did not detect its divergence within {BOUND:?}"))
+            );
         }
         self.world.discard_state(wrong)?;
         self.seen.diverged += 1;

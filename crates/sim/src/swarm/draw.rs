@@ -59,13 +59,15 @@ const REPAIRS: &[What] = &[
     What::DiskSpace,
 ];
 
-/// The scenario of this seed.
+/// Generates the scenario for `seed`.
+#[doc(alias = "generate")]
 #[must_use]
 pub fn draw(seed: u64) -> Scenario {
     draw_with(seed, &[])
 }
 
-/// As [`draw`], and these kinds of trouble are there for certain.
+/// Like [`draw`], but always enables the given fault `kinds`.
+#[doc(alias = "generate_with")]
 #[must_use]
 pub fn draw_with(seed: u64, kinds: &[Kind]) -> Scenario {
     let mut scenario = draw_basis(seed);

@@ -13,22 +13,24 @@ use crate::{
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident $word:literal $percent:literal,)*) => {
-        /// A kind of trouble.
+        /// A class of injected faults.
+        #[doc(alias = "FaultKind")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Kind { $($(#[$doc])* $name,)* }
 
         impl Kind {
-            /// All of them.
+            /// All fault kinds.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Its name on a command line.
+            /// Returns the name used on the command line.
+            #[doc(alias = "name")]
             #[must_use]
             pub const fn word(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }
 
-            /// So many random worlds in a hundred have it without being asked.
+            /// Returns the percentage of runs that enable this kind by default.
             #[must_use]
             pub const fn percent(self) -> u64 {
                 match self { $(Self::$name => $percent,)* }
@@ -38,26 +40,27 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Links carry so much and no more, all of them or those of one node.
+    /// Bandwidth is limited on all links, or on the links of one node.
     SlowLinks "slow-links" 20,
-    /// Packets that are large vanish.
+    /// Large packets are dropped.
     LargePacketsLost "large-packets-lost" 20,
-    /// Old entries are read from a disk that is busy.
+    /// Reading old log entries from disk is slow.
     SlowReads "slow-reads" 10,
-    /// A full disk refuses to overwrite what is there.
+    /// Overwrites fail on a full disk, as on a copy-on-write file system.
     CopyOnWrite "copy-on-write" 10,
-    /// A disk says that it is full when a file is synced.
+    /// A full disk reports `ENOSPC` at sync time instead of at write time.
     LateAllocation "late-allocation" 10,
-    /// What a power cut has torn answers `EIO`. Where that may cost what was acknowledged, only
-    /// as long as the others can do without.
+    /// Reading a sector that was torn by a power loss returns `EIO`. This only affects acknowledged
+    /// data if the rest of the cluster can tolerate the loss.
     TornUnreadable "torn-unreadable" 10,
-    /// A directory is gone after a crash if the one above it was not synced.
+    /// A crash loses a directory whose parent was not synced.
     ForgottenDirectories "forgotten-directories" 10,
-    /// Machines are suspended, and clocks jump. Without leases: those trust the clocks.
+    /// Machines are suspended and clocks jump. Leases are disabled because they depend on clocks.
     SuspendedMachines "suspended-machines" 10,
-    /// Disks are full most of the time, through elections, snapshots and starts.
+    /// Disks are full most of the time, including during elections, snapshots and restarts.
     FullDisks "full-disks" 10,
-    /// Operators take servers away that are needed, and trust the leader to refuse.
+    /// Operators try to remove members that are needed for quorum, relying on the leader to reject
+    /// the change.
     CarelessOperators "careless-operators" 10,
     /// See [`Trial::Calm`].
     Calm "calm" 10,
@@ -71,17 +74,17 @@ kinds! {
     FlakyServer "flaky-server" 10,
     /// See [`Trial::FullFollower`].
     FullFollower "full-follower" 10,
-    /// Servers are upgraded one by one, and some go back.
+    /// Nodes are upgraded one at a time, and some are downgraded again.
     MixedVersions "mixed-versions" 20,
     /// See [`Trial::Diverged`].
     Diverged "diverged" 10,
-    /// Older copies of disks are put back.
+    /// Disks are rolled back to older copies.
     DisksSetBack "disks-set-back" 20,
-    /// Logs are damaged while members come and go.
+    /// Logs are corrupted during membership changes.
     DamageInChanges "damage-in-changes" 20,
     /// See [`Trial::NeededServerRemoved`].
     NeededServerRemoved "needed-server-removed" 10,
-    /// Logs are damaged while votes are on their way.
+    /// Logs are corrupted while votes are in flight.
     DamageInElections "damage-in-elections" 20,
 }
 

@@ -402,7 +402,7 @@ impl Play {
                     Some((_, Outcome::Applied(_) | Outcome::Read(_))) => break,
                     other if patience.is_over(&self.world, &[id]) => {
                         return Err(self.world.failure(format!(
-                            "{id} serves nobody long after the faults have ended: {other:?}; {}",
+                            "{id} is still unavailable after the faults ended: {other:?}; {}",
                             self.world.describe(core)
                         )));
                     }
@@ -420,7 +420,7 @@ impl Play {
             }
             if patience.is_over(&self.world, core) {
                 let states = self.world.describe(core);
-                return Err(self.world.failure(format!("not all have caught up: {states}")));
+                return Err(self.world.failure(format!("some nodes did not catch up: {states}")));
             }
         }
         // Whatever is still open is answered by its deadline.

@@ -13,53 +13,54 @@ use std::{
 use super::{Kind, Scenario, Seen, draw_with, play, shrink::fails_here};
 use crate::report::{stopwatch::Stopwatch, trace::Failure};
 
-/// What is to be run.
+/// Options for [`run_many`]. If neither `seeds` nor `time` is set, 100 seeds are run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// The seed of the first world; each further one takes the next. By default 1.
+    /// The seed of the first run. Later runs use consecutive seeds. Defaults to 1.
     pub seed: Option<u64>,
-    /// So many worlds, if this ends first.
+    /// The maximum number of runs.
     pub seeds: Option<u64>,
-    /// So long, if this ends first.
+    /// The wall-clock time after which no new run is started.
     pub time: Option<Duration>,
-    /// How many threads run worlds. By default as many as there are processors.
+    /// The number of worker threads. Defaults to the number of CPUs.
     pub jobs: Option<usize>,
-    /// Kinds of trouble that every world has.
+    /// The fault kinds to enable in every run.
     pub kinds: Vec<Kind>,
 }
 
-/// How far the runs have come.
+/// The progress of a simulation campaign.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
-    /// Worlds that have ended.
+    /// The number of completed runs.
     pub done: u64,
-    /// Worlds that have failed.
+    /// The number of failed runs.
     pub failed: u64,
-    /// For how long they have run here.
+    /// The elapsed wall-clock time.
     pub real_time: Duration,
 }
 
-/// A world that has failed.
+/// A failed simulation run.
+#[doc(alias = "FailedRun")]
 #[derive(Clone, Debug)]
 pub struct FailedWorld {
-    /// Its seed.
+    /// The seed.
     pub seed: u64,
-    /// What was done to it.
+    /// The scenario that failed.
     pub scenario: Scenario,
-    /// What is wrong.
+    /// The failure message.
     pub what: String,
-    /// The last events and what is wrong.
+    /// The most recent events, followed by the failure message.
     pub text: String,
 }
 
-/// What many worlds came to.
+/// The results of a simulation campaign.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What they have seen.
+    /// Event counts, summed over the runs.
     pub seen: Seen,
-    /// Those that have failed, by seed.
+    /// The failed runs, sorted by seed.
     pub failures: Vec<FailedWorld>,
-    /// How long it took.
+    /// The elapsed wall-clock time.
     pub real_time: Duration,
 }
 
@@ -67,14 +68,16 @@ thread_local! {
     static CURRENT: RefCell<Option<Scenario>> = const { RefCell::new(None) };
 }
 
-/// The scenario that is being played on this thread: for a panic hook, which must speak before
-/// the process is aborted.
+/// Returns the scenario running on the current thread. A panic hook can use this to report the
+/// scenario before the process aborts.
 #[must_use]
 pub fn current() -> Option<Scenario> {
     CURRENT.with(|current| current.try_borrow().ok()?.clone())
 }
 
-/// Runs worlds until there have been enough. `progress` is called after each, from any thread.
+/// Runs consecutive seeds in parallel until a limit in `options` is reached. `progress` is called
+/// after each run and may be called from any worker thread.
+#[doc(alias = "campaign")]
 #[must_use]
 pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Report {
     run_seeds(options, progress, draw_with, &play)

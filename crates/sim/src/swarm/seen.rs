@@ -3,18 +3,21 @@
 
 macro_rules! seen {
     ($($name:ident $text:literal,)*) => {
-        /// What runs have seen.
+        /// Counts of the faults and events that occurred in one or more runs. Use them to verify
+        /// that the runs exercised the intended behavior.
+        #[doc(alias = "Coverage", alias = "Stats")]
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Seen { $(#[doc = concat!("How many ", $text, ".")] pub $name: u64,)* }
+        pub struct Seen { $(#[doc = concat!("The number of ", $text, ".")] pub $name: u64,)* }
 
         impl Seen {
-            /// Both together.
+            /// Returns the sum of both sets of counts.
+            #[doc(alias = "merge")]
             #[must_use]
             pub const fn and(self, other: Self) -> Self {
                 Self { $($name: self.$name + other.$name,)* }
             }
 
-            /// Each class of events and how many there were.
+            /// Returns each event class with its count.
             #[must_use]
             pub fn rows(&self) -> Vec<(&'static str, u64)> {
                 vec![$(($text, self.$name),)*]
@@ -24,68 +27,68 @@ macro_rules! seen {
 }
 
 seen! {
-    worlds "worlds",
+    worlds "runs",
     virtual_millis "virtual milliseconds",
     leader_changes "elections",
-    truncations "truncated logs",
+    truncations "log truncations",
     torn_records "torn tails",
-    lost_writes "lost writes without an answer",
+    lost_writes "unacknowledged writes lost",
     acknowledged "acknowledged writes",
-    repeats "repeated operations",
+    repeats "deduplicated retries",
     reads "reads",
-    lease_reads "reads asked for by lease",
-    leases "leases",
+    lease_reads "lease reads requested",
+    leases "leader leases",
     rejected "rejected requests",
     superseded "superseded proposals",
     unknown "unknown outcomes",
     crashes "crashes",
-    kills "kills",
-    pauses "pauses",
+    kills "process kills",
+    pauses "process pauses",
     suspensions "suspended machines",
-    clock_jumps "clocks that jumped",
+    clock_jumps "clock jumps",
     cuts "partitions",
-    one_way_cuts "one-way cuts",
-    narrow_links "links that lose large packets",
+    one_way_cuts "one-way partitions",
+    narrow_links "links that drop large packets",
     slow_links "slow links",
-    refused_messages "messages that found a full queue",
-    storms "storms",
-    transfers "transfers",
+    refused_messages "messages dropped by a full queue",
+    storms "changes of the message loss rate",
+    transfers "leadership transfers",
     disk_failures "failed disks",
     full_disks "full disks",
     stalls "stalled disks",
-    destroyed "lost disks",
-    damaged "damaged bits",
-    damaged_restarts "restarts with damaged records",
+    destroyed "destroyed disks",
+    damaged "bit flips",
+    damaged_restarts "restarts with a corrupt log",
     repairs "repaired logs",
-    set_back "disks that were set back",
-    told_lost "disks that were set back and found out",
-    stored_reads "stored reads",
-    slow_reads "slow reads of old entries",
-    purges "purges",
-    snapshots_made "snapshots made",
+    set_back "disk rollbacks",
+    told_lost "disk rollbacks detected",
+    stored_reads "log reads from disk",
+    slow_reads "slow log reads",
+    purges "log purges",
+    snapshots_made "snapshots created",
     snapshots_sent "snapshots sent",
-    snapshots_broken "snapshot transfers broken",
+    snapshots_broken "snapshot transfers interrupted",
     snapshots_resumed "snapshot transfers resumed",
-    chunks_damaged "damaged pieces of snapshots",
+    chunks_damaged "corrupt snapshot chunks",
     snapshots_installed "snapshots installed",
-    given_back "messages that were not sent",
-    store_flushes "stores written out",
-    store_audits "stores read back",
-    damaged_stores "damaged stores",
-    lost_states "states given back by others",
-    watched_events "events that watchers were told of",
-    watched_history "watchers that read on from the disk",
-    watchers_moved "watchers that went on at another server",
-    watchers_refused "watchers whose history was compacted",
-    expired_leases "leases of keys that nobody had renewed",
-    revoked_leases "leases of keys that were revoked",
-    locks "locks taken",
+    given_back "messages reported as unsent",
+    store_flushes "store flushes",
+    store_audits "store audits",
+    damaged_stores "corrupt stores",
+    lost_states "restarts with lost state",
+    watched_events "watch events delivered",
+    watched_history "watch catch-ups from disk",
+    watchers_moved "watcher failovers",
+    watchers_refused "watchers canceled by compaction",
+    expired_leases "key leases expired",
+    revoked_leases "key leases revoked",
+    locks "locks acquired",
     membership_changes "membership changes",
     joint_changes "joint memberships",
     members_joined "members joined",
-    upgrades "upgraded servers",
-    downgrades "servers that went back to the older version",
-    newer_commands "commands that only the newer version knows",
-    diverged "state machines that diverged, and were repaired",
-    trials "trials of what costs time",
+    upgrades "node upgrades",
+    downgrades "node downgrades",
+    newer_commands "commands that require the newer version",
+    diverged "divergences repaired",
+    trials "trials",
 }

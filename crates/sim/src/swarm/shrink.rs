@@ -9,18 +9,18 @@ use std::time::Duration;
 use super::{Scenario, play};
 use crate::{report::trace::Failure, world::network::NetworkSettings};
 
-/// A scenario that was made smaller.
+/// The result of minimizing a failing scenario.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// What is left.
+    /// The minimized scenario.
     pub scenario: Scenario,
-    /// How it fails.
+    /// The failure message of the minimized scenario.
     pub what: String,
-    /// How many were tried.
+    /// The number of candidate scenarios that were run.
     pub tries: u64,
 }
 
-/// What kind of failure this is: its sentence without the numbers.
+/// Returns the signature of a failure: the start of its message, with each number replaced by `#`.
 #[must_use]
 pub fn kind_of(what: &str) -> String {
     let mut kind = String::new();
@@ -34,9 +34,12 @@ pub fn kind_of(what: &str) -> String {
     kind
 }
 
-/// Looks for a smaller scenario that fails in the same way as this one, in at most so many tries.
+/// Searches for a smaller scenario that fails in the same way, running a limited number of
+/// candidates.
 ///
-/// `fails` plays one and tells when and how it failed. It may be this process or another one.
+/// `fails` runs a candidate, in this process or a child process, and returns the time and message
+/// of its failure.
+#[doc(alias = "minimize")]
 #[must_use]
 pub fn shrink(
     scenario: &Scenario,
@@ -58,7 +61,8 @@ pub fn shrink(
     Some(search.best)
 }
 
-/// Plays a scenario here, for [`shrink`]. A panic is a failure as well, where panics unwind.
+/// Runs a scenario in the current process, for use with [`shrink`]. If panics unwind, a panic
+/// counts as a failure.
 #[must_use]
 pub fn fails_here(scenario: &Scenario) -> Option<(Duration, String)> {
     let played = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| play(scenario)));
@@ -68,7 +72,7 @@ pub fn fails_here(scenario: &Scenario) -> Option<(Duration, String)> {
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Some((scenario.end, text.unwrap_or_else(|| "a panic".to_owned())))
+            Some((scenario.end, text.unwrap_or_else(|| "panicked".to_owned())))
         }
     }
 }

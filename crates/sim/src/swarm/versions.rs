@@ -59,7 +59,8 @@ impl Play {
         while !self.world.has_risen() {
             if end < self.world.now() {
                 let states = self.world.describe_versions();
-                let what = format!("the feature level does not rise, though all know it: {states}");
+                let what =
+                    format!("the feature level did not increase after the upgrade: {states}");
                 return Err(self.world.failure(what));
             }
             self.set_up()?;

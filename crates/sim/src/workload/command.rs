@@ -19,13 +19,13 @@ pub(crate) struct Command {
 /// Identifies a client's operation across retries (thesis §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
-    /// Which session.
+    /// The session ID.
     pub session: u64,
-    /// Which operation of the session, ascending from 1.
+    /// The operation's sequence number within the session, starting at 1.
     pub sequence: u64,
 }
 
-/// What a command does to the state.
+/// The effect of a command on the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a machine that overlooks an action must not compile")]
 pub enum Action {
@@ -33,24 +33,24 @@ pub enum Action {
     Note {
         /// The value.
         value: u64,
-        /// More bytes.
+        /// The number of padding bytes.
         padding: usize,
     },
-    /// Gives a key a value.
+    /// Sets the value of a key.
     Put {
         /// The key.
         key: u64,
         /// The value.
         value: Bytes,
     },
-    /// Adds to the end of the value of a key.
+    /// Appends to the value of a key.
     Append {
         /// The key.
         key: u64,
-        /// What is added.
+        /// The bytes to append.
         value: Bytes,
     },
-    /// Takes a key away.
+    /// Deletes a key.
     Delete {
         /// The key.
         key: u64,
@@ -66,7 +66,7 @@ pub enum Action {
         key: u64,
         /// The value.
         value: Bytes,
-        /// The lease. Nothing changes if it does not exist; 0 is none.
+        /// The lease ID, or 0 for none. The command has no effect if the lease does not exist.
         lease: i64,
     },
     /// A lease command. Requires a store.
@@ -77,7 +77,7 @@ pub enum Action {
         key: u64,
         /// The value.
         value: Bytes,
-        /// The lease. Nothing changes if it does not exist.
+        /// The lease ID. The command has no effect if the lease does not exist.
         lease: i64,
     },
 }

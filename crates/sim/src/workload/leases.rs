@@ -123,7 +123,7 @@ impl World {
         if self.run_until(LIMIT, |world| !world.model.has_leases())? {
             return Ok(());
         }
-        Err(self.failure(format!("there are leases that nobody has renewed for {LIMIT:?}")))
+        Err(self.failure(format!("abandoned leases did not expire within {LIMIT:?}")))
     }
 
     /// Updates the deadlines of changed leases.
@@ -177,7 +177,7 @@ impl World {
             // A renewal also covers those within the slack after it.
             if passed + Duration::from_nanos(clock.jumped) < ttl + RENEWAL_SLACK {
                 return Err(format!(
-                    "{id} ends {lease:?} {passed:?} after its last renewal was committed"
+                    "{id} expired {lease:?} early, {passed:?} after its last renewal committed"
                 ));
             }
             self.expired_leases += 1;

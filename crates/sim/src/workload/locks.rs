@@ -148,7 +148,7 @@ impl World {
                 let is_same = one.key == other.key && one.since != other.since;
                 if is_same && one.since < other.until && other.since < one.until {
                     return Err(
-                        self.failure(format!("two clients have a lock: {one:?}, {other:?}"))
+                        self.failure(format!("two clients hold the same lock: {one:?}, {other:?}"))
                     );
                 }
             }

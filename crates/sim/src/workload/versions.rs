@@ -117,13 +117,13 @@ impl Features {
         let known = self.levels.known();
         if known < self.levels.level() {
             return Err(io::Error::other(format!(
-                "{at} is of a cluster that knows more than {known}"
+                "entry {at} requires a feature level above {known}"
             )));
         }
         match Notice::decode(command) {
-            Some(Notice::Newer(level)) if known < level => {
-                Err(io::Error::other(format!("{at} is a command of level {level}, and not known")))
-            }
+            Some(Notice::Newer(level)) if known < level => Err(io::Error::other(format!(
+                "entry {at} requires unsupported feature level {level}"
+            ))),
             Some(Notice::Statement(from, statement)) => {
                 self.levels.hear(at.index, from, statement);
                 Ok(())

@@ -252,12 +252,13 @@ impl Client {
                 Err(StoreError::Fatal(fatal)) => return world.fail_kv(id, &fatal),
                 other => {
                     return Err(format!(
-                        "{id}, compacted to {compact}, answers a watcher from {next} on: {other:?}"
+                        "{id} (compact revision {compact}) returned {other:?} for a watch from \
+                         revision {next}"
                     ));
                 }
             }
         }
-        Err(format!("{id} refuses a watcher from {next} on, and is compacted to {compact}"))
+        Err(format!("{id} rejected a watch from revision {next} (compact revision {compact})"))
     }
 
     /// Receives one notification. Returns false if there is none.
@@ -320,7 +321,8 @@ impl Client {
                 let next = self.watchers[at].next;
                 if compact <= next {
                     return Err(format!(
-                        "{id}, compacted to {compact}, does not say what was after {next}"
+                        "{id} canceled a watch at revision {next} as compacted, but its compact \
+                         revision is {compact}"
                     ));
                 }
                 session.stream.unwatch(watcher);
@@ -328,7 +330,7 @@ impl Client {
                 self.watch(world, at)?;
             }
             Err(StoreError::Fatal(fatal)) => world.fail_kv(session.node, &fatal)?,
-            Err(other) => return Err(format!("history is refused to a watcher: {other}")),
+            Err(other) => return Err(format!("cannot read the history for a watcher: {other}")),
         }
         Ok(true)
     }

@@ -15,11 +15,11 @@ use crate::{
 };
 
 impl World {
-    /// A client proposes a command at a node. Returns the number of the request.
+    /// Proposes a command on a node. Returns the request number.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn write(
         &mut self,
         id: NodeId,
@@ -46,7 +46,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn call(
         &mut self,
         id: NodeId,
@@ -80,11 +80,11 @@ impl World {
         self.ask(id, ask, Asked::Propose { command, is_session })
     }
 
-    /// A client reads a register at a node. Returns the number of the request.
+    /// Reads a register on a node. Returns the request number.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn read(&mut self, id: NodeId, key: u64) -> Result<u64, Failure> {
         self.read_with(id, key, ReadMode::ReadIndex)
     }
@@ -93,7 +93,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn read_with(&mut self, id: NodeId, key: u64, mode: ReadMode) -> Result<u64, Failure> {
         self.ask(id, Ask::Read { key }, Asked::Read(mode))
     }
@@ -117,7 +117,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn transfer_leadership(&mut self, id: NodeId, to: Option<NodeId>) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
         let incarnation = process.incarnation;

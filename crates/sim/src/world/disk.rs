@@ -1,18 +1,19 @@
 //! A simulated disk with seeded lost writes, torn writes, full disks, I/O errors and bit rot.
 //!
-//! What is modelled, and what is not: `docs/log-format.md`, "What a disk may do". In short:
+//! `docs/log-format.md` describes the full fault model. In summary:
 //!
-//! - Of what was written and not synced, a crash keeps any subset of the 512-byte sectors; of
-//!   some it keeps only the front, cut at a multiple of 8 bytes.
-//! - Names that were made, changed or removed survive a crash only as a prefix of what was done
-//!   in a directory since it was synced. To sync a file says nothing about its name.
-//! - After a failed `sync_data` some of the bytes are durable, and the others will never be:
-//!   either they are gone at once, or they can be read until the machine restarts. The next
-//!   `sync_data` succeeds all the same, as on Linux.
-//! - After a crash what the dead machine held open is dead, too.
-//! - File systems and drives differ: see [`Habits`].
+//! - A crash keeps an arbitrary subset of the unsynced 512-byte sectors. A torn sector keeps only a
+//!   prefix, whose length is a multiple of 8 bytes.
+//! - A crash keeps a prefix of the creates, renames and deletes performed since the directory was
+//!   last synced. Syncing a file does not make its directory entry durable.
+//! - After a failed `sync_data`, some of the data is durable and the rest never will be. The rest
+//!   either disappears immediately or stays readable until the machine restarts. The next
+//!   `sync_data` still succeeds, as on Linux.
+//! - A crash invalidates all open files.
+//! - [`Habits`] enables behaviors that are specific to some file systems and drives.
 //!
-//! Each decision is a hash of the seed and a stable key, so adding a fault changes no other.
+//! Each random decision is a hash of the seed and a stable key, so adding a fault does not affect
+//! other decisions.
 
 mod state;
 
@@ -30,17 +31,18 @@ use state::{InodeId, Name, State};
 /// The sector size.
 pub const SECTOR_BYTES: usize = 512;
 
-/// How an operation goes wrong.
+/// An error to inject into a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a sweep that overlooks a fault must not compile")]
 pub enum Fault {
-    /// `EIO`. Part of the work may have been done.
+    /// The operation fails with `EIO` and may have partially completed.
     Io,
-    /// `ENOSPC`. For a `sync_data` it means what `EIO` means.
+    /// The operation fails with `ENOSPC`. For `sync_data`, the effect is the same as with `EIO`.
     NoSpace,
 }
 
 /// Behaviors that only some file systems and drives have.
+#[doc(alias = "Quirks")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "whoever sets up a disk names what it does")]
 pub struct Habits {
@@ -52,12 +54,13 @@ pub struct Habits {
     /// A torn sector returns `EIO` until it is fully rewritten. Sectors that may hold synced data
     /// do so only after [`SimDisk::lose_torn`].
     pub hides_torn_sectors: bool,
-    /// A directory outlives a crash only if the one above it was synced since it was made, as
+    /// A new directory survives a crash only if its parent has been synced, as
     /// [`Disk::create_dir_all`] does.
     pub forgets_directories: bool,
 }
 
-/// A simulated disk. Clones are the same disk; it outlives the machines that use it.
+/// A simulated disk. Clones share the same storage, and its contents persist across simulated
+/// restarts.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -70,19 +73,19 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk with unlimited capacity.
+    /// Creates an empty disk with unlimited capacity.
     #[must_use]
     pub fn new() -> Self {
         Self::with_seed(0)
     }
 
-    /// An empty disk. The seed determines the effects of failed operations.
+    /// Creates an empty disk. The seed determines the effects of failed operations.
     #[must_use]
     pub fn with_seed(seed: u64) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed))) }
     }
 
-    /// An independent copy, including unsynced data and scheduled faults.
+    /// Returns an independent copy, including unsynced data and scheduled faults.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self { state: Arc::new(Mutex::new(self.state().clone())) }
@@ -94,8 +97,8 @@ impl SimDisk {
         self.state().crash(seed);
     }
 
-    /// No torn sector of the last crash can be read, though a part of some may have been synced.
-    /// Returns the files that may have lost something that way.
+    /// Makes every sector torn by the last crash unreadable, including sectors that contain synced
+    /// data. Returns the files that may have lost synced data as a result.
     #[must_use]
     pub fn lose_torn(&self) -> Vec<PathBuf> {
         self.state().lose_torn()
@@ -111,24 +114,26 @@ impl SimDisk {
         self.state().create_dirs(dir);
     }
 
-    /// The number of mutating operations so far, including syncs.
+    /// Returns the number of mutating operations so far, including syncs.
     #[must_use]
     pub fn ops(&self) -> u64 {
         self.state().ops
     }
 
-    /// Lets operation number `op` go wrong, as counted by [`ops`](Self::ops) from 1.
+    /// Injects `fault` into operation number `op`. Operations are numbered from 1, as counted by
+    /// [`ops`](Self::ops).
     pub fn fail_at(&self, op: u64, fault: Fault) {
         self.state().faults.insert(op, fault);
     }
 
-    /// Lets every operation after this one fail, as if the power had gone: to be followed by
-    /// [`crash`](Self::crash).
+    /// Fails every operation after number `op`, as if power had been lost. Call
+    /// [`crash`](Self::crash) afterwards.
     pub fn halt_after(&self, op: u64) {
         self.state().halt_after = op;
     }
 
-    /// Whether an operation of this process has failed for a reason other than a full disk.
+    /// Returns `true` if an operation of the current process has failed for a reason other than a
+    /// full disk.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.state().has_failed
@@ -144,36 +149,36 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// The total size of all files.
+    /// Returns the total size of all files, in bytes.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.state().used()
     }
 
-    /// Every file there is, sorted.
+    /// Returns the paths of all files, sorted.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
         self.state().names.keys().cloned().collect()
     }
 
-    /// What a reader would see in a file.
+    /// Returns the contents of a file, including unsynced data.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     #[must_use]
     pub fn content(&self, path: &Path) -> Vec<u8> {
         let mut state = self.state();
         state.inode_at(path).volatile.clone()
     }
 
-    /// Flips one bit of a file, on the disk and in every cache.
+    /// Flips one bit of a file, both on disk and in the page cache.
     ///
     /// # Panics
     ///
-    /// If there is no such bit.
+    /// Panics if the file does not exist or `bit` is out of range.
     pub fn flip_bit(&self, path: &Path, bit: u64) {
-        let at = usize::try_from(bit / 8).expect("inside the file");
+        let at = usize::try_from(bit / 8).expect("the position must be within the file");
         let mut state = self.state();
         let inode = state.inode_at(path);
         inode.volatile[at] ^= 1 << (bit % 8);
@@ -182,13 +187,13 @@ impl SimDisk {
         }
     }
 
-    /// Puts other bytes into a file, on the disk and in every cache.
+    /// Overwrites part of a file, both on disk and in the page cache.
     ///
     /// # Panics
     ///
-    /// If there is no such file, or it is shorter.
+    /// Panics if the file does not exist or the range extends past its end.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) {
-        let at = usize::try_from(offset).expect("inside the file");
+        let at = usize::try_from(offset).expect("the position must be within the file");
         let mut state = self.state();
         let inode = state.inode_at(path);
         inode.volatile[at..at + bytes.len()].copy_from_slice(bytes);
@@ -197,30 +202,31 @@ impl SimDisk {
         }
     }
 
-    /// Cuts a file, durably.
+    /// Durably truncates a file.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
+    #[doc(alias = "truncate")]
     pub fn cut(&self, path: &Path, len: u64) {
-        let len = usize::try_from(len).expect("inside the file");
+        let len = usize::try_from(len).expect("the position must be within the file");
         let mut state = self.state();
         let inode = state.inode_at(path);
         inode.volatile.truncate(len);
         inode.durable.truncate(len);
     }
 
-    /// A file is lost, durably.
+    /// Durably deletes a file.
+    #[doc(alias = "delete")]
     pub fn lose(&self, path: &Path) {
         self.state().lose(path);
     }
 
-    /// Lets every read that touches these bytes of a file fail with `EIO`, until the file is
-    /// gone.
+    /// Makes every read that overlaps `bytes` fail with `EIO` until the file is deleted.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     pub fn make_unreadable(&self, path: &Path, bytes: Range<u64>) {
         self.state().inode_at(path).unreadable.push(bytes);
     }
@@ -320,7 +326,7 @@ impl SimFile {
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
         if state.epoch != self.epoch {
-            return Err(io::Error::other("the process that opened this file is dead"));
+            return Err(io::Error::other("the process that opened this file has exited"));
         }
         Ok(state)
     }

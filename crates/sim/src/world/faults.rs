@@ -18,14 +18,15 @@ use crate::{
 const UNREACHABLE_NANOS_MAX: u64 = 50_000_000;
 
 impl World {
-    /// Cuts one direction of a link.
+    /// Partitions one direction of a link.
+    #[doc(alias = "partition")]
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         if from != to && self.network.set_cut(from, to, true) {
             self.note(Note::Fault(Fault::Cut { from, to }));
         }
     }
 
-    /// Heals one direction of a link.
+    /// Restores one direction of a link.
     pub fn heal(&mut self, from: NodeId, to: NodeId) {
         if from == to {
             return;
@@ -38,7 +39,8 @@ impl World {
         }
     }
 
-    /// Drops large packets in one direction of a link, as a wrong MTU does.
+    /// Drops large packets in one direction of a link, simulating a misconfigured MTU.
+    #[doc(alias = "MTU")]
     pub fn narrow(&mut self, from: NodeId, to: NodeId) {
         if from != to && self.network.set_narrow(from, to, true) {
             self.note(Note::Fault(Fault::Narrow { from, to }));
@@ -52,7 +54,7 @@ impl World {
         }
     }
 
-    /// Heals all links.
+    /// Restores all links.
     pub fn heal_all(&mut self) {
         for from in self.node_ids() {
             for to in self.node_ids() {
@@ -66,7 +68,7 @@ impl World {
         self.network.settings = settings;
     }
 
-    /// The settings of all links.
+    /// Returns the settings of all links.
     #[must_use]
     pub fn network(&self) -> &NetworkSettings {
         &self.network.settings
@@ -150,7 +152,7 @@ impl World {
         }
     }
 
-    /// The clock of a process jumps ahead.
+    /// Advances a process's clock by `time`.
     pub fn jump_clock(&mut self, id: NodeId, time: Duration) {
         if let Some(process) = &mut self.nodes[place(id)].process {
             process.clock.offset += nanos(time);
@@ -162,7 +164,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// When its disk does not hold what it had acknowledged, or does not open.
+    /// Returns an error if the node's storage cannot be opened or has lost acknowledged data.
     pub fn start(&mut self, id: NodeId) -> Result<(), Failure> {
         if self.is_up(id) || !self.is_set_up(id) {
             return Ok(());
@@ -171,11 +173,11 @@ impl World {
         self.start_process(id).map_err(|broken| self.failure(broken))
     }
 
-    /// Starts all that are down.
+    /// Starts all nodes that are down.
     ///
     /// # Errors
     ///
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub fn start_all(&mut self) -> Result<(), Failure> {
         for id in self.node_ids() {
             self.start(id)?;
@@ -187,7 +189,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn resume(&mut self, id: NodeId) -> Result<(), Failure> {
         let now = self.now();
         let node = &mut self.nodes[place(id)];
@@ -277,11 +279,11 @@ impl World {
         self.note(Note::Fault(Fault::Rot(id)));
     }
 
-    /// A node makes a snapshot of what it has applied.
+    /// Creates a snapshot of a node's applied state.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn make_snapshot(&mut self, id: NodeId) -> Result<(), Failure> {
         if self.is_up(id) && !self.is_paused(id) {
             self.begin_snapshot(id).map_err(|broken| self.failure(broken))?;

@@ -107,8 +107,9 @@ impl World {
                     self.process(id)?.node.on_hashes(from, hashes);
                     return Ok(());
                 }
-                let message = kontiki::codec::decode(bytes)
-                    .map_err(|error| format!("{id} cannot read a message of {from}: {error}"))?;
+                let message = kontiki::codec::decode(bytes).map_err(|error| {
+                    format!("{id} cannot decode a message from {from}: {error}")
+                })?;
                 let envelope = Envelope { to: id, message };
                 self.note(Note::Delivered(Summary::new(number, from, &envelope)));
                 self.handle_message(id, from, envelope.message)
@@ -185,7 +186,10 @@ impl World {
         self.handle(id, Event::Message { from, message })?;
         let state = self.process(id)?.node.status().soft_state;
         if !is_vote && state.term < term && state.role != Role::Stopped {
-            return Err(format!("{id} stays in term {} after a message of {term}", state.term));
+            return Err(format!(
+                "{id} stayed in term {} after a message from term {term}",
+                state.term
+            ));
         }
         Ok(())
     }
@@ -315,7 +319,7 @@ impl World {
             NodeAction::Stop(Fault::Log(error)) if self.process(id)?.log.has_failed() => {
                 if !self.node(id).disk.has_failed() {
                     return Err(format!(
-                        "{id} takes its disk for broken, which it is not: {error}"
+                        "{id} reported a disk failure, but none was injected: {error}"
                     ));
                 }
                 self.note(Note::WriteFailed { node: id });
@@ -387,7 +391,9 @@ impl World {
             Answer::ReadReady { index } => {
                 let ask = self.requests.get(number).map(|request| &request.ask);
                 let Some(&Ask::Read { key }) = ask else {
-                    return Err(format!("{id} answers #{number} with a read: {ask:?}"));
+                    return Err(format!(
+                        "{id} returned a read result for non-read request #{number}: {ask:?}"
+                    ));
                 };
                 let process = self.process(id)?;
                 let applied = process.applied();

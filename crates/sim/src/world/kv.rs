@@ -212,7 +212,7 @@ impl Kv {
     fn range(&self, request: &RangeRequest) -> Result<Vec<KvEvent>, Fatal> {
         let response = self.store.range(request).map_err(|error| match error {
             StoreError::Fatal(fatal) => fatal,
-            refusal => unreachable!("the current revision and those kept can be read: {refusal}"),
+            refusal => unreachable!("retained revisions must be readable: {refusal}"),
         })?;
         let event = |kv: kontiki_store::KeyValue| KvEvent {
             revision: kv.mod_revision,
@@ -245,7 +245,7 @@ impl Kv {
         match scanned {
             Ok(()) => Ok(events),
             Err(StoreError::Fatal(fatal)) => Err(fatal),
-            Err(refusal) => unreachable!("the compact revision can be asked for: {refusal}"),
+            Err(refusal) => unreachable!("the compact revision must be readable: {refusal}"),
         }
     }
 

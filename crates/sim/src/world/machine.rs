@@ -25,15 +25,16 @@ use crate::{
 };
 use leases::Granted;
 
-/// Whether a state machine survives its process.
+/// The type of state machine that the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "there is no third way to start")]
 pub enum MachineKind {
-    /// In memory: rebuilt from the newest snapshot and the log at every start.
+    /// An in-memory state machine, rebuilt from the latest snapshot and the log on every start.
     Memory,
-    /// Saved with its applied index from time to time: the log is purged behind it.
+    /// A state machine that periodically persists its state and applied index. The log is purged up
+    /// to that index.
     Durable,
-    /// The store of the server, on the same disk as the log.
+    /// The server's key-value store, on the same disk as the log.
     Store,
 }
 
@@ -286,7 +287,7 @@ impl StateMachine for SimMachine {
     type Snapshot = SimSnapshot;
 
     fn apply(&mut self, _: kontiki::Command<'_>) -> u64 {
-        unreachable!("it applies batches")
+        unreachable!("commands are only applied in batches")
     }
 
     fn needs_no_space(command: &Bytes) -> bool {
@@ -303,7 +304,9 @@ impl StateMachine for SimMachine {
         let Batch { commands, upto } = batch;
         if upto.index <= self.content.applied {
             let applied = self.content.applied;
-            return Err(io::Error::other(format!("{upto} is applied after {applied}")));
+            return Err(io::Error::other(format!(
+                "{upto} was applied out of order, after {applied}"
+            )));
         }
         let flipped = self.take_flip(commands);
         let said = match (&mut self.application, &mut self.kv) {
@@ -328,7 +331,7 @@ impl StateMachine for SimMachine {
             self.features.apply(id, data)?;
             let effect = self.content.apply(id.index, data);
             if let Some(said) = said.get(&id.index).filter(|&&said| Some(said) != effect) {
-                let text = format!("the store says {said:?} to {id}: {effect:?} is true");
+                let text = format!("the store returned {said:?} for {id}; expected {effect:?}");
                 return Err(io::Error::other(text));
             }
             let digest = self.content.digest();

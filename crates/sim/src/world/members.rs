@@ -17,21 +17,21 @@ use crate::{
 };
 
 impl World {
-    /// An operator asks a node to change the membership. Returns the number of the request.
+    /// Requests a membership change on a node. Returns the request number.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn change_membership(&mut self, id: NodeId, change: ChangeSet) -> Result<u64, Failure> {
         self.ask(id, Ask::Change { awaited: None }, Asked::Change(change))
     }
 
-    /// Like [`change_membership`](Self::change_membership), for a member that replaces `old`. The
-    /// request completes when it has.
+    /// Like [`change_membership`](Self::change_membership), but adds a member that replaces `old`.
+    /// The request completes when the replacement has finished.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub fn replace(
         &mut self,
         id: NodeId,
@@ -44,7 +44,7 @@ impl World {
         self.ask(id, Ask::Change { awaited }, Asked::ChangeAndWait(change))
     }
 
-    /// The newest membership that is committed, and where.
+    /// Returns the latest committed membership and the ID of its entry.
     #[must_use]
     pub fn committed_membership(&self) -> (EntryId, &Membership) {
         let (at, membership) = self.invariants.committed_membership();
@@ -75,20 +75,21 @@ impl World {
         self.nodes[place(id)].is_dead = true;
     }
 
-    /// Whether it can run: it has joined, and its disk is there.
+    /// Returns `true` if the node can be started, which means that it has joined the cluster and
+    /// has a disk.
     #[must_use]
     pub fn is_set_up(&self, id: NodeId) -> bool {
         self.nodes.get(place(id)).is_some_and(|node| node.genesis.is_some() && !node.is_dead)
     }
 
-    /// Whether its disk was destroyed.
+    /// Returns `true` if the node's disk was destroyed.
     #[must_use]
     pub fn is_dead(&self, id: NodeId) -> bool {
         self.nodes.get(place(id)).is_some_and(|node| node.is_dead)
     }
 
-    /// Whether its log has lost acknowledged entries, or its store has lost its state, or may
-    /// have.
+    /// Returns `true` if the node may have lost acknowledged log entries or the state of its store.
+    #[doc(alias = "is_corrupted")]
     #[must_use]
     pub fn is_damaged(&self, id: NodeId) -> bool {
         let has_lost = |node: &Node| node.kv_is_corrupt || node.kv_is_lost;
@@ -254,8 +255,8 @@ impl World {
             .collect();
         let lacking: Vec<_> = nodes.iter().filter(|&&id| self.is_damaged(id)).collect();
         format!(
-            "committed membership {at} with voters {voters:?} of {live:?}; have lost something: \
-             {lacking:?}; {states:?}"
+            "committed membership {at} with voters {voters:?}; active memberships: {live:?}; nodes \
+             with data loss: {lacking:?}; {states:?}"
         )
     }
 }

@@ -12,26 +12,27 @@ use crate::world::rng::{Dice, Stream};
 pub struct NetworkSettings {
     /// The minimum and maximum latency.
     pub delay: (Duration, Duration),
-    /// How many messages are lost.
+    /// The rate of lost messages.
     pub loss: u64,
-    /// How many messages arrive twice.
+    /// The rate of duplicated messages.
     pub duplicates: u64,
-    /// How many messages travel for up to a second.
+    /// The rate of messages that are delayed by up to one second.
     pub stragglers: u64,
-    /// Two thirds of all replies are held back for 0.2 to 2.2 s (the labs' "long reordering").
+    /// Whether two thirds of all responses are delayed by 0.2 to 2.2 s ("long reordering" in the
+    /// labs).
     pub has_long_reordering: bool,
-    /// Messages of a link arrive in the order in which they were sent, as on a TCP connection.
+    /// Whether each link delivers messages in order, like a TCP connection.
     pub is_ordered: bool,
-    /// Messages in flight survive a partition.
+    /// Whether messages already in flight are still delivered after a link is partitioned.
     pub keeps_in_flight: bool,
     /// The bandwidth in bytes per second, or zero for no limit. Excess traffic is queued.
     pub rate: u64,
-    /// Small and large messages use separate connections.
+    /// Whether small and large messages use separate connections.
     pub has_lanes: bool,
 }
 
 impl NetworkSettings {
-    /// The labs' reliable network: 1 to 10 ms, in order, nothing is lost.
+    /// Returns the reliable lab network, with 1 to 10 ms of latency, ordered delivery and no loss.
     #[must_use]
     pub const fn reliable() -> Self {
         Self {
@@ -47,7 +48,7 @@ impl NetworkSettings {
         }
     }
 
-    /// The labs' unreliable network: 10 % are lost, the rest takes 1 to 27 ms in any order.
+    /// Returns the unreliable lab network, with 1 to 27 ms of latency, reordering and 10% loss.
     #[must_use]
     pub const fn unreliable() -> Self {
         Self {

@@ -91,9 +91,9 @@ pub(crate) struct Backup {
 /// The traffic that a node has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Messages.
+    /// The number of messages.
     pub messages: u64,
-    /// Their bytes, as encoded.
+    /// The total encoded size of the messages, in bytes.
     pub bytes: u64,
 }
 
@@ -319,19 +319,19 @@ impl NodeEvent {
 /// The observable state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Its role.
+    /// The current role.
     pub role: Role,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// The leader that it knows of.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Committed up to here.
+    /// The commit index.
     pub commit: Index,
-    /// Applied up to here.
+    /// The applied index.
     pub applied: Index,
     /// The number of applied commands, excluding no-op entries.
     pub commands: u64,
-    /// The last entry of its log.
+    /// The last log entry.
     pub last: EntryId,
 }
 

@@ -6,7 +6,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-/// What a decision is about. Decisions of different streams are independent.
+/// The purpose of a random decision. Different streams are independent of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stream {
@@ -14,37 +14,37 @@ pub enum Stream {
     Tiebreak,
     /// Whether a message is lost.
     Loss,
-    /// How long a message travels.
+    /// Message latency.
     Delay,
-    /// Whether a reply is held back for long.
+    /// Whether a response gets a long delay.
     Reorder,
-    /// Whether a message arrives twice.
+    /// Whether a message is duplicated.
     Duplicate,
-    /// How long a write of the log takes to be durable.
+    /// Log sync latency.
     Sync,
-    /// How long the state machine takes.
+    /// State machine apply latency.
     Apply,
-    /// How long the log takes to read old entries.
+    /// The latency of reading old log entries.
     StoredRead,
-    /// How long the log takes for housekeeping.
+    /// The latency of log maintenance.
     Housekeeping,
     /// How late a timer fires.
     Timer,
     /// A clock's origin and drift.
     Clock,
-    /// What a process is seeded with.
+    /// The seed passed to a process.
     Process,
-    /// What a crash leaves on a disk.
+    /// Which unsynced data survives a crash.
     Crash,
-    /// Whether the state machine makes itself durable.
+    /// Whether the state machine persists a checkpoint.
     Checkpoint,
-    /// When a peer notices that a process has ended.
+    /// When a peer detects that a process has exited.
     Unreachable,
-    /// The shape of a world: sizes, rates, features.
+    /// The parameters of a run, such as sizes, rates and features.
     Shape,
-    /// What a scenario does next.
+    /// The next step of a scenario.
     Scenario,
-    /// What a client does next.
+    /// The next action of a client.
     Client,
     /// Snapshot latency and chunk corruption.
     Snapshot,
@@ -70,33 +70,34 @@ pub struct Dice {
 }
 
 impl Dice {
-    /// The decisions of this seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { seed }
     }
 
-    /// 64 random bits for the decision `(stream, who, count)`. Always the same ones.
+    /// Returns 64 random bits for the key `(stream, who, count)`. The same key always returns the
+    /// same bits.
     #[must_use]
     pub fn roll(self, stream: Stream, who: u64, count: u64) -> u64 {
         let tag = stream as u64;
         splitmix(splitmix(splitmix(self.seed ^ splitmix(tag)) ^ who) ^ count)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number in `0..bound`.
     ///
     /// # Panics
     ///
-    /// When `bound` is zero.
+    /// Panics if `bound` is zero.
     #[must_use]
     pub fn below(self, bound: u64, stream: Stream, who: u64, count: u64) -> u64 {
-        assert!(0 < bound, "there is no number below zero");
+        assert!(0 < bound, "the bound must not be zero");
         // The high half of the product has negligible bias and needs no division.
         let wide = u128::from(self.roll(stream, who, count)) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or_default()
     }
 
-    /// A number of a range.
+    /// Returns a random number in `range`.
     #[must_use]
     pub fn within(self, range: &RangeInclusive<u64>, stream: Stream, who: u64, count: u64) -> u64 {
         let span = range.end().saturating_sub(*range.start()).saturating_add(1);
@@ -120,6 +121,7 @@ pub(crate) const fn splitmix(value: u64) -> u64 {
 }
 
 /// One actor's sequence of random numbers, keyed by a counter.
+#[doc(alias = "RngStream")]
 #[derive(Clone, Debug)]
 pub struct Draws {
     dice: Dice,
@@ -129,7 +131,7 @@ pub struct Draws {
 }
 
 impl Draws {
-    /// The decisions of `who`.
+    /// Creates the sequence for actor `who` in `stream`.
     #[must_use]
     pub const fn new(dice: Dice, stream: Stream, who: u64) -> Self {
         Self { dice, stream, who, count: 0 }
@@ -140,23 +142,23 @@ impl Draws {
         self.count
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
         let count = self.next_count();
         self.dice.roll(self.stream, self.who, count)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number in `0..bound`.
     ///
     /// # Panics
     ///
-    /// When `bound` is zero.
+    /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         let count = self.next_count();
         self.dice.below(bound, self.stream, self.who, count)
     }
 
-    /// A number of a range.
+    /// Returns a random number in `range`.
     pub fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
         let count = self.next_count();
         self.dice.within(&range, self.stream, self.who, count)
@@ -168,12 +170,12 @@ impl Draws {
         self.dice.chance(percent * 10_000, self.stream, self.who, count)
     }
 
-    /// A time in whole milliseconds.
+    /// Returns a random duration in `range`, in whole milliseconds.
     pub fn millis(&mut self, range: RangeInclusive<u64>) -> Duration {
         Duration::from_millis(self.within(range))
     }
 
-    /// A log-uniform number, for sizes and rates.
+    /// Returns a log-uniformly distributed number, for sizes and rates.
     pub fn log_uniform(&mut self, range: RangeInclusive<u64>) -> u64 {
         let (low, high) = (range.start().max(&1), range.end().max(&1));
         let bits = self.within(u64::from(low.ilog2())..=u64::from(high.ilog2()));
@@ -181,7 +183,7 @@ impl Draws {
         self.within(floor..=floor.saturating_mul(2) - 1).clamp(*low, *high)
     }
 
-    /// A random element of a non-empty slice.
+    /// Returns a random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         let at = self.below(u64::try_from(items.len()).unwrap_or(u64::MAX));
         &items[usize::try_from(at).unwrap_or_default()]

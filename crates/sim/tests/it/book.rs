@@ -27,9 +27,9 @@ fn role(moment: &Moment, id: u64) -> (&str, u64) {
 #[test]
 fn an_election_has_one_winner_and_the_next_term_another() {
     let moments = &told("election")[0];
-    let first = at(moments, "n1 leads term 1");
+    let first = at(moments, "n1 wins term 1");
     assert_eq!((first.leader(), role(first, 1)), (Some(1), ("leader", 1)));
-    let second = at(moments, "leads term 2");
+    let second = at(moments, "wins term 2");
     assert_eq!((role(second, 1), role(second, 2)), (("down", 1), ("leader", 2)));
     assert_eq!(role(last(moments), 1), ("follower", 2));
 }
@@ -48,11 +48,11 @@ fn a_split_vote_elects_nobody_and_the_next_term_somebody() {
 #[test]
 fn a_write_is_committed_when_a_majority_has_it() {
     let moments = &told("replication")[0];
-    assert_eq!(at(moments, "That is one of three").commit(1), 1);
+    assert_eq!(at(moments, "durable only on n1").commit(1), 1);
     let committed = at(moments, "the entry is committed");
     assert_eq!((committed.commit(1), committed.commit(2), committed.commit(3)), (2, 1, 1));
     assert!(2 <= committed.holders(2, 1));
-    assert_eq!(at(moments, "n3 is cut off").log(3).len(), 2);
+    assert_eq!(at(moments, "n3 is partitioned").log(3).len(), 2);
     assert_eq!(last(moments).log(3), last(moments).log(1));
     assert_eq!(last(moments).log(3).len(), 4);
 }
@@ -75,7 +75,7 @@ fn the_logs_of_figure_7_are_repaired() {
     for (id, log) in (1..).zip(FIGURE_7) {
         assert_eq!(before.log(id), log, "n{id}");
     }
-    assert_eq!(role(at(moments, "n1 leads term 8"), 1), ("leader", 8));
+    assert_eq!(role(at(moments, "n1 wins term 8"), 1), ("leader", 8));
     let end = last(moments);
     for id in 1..=7 {
         assert_eq!(end.log(id), [FIGURE_7[0], &[8]].concat(), "n{id}");
@@ -95,9 +95,9 @@ fn an_old_entry_on_a_majority_is_not_committed_by_counting() {
     let end = last(replaced);
     assert!((1..=5).all(|id| end.log(id) == [1, 3, 5] && end.commit(id) == 3), "{end:?}");
 
-    let counted = at(committed, "lives a moment longer");
+    let counted = at(committed, "stays up long enough");
     assert_eq!((counted.holders(4, 4), counted.commit(1)), (3, 4));
-    assert_eq!(at(committed, "asks in vain").leader(), None);
+    assert_eq!(at(committed, "cannot win an election").leader(), None);
     let end = last(committed);
     assert!((1..=5).all(|id| end.log(id).starts_with(&[1, 2, 2, 4])), "{end:?}");
 }
@@ -128,7 +128,7 @@ fn members_change_through_both_majorities() {
 #[test]
 fn a_damaged_log_is_refilled_before_its_server_votes() {
     let moments = &told("damage")[0];
-    let alone = at(moments, "does not stand");
+    let alone = at(moments, "does not campaign");
     assert!(alone.log(3).len() < 5, "{alone:?}");
     assert_eq!(role(alone, 3), ("follower", 1));
     assert_eq!(last(moments).log(3), last(moments).log(1));

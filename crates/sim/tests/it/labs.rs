@@ -119,7 +119,7 @@ fn many_runs_become_a_table() {
 fn a_scenario_that_does_not_exist_is_refused() {
     let options = Options { names: vec!["rejoin_3z".into()], ..Options::default() };
     let error = labs::run(&options, &|_| ()).expect_err("no such scenario");
-    let begins = "there is no scenario rejoin_3z; there are the parts 2A, 2B, 2C, 2D, 3A, 3B, and ";
+    let begins = "unknown scenario rejoin_3z; specify a part (2A, 2B, 2C, 2D, 3A, 3B) or ";
     assert!(error.to_string().starts_with(begins), "{error}");
 }
 

@@ -202,15 +202,15 @@ fn the_report_names_what_cannot_follow() {
     assert_eq!(unexplained.revision, 2);
     assert_eq!(unexplained.stuck.as_ref(), Some(&history[0]));
     assert_eq!(unexplained.because.as_ref(), Some(&history[1]));
-    assert!(unexplained.to_string().contains("answered before"), "{unexplained}");
+    assert!(unexplained.to_string().contains("completed before"), "{unexplained}");
 
     let history = [put("1", 2, 0, 1), put("2", 2, 5, 6)];
     let unexplained = store::check(&Store::empty(), &history).unwrap_err();
-    assert!(unexplained.to_string().contains("given to two changes"), "{unexplained}");
+    assert!(unexplained.to_string().contains("have the same revision"), "{unexplained}");
 
     let history = [put("1", 2, 0, 1), put("2", 4, 5, 6)];
     let unexplained = store::check(&Store::empty(), &history).unwrap_err();
-    assert!(unexplained.to_string().contains("nobody can have made"), "{unexplained}");
+    assert!(unexplained.to_string().contains("no request could have"), "{unexplained}");
 }
 
 /// Counters: `Some(n)` is an increment that answered `n`, on one or on two of them.

@@ -111,7 +111,7 @@ fn clocks_for_shiviz_follow_the_messages() {
     let events: Vec<(&str, &str)> = log.lines().zip(log.lines().skip(1)).step_by(2).collect();
     assert!(20 < events.len(), "{log}");
     let arrives =
-        events.iter().find(|(text, _)| text.starts_with("arrives: n1")).expect("a message");
+        events.iter().find(|(text, _)| text.starts_with("delivered: n1")).expect("a message");
     assert!(arrives.1.starts_with("n2 {\"n1\": ") && arrives.1.contains("\"n2\": "), "{arrives:?}");
     let first = events.first().expect("an event");
     assert_eq!(first, &("--- n1 starts", "n1 {\"n1\": 1}"));

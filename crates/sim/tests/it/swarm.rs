@@ -8,12 +8,12 @@ const SEEDS: u64 = 160;
 
 /// Too rare to be met in so few worlds.
 const RARE: [&str; 6] = [
-    "disks that were set back and found out",
-    "messages that found a full queue",
+    "disk rollbacks detected",
+    "messages dropped by a full queue",
     "repaired logs",
-    "snapshot transfers broken",
+    "snapshot transfers interrupted",
     "snapshot transfers resumed",
-    "damaged pieces of snapshots",
+    "corrupt snapshot chunks",
 ];
 
 #[test]

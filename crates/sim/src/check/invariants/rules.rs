@@ -20,14 +20,16 @@ impl InvariantChecker {
         let history = self.history(id);
         if first != history.incarnation.handed.next() || last < first {
             let handed = history.incarnation.handed;
-            return Err(format!("{id} applies {first} to {last} after {handed}"));
+            return Err(format!("{id} applied {first} to {last} out of order, after {handed}"));
         }
         if committed < last {
-            return Err(format!("{id} applies {last}, but only {committed} is committed"));
+            return Err(format!("{id} applied {last}, but the commit index is {committed}"));
         }
         if history.durable.last().index < last {
             let durable = history.durable.last();
-            return Err(format!("{id} applies {last}, but its disk holds only {durable}"));
+            return Err(format!(
+                "{id} applied {last}, but its log is only durable up to {durable}"
+            ));
         }
         self.history_mut(id).incarnation.handed = last;
         Ok(())
@@ -44,7 +46,7 @@ impl InvariantChecker {
         let is_held = start == last || (goes_on && history.durable.holds(last));
         if is_committed != Some(&last.term) || last.index <= handed || !is_held {
             return Err(format!(
-                "{id} applies a snapshot of {last} after {handed}, with a log after {start}"
+                "{id} applied invalid snapshot {last} (applied index {handed}, log start {start})"
             ));
         }
         self.history_mut(id).incarnation.handed = last.index;
@@ -68,7 +70,7 @@ impl InvariantChecker {
         if is_same {
             Ok(())
         } else {
-            Err(format!("{id} is given a command of {at} that it is not"))
+            Err(format!("{id} applied a command that does not match entry {at}"))
         }
     }
 
@@ -76,10 +78,16 @@ impl InvariantChecker {
     pub(crate) fn on_applied(&self, id: NodeId, entry: &Entry) -> Result<(), Violation> {
         let committed = position(entry.id.index).and_then(|at| self.committed.get(at));
         if committed != Some(&entry.id.term) {
-            return Err(format!("{id} applies {}, but {committed:?} is committed", entry.id));
+            return Err(format!(
+                "{id} applied {}, but the committed term at that index is {committed:?}",
+                entry.id
+            ));
         }
         if self.known(entry.id).is_none_or(|known| known.entry != *entry) {
-            return Err(format!("{id} applies another {} than was committed", entry.id));
+            return Err(format!(
+                "{id} applied a version of entry {} that differs from the committed one",
+                entry.id
+            ));
         }
         Ok(())
     }
@@ -89,15 +97,17 @@ impl InvariantChecker {
         let (term, history) = (envelope.message.term, self.history(id));
         if history.incarnation.is_stopped {
             let said = &envelope.message.body;
-            return Err(format!("{id} speaks after its log has failed (pitfall D4): {said:?}"));
+            return Err(format!("{id} sent a message after its log failed: {said:?}"));
         }
         if history.hard_state.term < term {
             let durable = history.hard_state.term;
-            return Err(format!("{id} speaks in term {term}, but only {durable} is durable"));
+            return Err(format!(
+                "{id} sent a message in term {term}, but its durable term is {durable}"
+            ));
         }
         if term < history.hard_state.term {
             let durable = history.hard_state.term;
-            return Err(format!("{id} speaks in term {term}, though it knows of term {durable}"));
+            return Err(format!("{id} sent a message in stale term {term}; its term is {durable}"));
         }
         match &envelope.message.body {
             Body::RequestVoteReply(reply) if reply.granted && reply.kind != VoteKind::PreVote => {
@@ -136,7 +146,9 @@ impl InvariantChecker {
             if index < durable.start().index {
                 return Ok(()); // purged, so held by all
             }
-            return Err(format!("{id} acknowledges {index}, but its disk holds only {last}"));
+            return Err(format!(
+                "{id} acknowledged {index}, but its log is only durable up to {last}"
+            ));
         };
         let leader = self.history(to);
         // A leader's log of an older term is not known any more.
@@ -145,8 +157,8 @@ impl InvariantChecker {
         {
             let expected = leader.view.term_at(index);
             return Err(format!(
-                "{id} acknowledges {index}, but holds term {durable_term} there, and {to} \
-                 holds {expected:?}"
+                "{id} acknowledged {index} with term {durable_term}, but leader {to} has term \
+                 {expected:?} at that index"
             ));
         }
         Ok(())
@@ -160,21 +172,24 @@ impl InvariantChecker {
         append: &kontiki_raft::AppendEntries,
     ) -> Result<(), Violation> {
         if self.leaders.get(&term) != Some(&id) {
-            return Err(format!("{id} sends AppendEntries in term {term}, which it does not lead"));
+            return Err(format!("{id} sent AppendEntries in term {term} without being its leader"));
         }
         let mut prev = append.prev;
         for entry in &append.entries {
             if entry.id.index != prev.index.next() || entry.id.term < prev.term {
-                return Err(format!("{id} sends {} after {prev}", entry.id));
+                return Err(format!("{id} sent entry {}, which does not follow {prev}", entry.id));
             }
             if term < entry.id.term {
-                return Err(format!("{id} sends {} in the older term {term}", entry.id));
+                return Err(format!("{id} sent entry {} in the earlier term {term}", entry.id));
             }
             let is_other = self
                 .known(entry.id)
                 .is_some_and(|known| known.prev_term != prev.term || known.entry != *entry);
             if is_other {
-                return Err(format!("{id} sends another {} than was written", entry.id));
+                return Err(format!(
+                    "{id} sent a version of entry {} that was never written",
+                    entry.id
+                ));
             }
             prev = entry.id;
         }
@@ -192,11 +207,11 @@ impl InvariantChecker {
         let incarnation = self.history(id).incarnation;
         let term = status.soft_state.term;
         if term < incarnation.term {
-            return Err(format!("{id} goes back from term {} to {term}", incarnation.term));
+            return Err(format!("the term of {id} decreased from {} to {term}", incarnation.term));
         }
         if status.commit_index < incarnation.commit || status.applied_index < incarnation.applied {
             return Err(format!(
-                "{id} goes back from commit {} and applied {} to {} and {}",
+                "the commit and applied indexes of {id} regressed from {} and {} to {} and {}",
                 incarnation.commit, incarnation.applied, status.commit_index, status.applied_index
             ));
         }
@@ -209,7 +224,7 @@ impl InvariantChecker {
                 && !incarnation.needs_snapshot)
         {
             return Err(format!(
-                "{id}: log start {} <= applied {} <= commit {} <= last {} does not hold",
+                "{id} violates log start {} <= applied {} <= commit {} <= last {}",
                 status.log_start, status.applied_index, status.commit_index, status.last
             ));
         }
@@ -245,14 +260,19 @@ impl InvariantChecker {
         let prev = EntryId { index: id.index.prev(), term: prev };
         let (before, former) = &self.memberships[self.membership_at(prev)];
         if self.committed_index() < before.index {
-            return Err(format!("{by} appends {next:?} while {before} is not committed"));
+            return Err(format!(
+                "{by} appended {next:?} before the membership at {before} was committed"
+            ));
         }
         // It may have been deposed without knowing it: then later terms have commits, too.
         if self.committed.binary_search(&id.term).is_err() {
-            return Err(format!("{by} appends {next:?} before it has committed in {}", id.term));
+            return Err(format!(
+                "{by} appended {next:?} before committing an entry in term {}",
+                id.term
+            ));
         }
         assert_successor(former, next).map_err(|why| {
-            format!("{by} appends the membership {next:?} after {former:?}: {why}")
+            format!("{by} appended invalid membership {next:?} after {former:?}: {why}")
         })?;
         let is_joint = next.is_joint();
         self.membership_changes += 1;
@@ -263,10 +283,12 @@ impl InvariantChecker {
     /// Election Safety and Leader Completeness.
     fn on_elected(&mut self, id: NodeId, term: Term) -> Result<(), Violation> {
         if let Some(other) = self.leaders.insert(term, id) {
-            return Err(format!("{id} is elected in term {term}, which {other} has led"));
+            return Err(format!(
+                "{id} was elected in term {term}, which already had leader {other}"
+            ));
         }
         if self.history(id).is_damaged {
-            return Err(format!("{id} is elected in term {term} with a damaged log"));
+            return Err(format!("{id} was elected in term {term} with a corrupt log"));
         }
         self.leader_changes += 1;
         let (at, membership) = &self.memberships[self.membership_at(self.history(id).view.last())];
@@ -274,7 +296,8 @@ impl InvariantChecker {
         if !membership.has_quorum(votes) {
             let votes = self.histories.iter().filter(|w| w.votes.get(&term) == Some(&id)).count();
             return Err(format!(
-                "{id} is elected in term {term} with {votes} durable votes, no quorum of {at}"
+                "{id} was elected in term {term} with {votes} durable votes, which is not a quorum \
+                 of the membership at {at}"
             ));
         }
         // Entries appended by the winning poll are not in the view yet. Late votes can elect a
@@ -290,8 +313,8 @@ impl InvariantChecker {
         if !committed.is_none_or(holds) {
             let (expected, found) = (committed, view.term_at(index));
             return Err(format!(
-                "{id} is elected in term {term} without the committed {index}: \
-                 {expected:?} is committed, it holds {found:?}"
+                "{id} was elected in term {term} without committed entry {index}: expected term \
+                 {expected:?}, found {found:?}"
             ));
         }
         Ok(())
@@ -309,8 +332,8 @@ impl InvariantChecker {
             let (mine, theirs) = (view.term_at(compared), self.committed[place_of(compared)]);
             if mine.is_some_and(|mine| mine != theirs) {
                 return Err(format!(
-                    "{id} commits {compared} of term {mine:?}, but it is committed with \
-                     term {theirs}"
+                    "{id} committed index {compared} with term {mine:?}, but it was already \
+                     committed with term {theirs}"
                 ));
             }
         }
@@ -325,11 +348,12 @@ impl InvariantChecker {
             _ => self.history(id).incarnation.leads,
         };
         let Some(leads) = leads else {
-            return Err(format!("{id} does not lead, and is the first to commit {top}"));
+            return Err(format!("{id} was the first to commit {top}, but is not the leader"));
         };
         if term != leads {
             return Err(format!(
-                "{id} leads term {leads} and commits {top} of another term by counting (§5.4.2)"
+                "{id}, the leader of term {leads}, committed entry {top} from an earlier term by \
+                 counting replicas (§5.4.2)"
             ));
         }
         // The leader uses the newest membership in its log, unless it appended that in this step,
@@ -348,7 +372,8 @@ impl InvariantChecker {
                 self.histories.iter().filter(|w| w.holds(top)).map(|w| w.id).collect();
             let memberships = memberships.map(|at| self.memberships[at].clone());
             return Err(format!(
-                "{id} commits {top}, which only {holders:?} hold, of {memberships:?}"
+                "{id} committed {top} without a quorum: stored on {holders:?}, memberships \
+                 {memberships:?}"
             ));
         }
         let mut index = known_upto;
@@ -357,7 +382,7 @@ impl InvariantChecker {
             let view = &self.history(id).view;
             let term = view
                 .term_at(index)
-                .ok_or_else(|| format!("{id} commits {index}, which it does not hold"))?;
+                .ok_or_else(|| format!("{id} committed index {index}, which is not in its log"))?;
             self.committed.push(term);
             self.committed_in.push(leads);
             if let Some(known) = self.known(EntryId { index, term }) {
@@ -385,7 +410,7 @@ impl InvariantChecker {
         if memberships.iter().any(|(_, m)| m.has_quorum(|id| holders.contains(&id))) {
             return Ok(());
         }
-        Err(format!("{top} is committed, and only {holders:?} hold it"))
+        Err(format!("committed entry {top} is only stored on {holders:?}"))
     }
 }
 
@@ -394,21 +419,21 @@ fn assert_successor(former: &Membership, next: &Membership) -> Result<(), &'stat
     let voters = |membership: &Membership| membership.voters().collect::<Vec<NodeId>>();
     let (before, after) = (voters(former), voters(next));
     if after.is_empty() {
-        return Err("nobody would vote");
+        return Err("the membership has no voters");
     }
     if former.is_joint() && (next.is_joint() || before != after) {
-        return Err("a joint membership is followed by the one that it enters");
+        return Err("a joint membership must be followed by its incoming membership");
     }
     if !former.is_joint() && before == after && next.is_joint() {
-        return Err("it is joint although no voter changes");
+        return Err("the membership is joint, but the voters are unchanged");
     }
     if !former.is_joint() && before != after && next.outgoing != before {
-        return Err("a change of voters has to be joint with those before");
+        return Err("a change of voters requires joint consensus with the previous voters");
     }
     let is_new = |id: NodeId| former.member(id).is_none() && !former.outgoing.contains(&id);
     let is_given = |id: NodeId| former.next_id <= id && id < next.next_id;
     if !next.members.iter().all(|member| !is_new(member.id) || is_given(member.id)) {
-        return Err("an id is given twice");
+        return Err("a node ID was reused");
     }
     Ok(())
 }

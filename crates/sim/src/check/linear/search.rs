@@ -16,24 +16,25 @@ pub trait Model {
     type State: Clone + Ord;
     /// A request and its response, if any.
     type Action;
-    /// What makes actions depend on each other: a key.
+    /// The unit by which the history is partitioned, such as a key.
     type Part: Clone + Ord;
 
-    /// The state before the history.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
     /// The state after the action, or `None` if its response is invalid in this state.
     fn step(&self, state: &Self::State, action: &Self::Action) -> Option<Self::State>;
 
-    /// Whether the action leaves unchanged every state in which it is valid.
+    /// Returns `true` if the action never modifies the state.
     fn is_read(&self, action: &Self::Action) -> bool;
 
-    /// The parts that an action touches. Actions that share one, directly or through others, are
-    /// checked together and all others apart, which is exact: linearizability is local.
+    /// Returns the parts that an action accesses. Actions that share a part, directly or
+    /// transitively, are checked together. Disjoint groups are checked separately, which is sound
+    /// because linearizability is a local property.
     fn parts(&self, action: &Self::Action) -> Vec<Self::Part>;
 }
 
-/// An operation of a history.
+/// An operation in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Call<A> {
@@ -45,19 +46,21 @@ pub struct Call<A> {
     pub end: Option<u64>,
 }
 
-/// What the search found.
+/// The result of a [`search`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "nothing else can come of it")]
 pub enum Verdict {
-    /// There is an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none.
+    /// No valid order exists.
     NotLinearizable(Stuck),
-    /// The search budget ran out. That is not a pass.
+    /// The search budget was exhausted, so the result is inconclusive.
     Undecided,
 }
 
-/// Where the search got furthest. Operations are given by their place in the history.
+/// The furthest point that the search reached. Operations are identified by their index in the
+/// history.
+#[doc(alias = "counterexample")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stuck {
@@ -65,13 +68,13 @@ pub struct Stuck {
     pub ordered: Vec<usize>,
     /// The completed operation that must come next but is invalid there.
     pub at: usize,
-    /// Concurrent operations that do not help when ordered first.
+    /// Concurrent operations. Ordering them first does not make `at` valid.
     pub open: Vec<usize>,
 }
 
-/// Searches for an order that respects real time and explains every response.
+/// Searches for an order that respects real time and produces every observed response.
 ///
-/// `steps_max` bounds how many operations are tried, over all parts.
+/// `steps_max` limits the total number of operations tried across all parts.
 #[must_use]
 pub fn search<M: Model>(model: &M, history: &[Call<M::Action>], steps_max: u64) -> Verdict {
     let mut steps_left = steps_max;

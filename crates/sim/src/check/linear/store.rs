@@ -24,39 +24,40 @@ const STEPS_MAX: u64 = 1_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a checker that overlooks a kind must not compile")]
 pub enum Request {
-    /// A key is given a value.
+    /// Sets the value of a key.
     Put {
         /// The key.
         key: String,
-        /// Its value.
+        /// The new value.
         value: String,
     },
-    /// A key is deleted. Nothing changes if it is not there.
+    /// Deletes a key. Has no effect if the key does not exist.
     Delete {
         /// The key.
         key: String,
     },
-    /// If `guard` was last changed at the revision `unchanged_since` (0: it is not there), all
-    /// of `puts` are done at one revision. Otherwise nothing changes.
+    /// Applies all of `puts` at a single revision if the `mod_revision` of `guard` equals
+    /// `unchanged_since`. Otherwise it has no effect.
+    #[doc(alias = "compare-and-swap", alias = "Txn")]
     PutIf {
-        /// The key that is compared.
+        /// The key to compare.
         guard: String,
-        /// Its `mod_revision`.
+        /// The expected `mod_revision`, or 0 if the key must not exist.
         unchanged_since: u64,
-        /// Keys and values. Never empty, no key twice.
+        /// The key-value pairs to write. Must be non-empty and contain no duplicate keys.
         puts: Vec<(String, String)>,
     },
-    /// All keys of `from..to`, or `from` alone, as they are at this moment.
+    /// Reads the keys in `from..to` at the current revision, or only `from` if `to` is `None`.
     Range {
-        /// The first key.
+        /// The start of the range (inclusive).
         from: String,
-        /// The first key that is not in it.
+        /// The end of the range (exclusive).
         to: Option<String>,
     },
 }
 
 impl Request {
-    /// A read of one key.
+    /// Creates a request that reads a single key.
     #[must_use]
     pub fn get(key: &str) -> Self {
         Self::Range { from: key.to_owned(), to: None }
@@ -79,27 +80,30 @@ impl Request {
     }
 }
 
-/// A key that was found.
+/// A key-value pair returned by a range request.
+#[doc(alias = "KeyValue")]
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Found {
     /// The key.
     pub key: String,
-    /// Its value.
+    /// The value.
     pub value: String,
-    /// The revision of its last change.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
 }
 
-/// A response of the store.
+/// A response from the store.
+#[doc(alias = "Response")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Answer {
-    /// The revision in the header: of the change, or of the store when nothing was changed.
+    /// The revision in the response header. This is the revision of the write, or the store's
+    /// current revision if nothing was modified.
     pub revision: u64,
-    /// Something was changed.
+    /// Whether the request modified the store.
     pub is_changed: bool,
-    /// What a range found, by key.
+    /// The results of a range request, sorted by key.
     pub found: Vec<Found>,
 }
 
@@ -107,16 +111,17 @@ pub struct Answer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
 pub struct Exchange {
-    /// What was asked.
+    /// The request.
     pub request: Request,
-    /// The response. `None` exactly if the call has no end time.
+    /// The response. Must be `None` if and only if the call has no end time.
     pub answer: Option<Answer>,
 }
 
 /// What is known of a key: its value and the revision of its last change.
 type Keys = BTreeMap<String, (String, u64)>;
 
-/// The store before the history, and a model for the [`search`](super::search).
+/// A reference model of the store. It supplies the initial state for [`check`] and implements
+/// [`Model`] for the generic [`search`](super::search).
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Store {
     revision: u64,
@@ -124,13 +129,13 @@ pub struct Store {
 }
 
 impl Store {
-    /// An empty store. etcd's first change has revision 2, so its empty store has revision 1.
+    /// Creates an empty store at revision 1. As in etcd, the first write gets revision 2.
     #[must_use]
     pub const fn empty() -> Self {
         Self { revision: 1, keys: BTreeMap::new() }
     }
 
-    /// A store that has seen changes, none of them to keys of the history.
+    /// Creates a store at `revision` that contains none of the keys used in the history.
     #[must_use]
     pub const fn at(revision: u64) -> Self {
         Self { revision, keys: BTreeMap::new() }
@@ -208,26 +213,31 @@ impl Model for Store {
     }
 }
 
-/// Why a history cannot be explained.
+/// A report of a store history for which no valid order was found.
+#[doc(alias = "NotLinearizable")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Unexplained {
-    /// Up to here all is explained.
+    /// The history is valid up to this revision.
     pub revision: u64,
-    /// What is wrong with what comes next.
+    /// A description of the violation.
     pub what: &'static str,
-    /// The operation that cannot follow.
+    /// The operation that cannot be ordered next.
     pub stuck: Option<Call<Exchange>>,
-    /// One that it contradicts.
+    /// An operation that conflicts with `stuck`.
     pub because: Option<Call<Exchange>>,
-    /// False if the search budget ran out. That is not a pass.
+    /// `false` if the search budget was exhausted, in which case the result is inconclusive.
     pub is_decided: bool,
 }
 
 impl fmt::Display for Unexplained {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "all is explained up to revision {}; then: {}", self.revision, self.what)?;
-        for (label, call) in [("stuck", &self.stuck), ("because", &self.because)] {
+        writeln!(
+            f,
+            "the history is valid up to revision {}, but no further: {}",
+            self.revision, self.what
+        )?;
+        for (label, call) in [("invalid", &self.stuck), ("conflicts with", &self.because)] {
             if let Some(call) = call {
                 writeln!(f, "  {label} {call:?}")?;
             }
@@ -238,11 +248,12 @@ impl fmt::Display for Unexplained {
 
 impl std::error::Error for Unexplained {}
 
-/// Checks a history by its revisions. `initial` is the store before it.
+/// Checks a history for linearizability, using its revisions to order the operations. `initial` is
+/// the state of the store before the first operation.
 ///
 /// # Errors
 ///
-/// Where the longest explanation ends, and what cannot follow.
+/// Returns the last valid revision and the operation that cannot be ordered after it.
 pub fn check(initial: &Store, history: &[Call<Exchange>]) -> Result<(), Box<Unexplained>> {
     let mut by_revision = Ordered::new(initial, history)?;
     by_revision.explain(initial)
@@ -381,7 +392,7 @@ impl<'a> Ordered<'a> {
             if !answer.is_changed {
                 all.reads.entry(answer.revision).or_default().push(at);
             } else if let Some(other) = all.changes.insert(answer.revision, at) {
-                let what = "a revision was given to two changes";
+                let what = "two writes have the same revision";
                 return Err(all.unexplained(initial.revision, what, Some(at), Some(other)));
             }
         }
@@ -389,7 +400,7 @@ impl<'a> Ordered<'a> {
         let early = all.changes.range(..=initial.revision).map(|(_, &at)| at).next();
         let before = all.reads.range(..initial.revision).map(|(_, reads)| reads[0]).next();
         if let Some(at) = early.or(before) {
-            let what = "its revision is older than the history";
+            let what = "a response has a revision older than the initial state";
             return Err(all.unexplained(initial.revision, what, Some(at), None));
         }
         Ok(all)
@@ -418,7 +429,7 @@ impl<'a> Ordered<'a> {
                 return Ok(());
             }
             let Some(fewer) = self.steps_left.checked_sub(1) else {
-                let what = "too many ways to explain it";
+                let what = "the search budget was exhausted";
                 let mut undecided = self.unexplained(told.store.revision, what, None, None);
                 undecided.is_decided = false;
                 return Err(undecided);
@@ -435,7 +446,7 @@ impl<'a> Ordered<'a> {
             }
         }
         Err(self.furthest.take().unwrap_or_else(|| {
-            self.unexplained(initial.revision, "there is no explanation", None, None)
+            self.unexplained(initial.revision, "no valid order exists", None, None)
         }))
     }
 
@@ -468,7 +479,7 @@ impl<'a> Ordered<'a> {
             }
         }
         if all.is_empty() {
-            let what = "nobody can have made this change";
+            let what = "no request could have produced the next revision";
             let lost = refused.unwrap_or_else(|| self.unexplained(revision - 1, what, None, None));
             self.note(lost);
         }
@@ -493,7 +504,7 @@ impl<'a> Ordered<'a> {
         if let (Some(end), Some(latest)) = (call.end, told.latest)
             && end < self.history[latest].start
         {
-            let what = "it was answered before something of an earlier revision was asked";
+            let what = "an operation completed before one with an earlier revision was invoked";
             return Err(self.unexplained(before, what, Some(at), Some(latest)));
         }
         let answer = told.store.apply(&call.action.request);
@@ -503,7 +514,12 @@ impl<'a> Ordered<'a> {
             None => answer.is_changed,
         };
         if !is_right {
-            return Err(self.unexplained(before, "its answer is wrong", Some(at), None));
+            return Err(self.unexplained(
+                before,
+                "a response does not match the reference model",
+                Some(at),
+                None,
+            ));
         }
         if told.latest.is_none_or(|latest| self.history[latest].start < call.start) {
             told.latest = Some(at);

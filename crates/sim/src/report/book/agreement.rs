@@ -10,29 +10,47 @@ pub(super) fn replication(stage: &mut Stage) -> Told {
     stage.elect(1, 1, &all)?;
     stage.part(&[&all]);
     stage.until_committed(&all, 1)?;
-    stage.say("n1 leads term 1. Each log holds one entry: a leader begins its term with an entry without a command.");
+    stage.say(
+        "n1 is the leader in term 1. Each log contains one entry, the no-op that a leader appends \
+         at the start of its term.",
+    );
     stage.write(1, "a")?;
-    stage.say("A client asks n1 to store a. n1 appends the entry 2@1, index 2 of term 1, and sends it to both followers.");
+    stage.say(
+        "A client asks n1 to write the value a. n1 appends entry 2@1 (index 2, term 1) and sends \
+         it to both followers.",
+    );
     stage.until_held(&[1], 2)?;
-    stage.expect("n1 was the first", |world| {
+    stage.expect("n1 syncs the entry first", |world| {
         [2, 3].iter().all(|&id| world.durable_last(NodeId(id)).index.get() < 2)
     })?;
-    stage.say("The entry is on the disk of n1. That is one of three: if n1 were lost now, so would be the entry. The client has to wait.");
+    stage.say(
+        "The entry is durable only on n1, so it would be lost if n1 failed permanently. The client \
+         must keep waiting.",
+    );
     stage.until_committed(&[1], 2)?;
-    stage.say("One follower has answered that its disk holds the entry, too. Two of three are a majority: the entry is committed. n1 applies it and answers the client.");
+    stage.say(
+        "One follower acknowledges that the entry is durable. Two of three nodes form a majority, \
+         so the entry is committed. n1 applies it and responds to the client.",
+    );
     stage.until_committed(&all, 2)?;
     stage.say(
-        "The next message tells the followers that 2 is committed, and they apply it as well.",
+        "The next message carries the new commit index, 2. The followers then apply the entry too.",
     );
     stage.part(&[&[1, 2]]);
     stage.write(1, "b")?;
     stage.until_committed(&[1], 3)?;
     stage.write(1, "c")?;
     stage.until_committed(&[1, 2], 4)?;
-    stage.say("n3 is cut off. b and c are committed without it: n1 and n2 are a majority.");
+    stage.say(
+        "n3 is partitioned. The writes b and c commit without it, because n1 and n2 form a \
+         majority.",
+    );
     stage.part(&[&all]);
     stage.until_committed(&all, 4)?;
-    stage.say("n3 is back. From its answer the leader learns where its log ends, and sends what is missing.");
+    stage.say(
+        "n3 has reconnected. Its response told the leader where its log ends, and the leader sent \
+         the missing entries.",
+    );
     stage.wait(150)
 }
 
@@ -44,7 +62,10 @@ pub(super) fn repair(stage: &mut Stage) -> Told {
     stage.write(7, "a")?;
     stage.write(7, "b")?;
     stage.until_committed(&all, 3)?;
-    stage.say("Seven servers agree on three entries of term 1. In the next terms, leaders will fail before everybody has what they wrote.");
+    stage.say(
+        "Seven nodes have committed three entries in term 1. In the following terms, each leader \
+         will fail before it has fully replicated its entries.",
+    );
     for (term, writes, last) in [(2, 2, 6), (3, 4, 11)] {
         stage.silence()?;
         stage.elect(7, term, &all)?;
@@ -53,7 +74,8 @@ pub(super) fn repair(stage: &mut Stage) -> Told {
         stage.until_held(&[7], last)?;
     }
     stage.say(
-        "n7 has led terms 2 and 3, and was cut off both times before anybody had its entries.",
+        "n7 was the leader in terms 2 and 3. Both times, it was partitioned before it replicated \
+         any entries.",
     );
     stage.silence()?;
     stage.elect(6, 4, &[1, 2, 3, 4, 5])?;
@@ -85,15 +107,25 @@ pub(super) fn repair(stage: &mut Stage) -> Told {
     stage.write(5, "lost")?;
     stage.until_held(&[5], 12)?;
     stage.silence()?;
-    stage.say("These are the logs of Figure 7 in the Raft paper. n2 and n3 lack entries, n4 and n5 have too many, n6 and n7 both. Who may lead now?");
+    stage.say(
+        "The logs now match Figure 7 of the Raft paper. n2 and n3 are missing entries, n4 and n5 \
+         have extra entries, and n6 and n7 have both problems. Which nodes can win an election?",
+    );
     stage.elect(1, 8, &all)?;
-    stage.say("n1 leads term 8. n4 and n5 refused their votes, for their logs are newer than that of n1; the four others are a majority with it.");
+    stage.say(
+        "n1 wins term 8. n4 and n5 do not vote for it because their logs are more up to date. The \
+         other four nodes and n1 form a majority.",
+    );
     stage.part(&[&all]);
-    stage.until("all logs are alike", |world| {
+    stage.until("all logs match", |world| {
         let last = world.durable_last(NodeId(1));
         last.index.get() == 11 && all.iter().all(|&id| world.durable_last(NodeId(id)) == last)
     })?;
-    stage.say("Each follower was asked where its log agrees with that of n1, has cut what came after that, and has got the rest from n1. Nothing that was committed is cut: n1 would not have been elected without it.");
+    stage.say(
+        "n1 found the last matching entry in each follower's log. The followers truncated \
+         everything after it and received the missing entries. No committed entry was removed, \
+         because n1 could not have won without having all of them.",
+    );
     stage.until_committed(&all, 11)?;
     stage.wait(100)
 }
@@ -110,16 +142,22 @@ fn spread_an_old_entry(stage: &mut Stage) -> Told {
     stage.gather(1, &[2]);
     stage.write(1, "x")?;
     stage.until_held(&[1, 2], 3)?;
-    stage.say("n1 leads term 2. A client asks for x, which becomes 3@2. Only n2 has got it when n1 loses power.");
+    stage.say(
+        "n1 is the leader in term 2. A client writes x, which becomes entry 3@2. n1 replicates it \
+         only to n2 and then loses power.",
+    );
     stage.world.crash(NodeId(1));
     stage.elect(5, 3, &[3, 4])?;
     stage.part(&[]);
     stage.until_held(&[5], 2)?;
-    stage.say("n3 and n4 know nothing of x, and elect n5. It begins term 3 with an entry of its own, 2@3, and loses power before anybody has it.");
+    stage.say(
+        "n3 and n4 do not have x, so they can elect n5. It starts term 3 by appending entry 2@3, \
+         then loses power before replicating it.",
+    );
     stage.world.crash(NodeId(5));
     stage.world.start(NodeId(1))?;
     stage.elect(1, 4, &[2, 3])?;
-    stage.say("n1 is back and leads term 4. It goes on to spread its log, and so x as well.");
+    stage.say("n1 restarts and wins term 4. It continues replicating its log, including x.");
     stage.until_held(&[3], 3)?;
     Ok(())
 }
@@ -129,15 +167,25 @@ pub(super) fn old_entry_is_replaced(stage: &mut Stage) -> Told {
     spread_an_old_entry(stage)?;
     stage.world.cut(NodeId(1), NodeId(3));
     stage.wait(25)?;
-    stage.say("x is on n1, n2 and n3: three of five, and n1 knows it. Yet it does not commit x, for x is of term 2 and n1 leads term 4. Had it counted, the client would now hear that x is stored.");
+    stage.say(
+        "n1 knows that x is stored on three of five nodes: n1, n2 and n3. It still does not commit \
+         x, because x is from term 2 and the current term is 4. If it counted replicas, it would \
+         acknowledge the write now.",
+    );
     stage.world.crash(NodeId(1));
     stage.world.start(NodeId(5))?;
     stage.elect(5, 5, &[2, 3, 4])?;
-    stage.say("n1 loses power, and n5 is back. n3 and n4 vote for it: its last entry is of term 3, and theirs are older. So n5 leads without x.");
+    stage.say(
+        "n1 loses power and n5 restarts. n3 and n4 vote for n5 because its last entry, from term \
+         3, is newer than theirs. n5 becomes the leader without x.",
+    );
     stage.world.start(NodeId(1))?;
     stage.part(&[&all]);
     stage.until_committed(&all, 3)?;
-    stage.say("All follow the log of n5, and x is gone, though a majority had it. Nobody was told that it was stored.");
+    stage.say(
+        "n5 replicates its log to every node. This overwrites x, even though a majority had stored \
+         it. That is safe because the write was never acknowledged.",
+    );
     stage.wait(100)
 }
 
@@ -145,17 +193,25 @@ pub(super) fn old_entry_is_committed(stage: &mut Stage) -> Told {
     let all = [1, 2, 3, 4, 5];
     spread_an_old_entry(stage)?;
     stage.until_committed(&[1], 4)?;
-    stage.say("This time n1 lives a moment longer. n3 gets 4@4, too, the first entry of term 4. It is of the leader's own term, so it may be counted, and all before it is committed with it: x as well.");
+    stage.say(
+        "This time n1 stays up long enough to replicate 4@4, its first entry of term 4, to n3. A \
+         leader can commit entries of its own term by counting replicas. Committing 4@4 also \
+         commits all earlier entries, including x.",
+    );
     stage.world.crash(NodeId(1));
     stage.world.start(NodeId(5))?;
     stage.gather(5, &[2, 3, 4]);
     stage.wait(5_000)?;
-    stage.expect("nobody leads", |world| leader(world).is_none())?;
-    stage.say("n1 loses power. Now n5 asks in vain: n2 and n3 have an entry of term 4, and its own log ends with term 3. What is committed cannot be outvoted.");
+    stage.expect("there is no leader", |world| leader(world).is_none())?;
+    stage.say(
+        "n1 loses power. Now n5 cannot win an election, because n2 and n3 have an entry from term \
+         4 and its own log ends in term 3. A node that lacks a committed entry never gets a \
+         majority.",
+    );
     stage.part(&[&all]);
     stage.until("a new leader", |world| leader(world).is_some())?;
     stage.world.start(NodeId(1))?;
     stage.until_committed(&all, 5)?;
-    stage.say("One of those who have x is elected, and brings it to everybody.");
+    stage.say("A node that has x wins the election and replicates x to the rest of the cluster.");
     stage.wait(100)
 }

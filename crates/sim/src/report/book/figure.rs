@@ -8,12 +8,12 @@ use super::{
 };
 use crate::report::trace::Failure;
 
-/// One figure of the book.
+/// A figure in the Learning Raft chapters.
 #[derive(Clone, Copy, Debug)]
 pub struct Figure {
-    /// The name of its file.
+    /// The file name, without the extension.
     pub name: &'static str,
-    /// The chapter from whose first run it is drawn.
+    /// The chapter whose first run the figure shows.
     pub chapter: &'static str,
     shows: Shows,
 }
@@ -38,14 +38,14 @@ const fn panel(remark: usize, title: &'static str) -> Panel {
     Panel { remark, title, has_cut: false }
 }
 
-/// All of them.
+/// All figures.
 pub const FIGURES: [Figure; 5] = [
     Figure {
         name: "majority",
         chapter: "partition",
         shows: Shows::Logs(&[Panel {
             remark: 5,
-            title: "Two of five commit nothing; three of five do",
+            title: "Only the majority side can commit",
             has_cut: true,
         }]),
     },
@@ -55,16 +55,16 @@ pub const FIGURES: [Figure; 5] = [
         name: "log-cut",
         chapter: "repair",
         shows: Shows::Logs(&[
-            panel(3, "Before: leaders have failed in seven terms"),
-            panel(5, "After: everybody has the log of the new leader"),
+            panel(3, "Before: logs diverge after seven terms"),
+            panel(5, "After: every log matches the new leader's"),
         ]),
     },
     Figure {
         name: "counting",
         chapter: "counting",
         shows: Shows::Logs(&[
-            panel(4, "The last entry of term 2 is on three of five"),
-            panel(6, "And yet another leader could replace it"),
+            panel(4, "The last entry of term 2 is on three of five nodes"),
+            panel(6, "A later leader still overwrites it"),
         ]),
     },
 ];
@@ -87,11 +87,11 @@ const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#1c2126}.b{font-we
                      .q{fill:#5d6873}.m{text-anchor:middle}.e{text-anchor:end}";
 
 impl Figure {
-    /// Plays the chapter and draws what the figure shows of it, as SVG.
+    /// Runs the chapter and renders the figure as SVG.
     ///
     /// # Errors
     ///
-    /// As [`Chapter::play`](super::Chapter::play).
+    /// See [`Chapter::play`](super::Chapter::play).
     pub fn draw(&self) -> Result<String, Failure> {
         let traces = chapter_named(self.chapter).map_or(Ok(Vec::new()), |it| it.traces())?;
         let trace = traces.first().map_or("", String::as_str);
@@ -122,7 +122,7 @@ struct Drawing {
 
 impl Drawing {
     fn push(&mut self, what: std::fmt::Arguments<'_>) {
-        self.body.write_fmt(what).expect("a string takes what is written");
+        self.body.write_fmt(what).expect("writing to a String cannot fail");
         self.body.push('\n');
     }
 
@@ -236,7 +236,7 @@ impl Drawing {
             }
             "candidate" => {
                 self.line(line, ink, 3, " stroke-dasharray=\"7 4\"");
-                "stands".to_owned()
+                "candidate".to_owned()
             }
             _ => {
                 self.line(line, "#5d6873", 1, "");

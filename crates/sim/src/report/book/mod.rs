@@ -1,8 +1,8 @@
-//! The runs of the book *Raft in an evening*. Each chapter runs the real code on a small cluster.
+//! The simulation runs shown in the *Learning Raft* chapters of the manual.
 //!
-//! A chapter is a script whose remarks appear in the trace at the events that they explain. The
-//! first seed that produces the scripted events is used. When the protocol changes, a chapter
-//! therefore either stays accurate or fails.
+//! Each chapter is a script that runs the real code on a small cluster and adds annotations to the
+//! trace. It uses the first seed that produces the scripted events. After a protocol change, a
+//! chapter therefore either remains accurate or fails.
 
 mod agreement;
 mod elections;
@@ -27,21 +27,21 @@ use stage::{Stage, Stop, Told};
 /// The maximum number of seeds tried for a chapter.
 const SEEDS_MAX: u64 = 2_000;
 
-/// A chapter with a trace.
+/// A Learning Raft chapter and its simulation runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Chapter {
-    /// The name of its files.
+    /// The base name of the chapter's Markdown and HTML files.
     pub name: &'static str,
-    /// The runs that it shows, one after the other.
+    /// The chapter's runs, in order.
     pub runs: &'static [Story],
 }
 
-/// A run with remarks.
+/// A scripted simulation run with annotations.
 #[derive(Clone, Copy)]
 pub struct Story {
-    /// Its title in the page.
+    /// The title shown in the trace viewer.
     pub title: &'static str,
-    /// How many servers there are at the beginning.
+    /// The initial number of nodes.
     pub nodes: u64,
     /// Each message carries one entry, and the next follows when it is answered.
     is_stepwise: bool,
@@ -62,46 +62,46 @@ const fn stepwise(story: Story) -> Story {
     Story { is_stepwise: true, ..story }
 }
 
-/// The chapters in their order.
+/// All chapters, in reading order.
 pub const CHAPTERS: [Chapter; 8] = [
-    Chapter { name: "election", runs: &[story("An election", 3, elections::election)] },
-    Chapter { name: "split-vote", runs: &[story("A split vote", 5, elections::split_vote)] },
-    Chapter { name: "replication", runs: &[story("A write", 3, agreement::replication)] },
-    Chapter { name: "repair", runs: &[story("Logs that differ", 7, agreement::repair)] },
+    Chapter { name: "election", runs: &[story("Leader election", 3, elections::election)] },
+    Chapter { name: "split-vote", runs: &[story("Split votes", 5, elections::split_vote)] },
+    Chapter { name: "replication", runs: &[story("Log replication", 3, agreement::replication)] },
+    Chapter { name: "repair", runs: &[story("Log repair", 7, agreement::repair)] },
     Chapter {
         name: "counting",
         runs: &[
-            stepwise(story("On a majority, and replaced", 5, agreement::old_entry_is_replaced)),
-            stepwise(story("Committed by a newer entry", 5, agreement::old_entry_is_committed)),
+            stepwise(story("An old entry is overwritten", 5, agreement::old_entry_is_replaced)),
+            stepwise(story("An old entry is committed", 5, agreement::old_entry_is_committed)),
         ],
     },
-    Chapter { name: "partition", runs: &[story("A partition", 5, elections::partition)] },
-    Chapter { name: "members", runs: &[story("A change of members", 3, servers::members)] },
-    Chapter { name: "damage", runs: &[story("A damaged log", 3, servers::damage)] },
+    Chapter { name: "partition", runs: &[story("Network partitions", 5, elections::partition)] },
+    Chapter { name: "members", runs: &[story("Membership changes", 3, servers::members)] },
+    Chapter { name: "damage", runs: &[story("Log corruption", 3, servers::damage)] },
 ];
 
-/// The chapter of this name.
+/// Looks up a chapter by name.
 #[must_use]
 pub fn chapter_named(name: &str) -> Option<&'static Chapter> {
     CHAPTERS.iter().find(|chapter| chapter.name == name)
 }
 
 impl Chapter {
-    /// Plays its runs and reports each event to the listeners.
+    /// Executes the chapter's runs and passes each event to `listeners`.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks, after the listeners were told so; or when its story does not
-    /// happen under any seed.
+    /// Returns an error if an invariant is violated, after notifying the listeners. Also returns an
+    /// error if no seed produces the scripted events.
     pub fn play(&self, listeners: &Listeners) -> Result<(), Failure> {
         self.runs.iter().try_for_each(|story| self.play_one(story, listeners))
     }
 
-    /// As [`play`](Self::play), and returns the trace of each run.
+    /// Executes the chapter's runs and returns the JSON trace of each.
     ///
     /// # Errors
     ///
-    /// As [`play`](Self::play).
+    /// See [`play`](Self::play).
     pub fn traces(&self) -> Result<Vec<String>, Failure> {
         self.runs
             .iter()
@@ -129,7 +129,7 @@ impl Chapter {
             }
         });
         let Some(seed) = seed else {
-            let what = format!("{} does not happen: {missed}", story.title);
+            let what = format!("no seed produces the run \"{}\": {missed}", story.title);
             return Err(Failure { what, at: Duration::ZERO, events: Vec::new() });
         };
         let replay = format!("cargo run -p kontiki-sim --example book -- {}", self.name);

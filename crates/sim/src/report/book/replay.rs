@@ -4,55 +4,55 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// The state of a server at one moment.
+/// The state of a node at one point in a trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Server {
-    /// Whether its process runs.
+    /// Whether the process is running.
     pub is_up: bool,
-    /// `follower`, `pre-candidate`, `candidate`, `leader` or `stopped`.
+    /// The role: `follower`, `pre-candidate`, `candidate`, `leader` or `stopped`.
     pub role: String,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// The terms of the entries of its log, from index 1 on.
+    /// The term of each log entry, starting at index 1.
     pub log: Vec<u64>,
-    /// Its commit index.
+    /// The commit index.
     pub commit: u64,
 }
 
-/// A remark and the cluster's state at that time.
+/// An annotation in a trace and the cluster's state at that time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
-    /// In nanoseconds since the beginning.
+    /// The virtual time since the start of the run, in nanoseconds.
     pub at: u64,
-    /// What is said.
+    /// The annotation's text.
     pub remark: String,
-    /// All servers, by number.
+    /// The state of each node, by node ID.
     pub servers: BTreeMap<u64, Server>,
-    /// The partitioned links, as sender and receiver.
+    /// The partitioned links, as `(sender, receiver)` pairs.
     pub cut: Vec<(u64, u64)>,
 }
 
 impl Moment {
-    /// The leader with the highest term.
+    /// Returns the leader with the highest term, if any.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         let leading = self.servers.iter().filter(|(_, it)| it.is_up && it.role == "leader");
         leading.max_by_key(|(_, it)| it.term).map(|(&id, _)| id)
     }
 
-    /// A server's log. Empty for an unknown server.
+    /// Returns the terms of a node's log entries, or an empty slice if the node is unknown.
     #[must_use]
     pub fn log(&self, id: u64) -> &[u64] {
         self.servers.get(&id).map_or(&[], |server| &server.log)
     }
 
-    /// A server's commit index.
+    /// Returns a node's commit index.
     #[must_use]
     pub fn commit(&self, id: u64) -> u64 {
         self.servers.get(&id).map_or(0, |server| server.commit)
     }
 
-    /// How many servers hold this entry.
+    /// Returns the number of nodes whose log contains this entry.
     #[must_use]
     pub fn holders(&self, index: usize, term: u64) -> usize {
         let holds = |server: &&Server| server.log.get(index - 1) == Some(&term);
@@ -60,8 +60,8 @@ impl Moment {
     }
 }
 
-/// Returns the state at each remark and at the end of a trace. The last remark is the failure, if
-/// any.
+/// Returns the cluster's state at each annotation and at the end of a trace. If the run failed, the
+/// last element contains the failure message.
 #[must_use]
 pub fn moments(trace: &str) -> Vec<Moment> {
     let mut now = Moment::default();

@@ -11,37 +11,54 @@ pub(super) fn members(stage: &mut Stage) -> Told {
     stage.part(&[&all]);
     stage.write(1, "a")?;
     stage.until_committed(&all, 2)?;
-    stage.say("n1, n2 and n3 are the voters. Two of them are a majority. The list of members is an entry of the log, like any command.");
+    stage.say(
+        "n1, n2 and n3 are voters, so a majority is two. The membership configuration is \
+         replicated through the log, like any command.",
+    );
     let add =
         Change::AddLearner { address: "n4".into(), context: Bytes::new(), auto_promote: true };
     stage.world.change_membership(NodeId(1), ChangeSet::one(add))?;
     stage.until("n4 is a member", |world| {
         world.committed_membership().1.member(NodeId(4)).is_some()
     })?;
-    stage.say("A new server, n4, is added as a learner: it gets the log and has no vote. An empty server that counted would make majorities harder to find.");
+    stage.say(
+        "A new node, n4, joins as a learner. It receives the log but does not vote. An empty voter \
+         would increase the quorum size before it could acknowledge new entries.",
+    );
     for id in stage.world.set_up_members() {
         stage.world.start(id)?;
     }
-    stage.until("both majorities are needed", |world| {
+    stage.until("the membership is joint", |world| {
         let leader = world.nodes.first().and_then(|node| node.process.as_ref());
         leader.is_some_and(|process| process.membership.is_joint())
     })?;
-    stage.say("n4 has caught up. For a moment two majorities are needed, one of the old voters and one of the new: this is joint consensus. No two groups can decide without each other.");
-    stage.until("n4 votes", |world| {
+    stage.say(
+        "n4 has caught up, and the cluster enters joint consensus. Every decision now needs a \
+         majority of the old voters and a majority of the new voters, so neither group can decide \
+         alone.",
+    );
+    stage.until("n4 is a voter", |world| {
         let (_, members) = world.committed_membership();
         !members.is_joint() && members.is_voter(NodeId(4))
     })?;
-    stage.say("The new list alone is in force. Four voters: three are a majority.");
+    stage
+        .say("The cluster leaves joint consensus. It now has four voters, so a majority is three.");
     stage.world.change_membership(NodeId(1), ChangeSet::one(Change::Remove(NodeId(1))))?;
-    stage.until("n1 has left", |world| {
+    stage.until("n1 is removed", |world| {
         let (_, members) = world.committed_membership();
         !members.is_joint() && members.member(NodeId(1)).is_none()
     })?;
-    stage.say("n1 is told to remove itself. It leads until the list without it is committed; then it is free to go.");
+    stage.say(
+        "n1 is asked to remove itself. It remains the leader until the new configuration is \
+         committed, and then steps down.",
+    );
     stage.until("another leader", |world| {
         leader(world).is_some_and(|(id, _)| id != 1) && !is(world, 1, Role::Leader)
     })?;
-    stage.say("The others elect one of them. They are three again, and one of them is new.");
+    stage.say(
+        "The remaining voters elect a new leader. The cluster has three voters again, with n4 in \
+         place of n1.",
+    );
     stage.wait(200)
 }
 
@@ -54,25 +71,36 @@ pub(super) fn damage(stage: &mut Stage) -> Told {
         stage.write(1, value)?;
         stage.until_committed(&all, index)?;
     }
-    stage.say("Three servers hold the same five entries, all committed.");
+    stage.say("Three nodes have the same five committed entries.");
     stage.world.stop(NodeId(3));
     let luck = stage.world.setup.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     stage.world.rot(NodeId(3), luck);
     stage.part(&[&[1, 2]]);
     stage.world.start(NodeId(3))?;
-    stage.expect("entries are damaged, and the server runs", |world| {
+    stage.expect("n3 runs with a corrupt log", |world| {
         world.is_up(NodeId(3)) && world.is_damaged(NodeId(3))
     })?;
-    stage.say("While n3 is down, a bit on its disk flips. When it starts, a checksum does not fit: it knows which entries it has lost, and that others may count on them.");
+    stage.say(
+        "While n3 is down, a bit flips on its disk. At startup, n3 detects a checksum mismatch. It \
+         has lost entries that it had already acknowledged.",
+    );
     stage.wait(4_000)?;
-    stage.expect("it does not stand", |world| is(world, 3, Role::Follower))?;
-    stage.say("n3 hears nobody, and yet it does not stand for election. It has promised to hold entries that it no longer holds, so it neither leads nor votes.");
+    stage.expect("n3 remains a follower", |world| is(world, 3, Role::Follower))?;
+    stage.say(
+        "n3 receives no heartbeats, but it does not campaign. A node that has lost acknowledged \
+         entries must not vote or become the leader.",
+    );
     stage.part(&[&all]);
-    stage.until("a term far ahead", |world| leader(world).is_some_and(|(_, term)| 1_000 < term))?;
-    stage.expect("n1 leads on", |world| leader(world).is_some_and(|(id, _)| id == 1))?;
-    stage.say("The links are whole again. n3 may have forgotten a vote, too, so n1 has itself elected once more without it, in a term a million ahead: nobody asks for old votes there.");
-    stage.until("its log is whole", |world| !world.is_damaged(NodeId(3)))?;
-    stage.say("The leader has sent the lost entries once more. n3 has them on its disk, and takes part again.");
+    stage.until("the term jumps", |world| leader(world).is_some_and(|(_, term)| 1_000 < term))?;
+    stage.expect("n1 remains the leader", |world| leader(world).is_some_and(|(id, _)| id == 1))?;
+    stage.say(
+        "n3 reconnects. It may also have lost a vote, so n1 wins a new election without it. The \
+         new term is a million higher, beyond any term in which n3 could have voted.",
+    );
+    stage.until("the log of n3 is repaired", |world| !world.is_damaged(NodeId(3)))?;
+    stage.say(
+        "The leader has resent the lost entries. They are durable on n3, so it can vote again.",
+    );
     stage.until_committed(&all, 5)?;
     stage.wait(150)
 }

@@ -54,12 +54,16 @@ impl Stage {
         if self.world.run_until(TIMEOUT, condition)? {
             return Ok(());
         }
-        Err(Stop::OtherStory(format!("never: {what}")))
+        Err(Stop::OtherStory(format!("timed out waiting for: {what}")))
     }
 
     /// Rejects the seed unless the condition holds.
     pub(super) fn expect(&self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
-        if condition(&self.world) { Ok(()) } else { Err(Stop::OtherStory(format!("not: {what}"))) }
+        if condition(&self.world) {
+            Ok(())
+        } else {
+            Err(Stop::OtherStory(format!("expected: {what}")))
+        }
     }
 
     pub(super) fn wait(&mut self, millis: u64) -> Told {
@@ -69,7 +73,7 @@ impl Stage {
     /// Isolates all servers until there is no leader.
     pub(super) fn silence(&mut self) -> Told {
         self.part(&[]);
-        self.until("the last leader gives up", |world| leader(world).is_none())
+        self.until("the leader steps down", |world| leader(world).is_none())
     }
 
     /// Connects exactly these pairs of servers.
@@ -100,7 +104,7 @@ impl Stage {
     /// Lets a server win the next election with votes of these, in this term.
     pub(super) fn elect(&mut self, id: u64, term: u64, voters: &[u64]) -> Told {
         self.gather(id, voters);
-        self.until("the leader that is wanted", |world| leads(world, id, term))
+        self.until("the chosen node becomes the leader", |world| leads(world, id, term))
     }
 
     /// A client writes a value at a server.

@@ -20,7 +20,7 @@ const VERSION: u64 = 1;
 /// Longer command values are truncated.
 const VALUE_CHARS_MAX: usize = 120;
 
-/// Writes runs as lines of JSON.
+/// A [`Listener`] that writes runs in JSON Lines format. See `docs/trace-format.md`.
 #[derive(Debug)]
 pub struct JsonTrace<W> {
     out: W,
@@ -29,7 +29,7 @@ pub struct JsonTrace<W> {
 }
 
 impl<W: io::Write> JsonTrace<W> {
-    /// Streams to `out`.
+    /// Creates a listener that streams the trace to `out`.
     pub fn new(out: W) -> Self {
         Self { out, lines: JsonLines::default(), result: Ok(()) }
     }
@@ -401,7 +401,7 @@ fn bits(set: u64) -> impl Iterator<Item = u64> {
 /// A readable description of an entry.
 fn content(entry: &Entry) -> String {
     match &entry.payload {
-        Payload::Blank => "blank".to_owned(),
+        Payload::Blank => "no-op".to_owned(),
         Payload::Membership(membership) => members(membership),
         Payload::Command(_) | Payload::Session(_) => {
             if let Some(command) = command_of(entry) {
@@ -409,10 +409,10 @@ fn content(entry: &Entry) -> String {
             }
             match &entry.payload {
                 Payload::Session(content) => match SessionCommand::decode(content) {
-                    Some(SessionCommand::Open) => "open a session".to_owned(),
-                    _ => "close a session".to_owned(),
+                    Some(SessionCommand::Open) => "open session".to_owned(),
+                    _ => "close session".to_owned(),
                 },
-                _ => "a command".to_owned(),
+                _ => "command".to_owned(),
             }
         }
     }
@@ -430,7 +430,7 @@ fn members(membership: &Membership) -> String {
     }
     if membership.is_joint() {
         let outgoing = membership.outgoing.iter().map(|id| format!(" {id}")).collect::<String>();
-        text.push_str(&format!(", and those before:{outgoing}"));
+        text.push_str(&format!(", outgoing voters{outgoing}"));
     }
     text
 }
@@ -451,9 +451,9 @@ fn action(action: &Action) -> String {
         Action::Lease(LeaseCommand::Renew { ids }) => format!("renew leases {ids:?}"),
         Action::Lease(LeaseCommand::Expire { leases }) => {
             let ids: Vec<i64> = leases.iter().map(|(id, _)| *id).collect();
-            format!("end leases {ids:?}")
+            format!("expire leases {ids:?}")
         }
-        Action::Lease(_) => "something with leases".to_owned(),
+        Action::Lease(_) => "lease command".to_owned(),
     }
 }
 

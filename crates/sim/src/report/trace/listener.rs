@@ -14,13 +14,13 @@ use super::{Note, line};
 /// Identifies a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunName {
-    /// The scenario, or the file that it was read from.
+    /// The name of the scenario or scenario file.
     pub name: String,
     /// The seed.
     pub seed: u64,
-    /// How many nodes it begins with.
+    /// The initial number of nodes.
     pub nodes: u64,
-    /// The command that replays it.
+    /// The command that replays the run.
     pub replay: String,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for Event<'_> {
 
 /// Observes a sequence of runs.
 pub trait Listener {
-    /// A run begins.
+    /// Called when a run starts.
     fn begin(&mut self, run: &RunName);
     /// Called for each event.
     fn event(&mut self, event: &Event<'_>);
@@ -129,7 +129,7 @@ pub fn fail_on_panic() {
     let former = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         former(panic);
-        let what = panic.payload_as_str().unwrap_or("a panic without words");
+        let what = panic.payload_as_str().unwrap_or("panic without a message");
         let place = panic.location().map(|place| format!(" ({place})")).unwrap_or_default();
         CURRENT.with(|current| {
             if let Ok(Some(listeners)) = current.try_borrow().as_deref() {
@@ -149,7 +149,7 @@ impl<F> fmt::Debug for TextTrace<F> {
 }
 
 impl<F: FnMut(&str)> TextTrace<F> {
-    /// `tell` gets each line.
+    /// Creates a listener that calls `tell` with each line.
     pub const fn new(tell: F) -> Self {
         Self(tell)
     }

@@ -12,7 +12,7 @@ pub const SHIVIZ_EXPRESSION: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})"
 /// By node, how many of its events are known.
 type Clock = BTreeMap<u64, u64>;
 
-/// Writes runs as logs with vector clocks.
+/// A [`Listener`] that writes runs as ShiViz logs with vector clocks.
 #[derive(Debug)]
 pub struct ShivizLog<W> {
     out: W,
@@ -23,7 +23,7 @@ pub struct ShivizLog<W> {
 }
 
 impl<W: io::Write> ShivizLog<W> {
-    /// Streams to `out`.
+    /// Creates a listener that streams the log to `out`.
     pub fn new(out: W) -> Self {
         Self { out, clocks: BTreeMap::new(), sent: BTreeMap::new(), result: Ok(()) }
     }
@@ -67,7 +67,7 @@ impl<W: io::Write> Listener for ShivizLog<W> {
         for (at, (other, count)) in clock.iter().enumerate() {
             let comma = if at == 0 { "" } else { ", " };
             write!(text, "{comma}\"{}\": {count}", NodeId(*other))
-                .expect("a string takes what is written");
+                .expect("writing to a String cannot fail");
         }
         text.push_str("}\n");
         self.write(&text);

@@ -115,7 +115,7 @@ impl Model {
         let offset =
             self.since(start).iter().position(|state| queue_head(state, name) == Some(leader));
         let offset = offset.ok_or_else(|| {
-            self.violation(id, "the reported leader never led during the request")
+            self.violation(id, "the reported leader was never the leader during the request")
         })?;
         self.check_authorized(id, Index(start.get() + offset as u64))
     }

@@ -150,7 +150,7 @@ fn check_proposed(client: &Client, rpc: RpcId, opened_at: Duration, sent_at: Dur
         && member.responsive_since.is_some_and(|since| since <= opened_at)
         && member.background_proposal_at + RENEWAL_SLACK * 11 / 10 < sent_at
     {
-        client.fail(model.violation(rpc, "a member held back a renewal"));
+        client.fail(model.violation(rpc, "a member delayed a lease renewal"));
     }
 }
 

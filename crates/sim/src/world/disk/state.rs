@@ -126,7 +126,7 @@ impl State {
     /// Counts an operation. The inner error is a fault that may leave half of the work done.
     pub(super) fn begin_op(&mut self) -> io::Result<Option<io::Error>> {
         if self.halt_after <= self.ops {
-            return Err(io::Error::other("the power is gone"));
+            return Err(io::Error::other("simulated power loss"));
         }
         self.ops += 1;
         let fault = self.faults.remove(&self.ops);
@@ -161,11 +161,12 @@ impl State {
     }
 
     pub(super) fn inode(&mut self, id: InodeId) -> &mut Inode {
-        self.inodes.get_mut(&id).expect("files live as long as their process")
+        self.inodes.get_mut(&id).expect("an open file must exist")
     }
 
     pub(super) fn inode_at(&mut self, path: &Path) -> &mut Inode {
-        let id = *self.names.get(path).unwrap_or_else(|| panic!("no file {}", path.display()));
+        let id =
+            *self.names.get(path).unwrap_or_else(|| panic!("file not found: {}", path.display()));
         self.inode(id)
     }
 
@@ -513,7 +514,7 @@ fn sectors(start: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, Range<usi
 }
 
 fn to_usize(offset: u64) -> usize {
-    usize::try_from(offset).expect("a simulated file fits into memory")
+    usize::try_from(offset).expect("a simulated file must fit in memory")
 }
 
 fn chance_below(bound: usize, luck: u64) -> usize {

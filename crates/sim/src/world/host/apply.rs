@@ -71,7 +71,7 @@ impl World {
                 (Some(first), Some(last)) => {
                     self.invariants.on_apply(id, first.id.index, last.id.index)?;
                 }
-                _ => return Err(format!("{id} applies nothing")),
+                _ => return Err(format!("{id} applied an empty batch")),
             },
             Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
             Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
@@ -186,7 +186,9 @@ impl World {
         let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
         let (applier, applied) = (&process.applier, process.applied());
         if applied != applier.machine().content.applied {
-            return Err(format!("{id} has applied {applied}, and its state machine has not"));
+            return Err(format!(
+                "{id} reports applied index {applied}, but its state machine differs"
+            ));
         }
         if !applier.machine().is_true() {
             return Ok(());
@@ -214,7 +216,7 @@ impl World {
             }
             Reply::Opened(session) => self.requests.on_opened(id, now, request, session, at)?,
             Reply::Refused(why) => self.requests.on_refused(id, now, request, why, at)?,
-            Reply::Closed => return Err(format!("{id} closes a session, and nobody asked")),
+            Reply::Closed => return Err(format!("{id} closed a session without a request")),
         };
         self.note(Note::Answered { node: id, request, how });
         Ok(())
@@ -234,7 +236,7 @@ impl World {
         };
         match done.iter().find(is_open) {
             Some((index, request)) => {
-                Err(format!("{id} has applied {index}, and does not answer #{request}"))
+                Err(format!("{id} applied {index}, but did not respond to #{request}"))
             }
             None => Ok(()),
         }
@@ -262,7 +264,7 @@ impl World {
         };
         match source.and_then(|source| source.downcast_ref::<Fatal>()) {
             Some(fatal) => self.fail_kv(id, fatal),
-            None => Err(format!("{id} stops: {}", with_causes(fault))),
+            None => Err(format!("{id} stopped: {}", with_causes(fault))),
         }
     }
 
@@ -305,7 +307,9 @@ impl World {
         let meta = &frozen.meta;
         let committed = self.invariants.snapshot_meta(meta.last.index);
         if committed.as_ref() != Some(meta) && !self.is_from_invitation(id, meta, committed) {
-            return Err(format!("{id} saves {meta:?}, which nothing committed stands for"));
+            return Err(format!(
+                "{id} saved a snapshot that does not match the committed log: {meta:?}"
+            ));
         }
         self.write_snapshot(id, frozen)
     }

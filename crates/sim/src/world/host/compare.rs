@@ -25,14 +25,14 @@ impl World {
     pub(super) fn assert_no_conflict(&mut self, id: NodeId) -> Checked {
         match self.process(id)?.node.comparison().conflict() {
             None => Ok(()),
-            Some(at) => Err(format!("{id} finds that the members differ at {at}, and they do not")),
+            Some(at) => Err(format!("{id} falsely reported that members diverged at {at}")),
         }
     }
 
     /// Checks that a reported divergence was injected.
     pub(super) fn check_diverged(&mut self, id: NodeId, at: Index) -> Checked {
         if self.process(id)?.applier.machine().flip != Flip::Done {
-            return Err(format!("{id} finds that it has diverged at {at}, and it has not"));
+            return Err(format!("{id} falsely reported its own divergence at {at}"));
         }
         self.node_mut(id).has_diverged = true;
         Ok(())
@@ -64,7 +64,9 @@ impl World {
         let disk = Arc::clone(&self.node(id).disk);
         if self.setup.machine == MachineKind::Store {
             let removed = kv::remove(&disk, &kv_dir(id));
-            removed.map_err(|error| self.failure(format!("the store of {id} stays: {error}")))?;
+            removed.map_err(|error| {
+                self.failure(format!("cannot remove the store of {id}: {error}"))
+            })?;
         }
         let node = self.node_mut(id);
         node.saved = Saved::default();

@@ -52,12 +52,12 @@ impl World {
             };
             if !is_corrupt {
                 return Err(format!(
-                    "the store of {id} is damaged, and nobody has done it: {what}"
+                    "the store of {id} is corrupt, but no corruption was injected: {what}"
                 ));
             }
             drop(opened);
             kv::remove(&disk, &kv_dir(id))
-                .map_err(|error| format!("the damaged store of {id} cannot be removed: {error}"))?;
+                .map_err(|error| format!("cannot remove the corrupt store of {id}: {error}"))?;
             self.damaged_stores += 1;
             opened = self.open_kv_on(id, disk);
         }
@@ -68,7 +68,7 @@ impl World {
                 self.node_mut(id).kv_is_corrupt = is_corrupt;
                 Ok(None)
             }
-            Err(error) => Err(format!("the store of {id} does not open: {error}")),
+            Err(error) => Err(format!("cannot open the store of {id}: {error}")),
         }
     }
 
@@ -91,7 +91,7 @@ impl World {
             self.store_audits += 1;
             return application.audit(id, kv.store());
         }
-        let unreadable = |fatal: Fatal| format!("the store of {id} cannot be read: {fatal}");
+        let unreadable = |fatal: Fatal| format!("cannot read the store of {id}: {fatal}");
         let applied = kv.applied();
         self.model.assert_machine(id, &kv.machine().map_err(unreadable)?)?;
         let history = kv.history().map_err(unreadable)?;
@@ -114,12 +114,14 @@ impl World {
         if self.setup.machine != MachineKind::Store || is_corrupt {
             return Ok(());
         }
-        let kv = self
-            .open_kv_on(id, disk)
-            .map_err(|error| format!("the store of {id} would not open: {error}"))?;
+        let kv = self.open_kv_on(id, disk).map_err(|error| {
+            format!("cannot open the store of {id} after a power loss: {error}")
+        })?;
         if kv.applied().index < durable {
             let applied = kv.applied();
-            return Err(format!("the store of {id}, durable up to {durable}, would be {applied}"));
+            return Err(format!(
+                "a power loss reverts the store of {id} from {durable} to {applied}"
+            ));
         }
         self.audit_kv(id, &kv)
     }
@@ -193,7 +195,9 @@ impl World {
     /// Marks the store as failed. Only an injected disk fault may cause this.
     pub(crate) fn fail_kv(&mut self, id: NodeId, fatal: &Fatal) -> Checked {
         if let Fatal::Corrupt { .. } = fatal {
-            return Err(format!("the store of {id} is damaged, and nobody has done it: {fatal}"));
+            return Err(format!(
+                "the store of {id} is corrupt, but no corruption was injected: {fatal}"
+            ));
         }
         self.note(Note::WriteFailed { node: id });
         if let Some(kv) = self.process(id)?.kv() {

@@ -86,9 +86,7 @@ impl World {
             Done::Purged(upto, start) => {
                 self.invariants.on_purge(id, upto)?;
                 if self.survives_upto(id)? < upto.index {
-                    return Err(format!(
-                        "{id} purges up to {upto}, which its state would not survive"
-                    ));
+                    return Err(format!("{id} purged up to {upto}, beyond its durable state"));
                 }
                 let Some(start) = start.filter(|&start| start != EntryId::ZERO) else {
                     return Ok(());

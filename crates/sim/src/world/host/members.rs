@@ -62,7 +62,7 @@ impl World {
             other != id && self.nodes[place(other)].process.as_ref().is_some_and(holds)
         });
         match other {
-            Some(other) => Err(format!("{id} and {other} both hold a lease")),
+            Some(other) => Err(format!("{id} and {other} both hold a leader lease")),
             None => Ok(()),
         }
     }

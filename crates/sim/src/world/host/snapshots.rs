@@ -455,7 +455,7 @@ impl World {
         received.push(bytes);
         let message = received.take_message().ok().flatten().unwrap_or_default();
         let Offered { term, offer, .. } = Offered::decode(message)
-            .map_err(|error| format!("{id} cannot read an offer of {from}: {error}"))?;
+            .map_err(|error| format!("{id} cannot decode a snapshot offer from {from}: {error}"))?;
         let entry = match self.process(id)?.transfers.slot.enter(from, term) {
             Ok(entry) => entry,
             Err(why) => {

@@ -109,7 +109,7 @@ impl World {
                 return self.give_up_disk(id);
             }
             Err(LogError::NoSpace { .. }) => return self.stay_down(id),
-            Err(error) => return Err(format!("the log of {id} does not open: {error}")),
+            Err(error) => return Err(format!("cannot open the log of {id}: {error}")),
         };
         let mut recovered = opened.recovered;
         let Some(snapshots) = self.open_snapshots(id, disk)? else { return self.stay_down(id) };
@@ -145,10 +145,10 @@ impl World {
             Err(RestoreError::DamagedAlone { .. }) if !has_had_peers => {
                 return self.give_up_disk(id);
             }
-            Err(error) => return Err(format!("{id} does not start: {error}")),
+            Err(error) => return Err(format!("cannot start {id}: {error}")),
         };
         if !position.has_state && !has_waiting && !may_lack_state {
-            return Err(format!("{id} has lost its state, and nobody has damaged it"));
+            return Err(format!("{id} lost its state, but no corruption was injected"));
         }
         self.lost_states += u64::from(!position.has_state);
         let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
@@ -179,7 +179,7 @@ impl World {
         match Snapshots::open_with_chunks(disk, &data_dir(id), chunk_bytes) {
             Ok(snapshots) => Ok(Some(snapshots)),
             Err(LogError::NoSpace { .. }) => Ok(None),
-            Err(error) => Err(format!("the snapshots of {id} do not open: {error}")),
+            Err(error) => Err(format!("cannot open the snapshots of {id}: {error}")),
         }
     }
 
@@ -228,7 +228,7 @@ impl World {
                 let (applied, durable) = (kv.applied(), self.node(id).kv_durable);
                 if applied.index < durable {
                     return Err(format!(
-                        "the store of {id} was durable up to {durable}, and is {applied}"
+                        "the store of {id} was durable up to {durable}, but reopened at {applied}"
                     ));
                 }
                 if let Some(application) = &self.application {
@@ -247,7 +247,7 @@ impl World {
                 }
                 let content = kv
                     .machine()
-                    .map_err(|fatal| format!("the store of {id} cannot be read: {fatal}"))?;
+                    .map_err(|fatal| format!("cannot read the store of {id}: {fatal}"))?;
                 (SimMachine::new(content, Some(kv), None, features), None)
             }
         }))
@@ -324,9 +324,9 @@ impl World {
             let disk = Arc::new(self.node(id).disk.fork());
             disk.crash(self.dice.roll(Stream::Crash, id.get(), count));
             self.audit_kv_on(id, Arc::clone(&disk))?;
-            let opened = self
-                .open_log(id, disk, count)
-                .map_err(|error| format!("the log of {id} would not open: {error}"))?;
+            let opened = self.open_log(id, disk, count).map_err(|error| {
+                format!("cannot open the log of {id} after a power loss: {error}")
+            })?;
             found.push((id, opened.1.recovered));
         }
         self.invariants.audit(&found)

@@ -76,7 +76,7 @@ impl Machine {
                     }
                 }
             }
-            other => unreachable!("no client says {other:?}"),
+            other => unreachable!("unexpected lease command {other:?}"),
         }
         Effect::Done
     }
