@@ -106,7 +106,7 @@ fn damage_in_the_last_acknowledged_record_is_refused() {
             panic!("{error}")
         };
         assert_eq!((path, *found, *index), (&segment(3), offset, Some(Index(9))));
-        assert!(error.to_string().contains("replace this server by a new member"), "{error}");
+        assert!(error.to_string().contains("replace this server with a new member"), "{error}");
     }
 }
 
@@ -165,7 +165,7 @@ fn a_missing_segment_is_missed_wherever_it_was() {
     drop(log);
     assert_eq!(reopen(&disk).start, start);
     disk.lose(&segment(2));
-    assert!(refusal(&disk).to_string().contains("segments before this one are missing"));
+    assert!(refusal(&disk).to_string().contains("earlier segments are missing"));
 }
 
 #[test]
@@ -176,15 +176,15 @@ fn lost_identities_and_lost_logs_are_refused() {
 
     let lost = disk.fork();
     lost.lose(&identity);
-    assert!(refusal(&lost).to_string().contains("it is missing, but there is a log"));
+    assert!(refusal(&lost).to_string().contains("identity file is missing"));
 
     let lost = disk.fork();
     (1..=3).for_each(|number| lost.lose(&segment(number)));
-    assert!(refusal(&lost).to_string().contains("all segments of the log are missing"));
+    assert!(refusal(&lost).to_string().contains("all log segments are missing"));
 
     let cut = disk.fork();
     cut.cut(&segment(3), 5000);
-    assert!(refusal(&cut).to_string().contains("it was made with"));
+    assert!(refusal(&cut).to_string().contains("file length is"));
 
     let other = IdentityRequest { cluster: 0xC2, ..request() };
     let error = Log::open(Arc::new(disk), Path::new(DIR), &other, options()).unwrap_err();
@@ -197,7 +197,7 @@ fn a_segment_of_another_store_or_another_place_is_refused() {
     drop(log);
     let swapped = disk.fork();
     swapped.overwrite(&segment(2), 0, &disk.content(&segment(3)));
-    assert!(refusal(&swapped).to_string().contains("its name says segment 2, its header 3"));
+    assert!(refusal(&swapped).to_string().contains("2 in the file name but 3 in the header"));
 
     let other = SimDisk::new();
     let request = IdentityRequest { new_store: StoreId(9), ..request() };
@@ -408,7 +408,7 @@ fn a_full_disk_refuses_before_anything_is_written() {
     let large = || vec![batch([command(10, 1, 3500)])];
     let error = log.write(large()).unwrap_err();
     assert!(matches!(error, LogError::NoSpace { .. }));
-    assert!(error.to_string().contains("nothing is lost"), "{error}");
+    assert!(error.to_string().contains("no data was lost"), "{error}");
     write(&mut log, vote(2, 2)); // what fits is taken still
     disk.set_capacity(u64::MAX);
     log.write(large()).unwrap();

@@ -70,8 +70,8 @@ fn a_server_becomes_a_cluster_of_its_own() {
         (vec![NodeId(2)], EntryId::new(7, 4))
     );
     let text = report.to_string();
-    assert!(text.contains("2 entries count as committed now that may never have been"), "{text}");
-    assert!(text.contains("acknowledged beyond 6@3 is lost"), "{text}");
+    assert!(text.contains("2 later entries are now committed"), "{text}");
+    assert!(text.contains("committed after 6@3 are lost"), "{text}");
 
     disk.crash(1);
     assert!(matches!(open(&disk, 0xC1), Err(LogError::WrongIdentity { .. })));
@@ -102,7 +102,7 @@ fn the_log_begins_after_what_is_applied_if_it_ends_before() {
     let report = force_after(&disk, false, Some(beyond)).unwrap();
     assert_eq!((report.last, report.begins_after), (EntryId::new(6, 3), Some(beyond)));
     assert_eq!(report.membership, EntryId::new(21, 9));
-    assert!(report.to_string().contains("up to 20@8 is whole"), "{report}");
+    assert!(report.to_string().contains("up to 20@8 is intact"), "{report}");
     disk.crash(1);
     let (_, opened) = open(&disk, NEW).unwrap();
     assert!(is_alone(&opened));
@@ -204,7 +204,7 @@ fn a_damaged_log_is_refused_unless_the_loss_is_accepted() {
     let report = force(&disk, true).unwrap();
     assert_eq!(report.damaged, Some(Index(7)..=Index(7)));
     assert_eq!(report.membership, EntryId::new(7, 4));
-    assert!(report.to_string().contains("Entries 7 to 7 were damaged"), "{report}");
+    assert!(report.to_string().contains("Entries 7 to 7 were corrupt"), "{report}");
     disk.crash(0);
     let (_, opened) = open(&disk, NEW).unwrap();
     assert_eq!(opened.recovered.damaged, None, "there is nobody to be refilled by");

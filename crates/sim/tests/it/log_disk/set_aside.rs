@@ -345,9 +345,9 @@ fn what_must_not_be_lost_is_refused() {
         assert!(matches!(error, LogError::Damaged { path, .. } if path == file(name)));
     }
     let error = refused(&|disk| disk.lose(&file("identity")));
-    assert!(error.to_string().contains("it is missing, but there is a log"), "{error}");
+    assert!(error.to_string().contains("identity file is missing"), "{error}");
     let error = refused(&|disk| (1..=2).for_each(|number| disk.lose(&segment(number))));
-    assert!(error.to_string().contains("all segments of the log are missing"), "{error}");
+    assert!(error.to_string().contains("all log segments are missing"), "{error}");
 }
 
 /// No flipped bit brings out an entry that is wrong or was replaced, or loses one in silence.
