@@ -1,14 +1,14 @@
 //! Checks histories of an etcd store using the revisions in its responses.
 //!
-//! Every change takes the next revision, and every response carries the store's revision. This
-//! fixes the order: changes by revision, each followed by the reads at that revision. One pass
-//! checks that order against real time and replays it on a map.
+//! Every write gets the next revision, and every response carries the store's revision. This
+//! determines the order: writes by revision, each followed by the reads at that revision. A single
+//! pass checks that order against real time and replays it on a reference model.
 //!
-//! A change whose response was lost has no known revision. It either fills an unclaimed revision or
-//! did not happen. The pass tries the candidates that fit (`Limits`) and backtracks.
+//! A write whose response was lost has no known revision. It either fills an unclaimed revision or
+//! had no effect. The checker tries each possible candidate and backtracks.
 //!
-//! [`Store`] is the same store for the [`search`](super::search), which does not trust the
-//! revisions to give the order. It is slower, and the oracle of this one.
+//! [`Store`] also works with the generic [`search`](super::search), which does not derive the order
+//! from revisions. That search is slower and serves as a test oracle for this checker.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -73,10 +73,7 @@ pub(super) fn repair(stage: &mut Stage) -> Told {
         (0..writes).try_for_each(|_| stage.write(7, "lost"))?;
         stage.until_held(&[7], last)?;
     }
-    stage.say(
-        "n7 was the leader in terms 2 and 3. Both times, it was partitioned before it replicated \
-         any entries.",
-    );
+    stage.say("n7 won terms 2 and 3, but was partitioned before it could replicate any entries.");
     stage.silence()?;
     stage.elect(6, 4, &[1, 2, 3, 4, 5])?;
     stage.until_held(&[1, 2, 3, 4, 5, 6], 4)?;
