@@ -10,6 +10,7 @@ mod job;
 mod opener;
 mod rebuild;
 mod serve;
+mod shell;
 mod simulator;
 mod size;
 mod supervisor;

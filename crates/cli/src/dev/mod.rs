@@ -32,6 +32,7 @@ use tokio::{
 use crate::{
     client::{self, Connection, TlsArgs},
     failure::Failure,
+    shell,
 };
 use cluster::Cluster;
 use control::Desk;
@@ -200,7 +201,7 @@ fn data_dir_flag(data_dir: &Path) -> String {
     if data_dir == Path::new(DATA_DIR) {
         return String::new();
     }
-    format!(" --data-dir {}", screen::quoted(&[data_dir.display().to_string()]))
+    format!(" --data-dir {}", shell::quote(&data_dir.display().to_string()))
 }
 
 /// The next order, if there can be any.

@@ -248,28 +248,10 @@ fn invitation(
     text
 }
 
-/// A command line for a shell.
-pub(super) fn quoted(command: &[String]) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    let words = command.iter().map(|word| {
-        if !word.is_empty() && word.chars().all(is_plain) {
-            word.clone()
-        } else {
-            format!("'{}'", word.replace('\'', "'\\''"))
-        }
-    });
-    words.collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_command_can_be_pasted_into_a_shell() {
-        let command = ["kontiki", "--data-dir", "my data/n1", "it's", "a=b,c=d"].map(str::to_owned);
-        assert_eq!(quoted(&command), r"kontiki --data-dir 'my data/n1' 'it'\''s' a=b,c=d");
-    }
     fn rows() -> Vec<Row> {
         let view = |state, applied| View {
             state,

@@ -396,7 +396,7 @@ fn a_new_member_has_a_name_of_its_own() {
             let refused = kontiki(&[&["--endpoints", endpoint], args].concat());
             let told = String::from_utf8(refused.stderr).unwrap();
             assert_eq!(refused.status.code(), Some(1), "{told}");
-            assert!(told.starts_with("Error: n2 is the name of the member "), "{told}");
+            assert!(told.starts_with("Error: the name n2 is already used by member "), "{told}");
         }
         assert_eq!(ask(endpoint, &["members"]), before);
     });
@@ -415,7 +415,7 @@ fn who_is_needed_is_not_replaced_unless_that_is_meant() {
             (done.status.success(), String::from_utf8(done.stderr).unwrap())
         };
         let (is_done, told) = replace(&["n2"]);
-        assert!(!is_done && told.contains("n2 answers, and n3 does not"), "{told}");
+        assert!(!is_done && told.contains("n2 is reachable but n3 is not"), "{told}");
         for args in [&["n3"][..], &["n2", "--force"]] {
             let (is_done, told) = replace(args);
             assert!(is_done, "{told}");

@@ -1,6 +1,6 @@
 //! A server that speaks TLS, and the commands that talk to it.
 
-use std::{path::Path, process::Command};
+use std::{fs, path::Path, process::Command};
 
 use kontiki_server::tls::{SelfMade, make_certificates};
 
@@ -227,4 +227,85 @@ fn a_server_names_what_is_wrong_with_its_certificates() {
         assert!(told.contains(why), "{args:?}: {told}");
         assert_eq!(output.status.code(), Some(2), "{args:?}");
     }
+}
+
+/// Runs `kontiki ARGUMENTS` through a shell in `dir`.
+fn shell(dir: &Path, arguments: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.current_dir(dir).arg("-c").arg(format!("exec \"$0\" {arguments}")).arg(binary());
+    command
+}
+
+/// Extracts the arguments of the start command from the output of `members add` or `replace`.
+fn start_arguments(output: &str) -> String {
+    let (_, rest) = output.split_once("\n  kontiki serve ").unwrap();
+    format!("serve {}", rest.split_once("\n\n").unwrap().0)
+}
+
+#[test]
+fn the_printed_start_command_joins_a_tls_cluster() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let dir = dir.path();
+        // Clients and peers have separate CAs. The files get the placeholder names.
+        for (suffix, ca) in [("", "ca.crt"), ("-peer", "peer-ca.crt")] {
+            let generated = dir.join(format!("generated{suffix}"));
+            let generated = make_certificates(&generated, vec!["127.0.0.1".into()]).unwrap();
+            fs::copy(&generated.ca_file, dir.join(ca)).unwrap();
+            for name in ["n1", "n2", "n3"] {
+                fs::copy(&generated.cert_file, dir.join(format!("{name}{suffix}.crt"))).unwrap();
+                fs::copy(&generated.key_file, dir.join(format!("{name}{suffix}.key"))).unwrap();
+            }
+        }
+        let urls: Vec<String> =
+            free_ports(6).iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
+        let [client1, peer1, client2, peer2, client3, peer3] = &urls[..] else { unreachable!() };
+        let request = |endpoint: &str, arguments: &str| {
+            let line = format!("{arguments} --endpoints {endpoint} --cacert ca.crt");
+            let output = shell(dir, &line).output().unwrap();
+            output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+        };
+        let with_cert = |endpoint: &str, arguments: &str| {
+            request(endpoint, &format!("{arguments} --cert n1.crt --key n1.key"))
+        };
+        let assert_joined = async |count: usize| {
+            until("all members are voters and n2 serves reads", async || {
+                let members = with_cert(client2, "members")?;
+                let voters = members.lines().filter(|line| line.ends_with(", false")).count();
+                (voters == count && members.lines().count() == count).then_some(())?;
+                with_cert(client2, "get k").filter(|value| value == "k\nv\n")
+            })
+            .await;
+            assert_eq!(request(client2, "get k"), None, "n2 must require a client certificate");
+        };
+
+        let first = format!(
+            "serve --name n1 --listen-client-urls {client1} --listen-peer-urls {peer1} \
+             --cert-file n1.crt --key-file n1.key --trusted-ca-file ca.crt \
+             --peer-cert-file n1-peer.crt --peer-key-file n1-peer.key \
+             --peer-trusted-ca-file peer-ca.crt"
+        );
+        let _n1 = Running::start(&mut shell(dir, &first));
+        until("n1 serves writes", async || with_cert(client1, "put k v")).await;
+
+        let add = |name: &str, peer_url: &str, client_url: &str| {
+            let added = with_cert(client1, &format!("members add {name} --peer-urls {peer_url}"));
+            // Tests cannot use the default client port.
+            let added = added.unwrap();
+            let (before, after) = added.split_once("https://127.0.0.1:2379 ").unwrap();
+            let arguments = start_arguments(&format!("{before}{client_url} {after}"));
+            Running::start(&mut shell(dir, &arguments))
+        };
+        let n2 = add("n2", peer2, client2);
+        assert_joined(2).await;
+        let _n3 = add("n3", peer3, client3);
+        assert_joined(3).await;
+
+        drop(n2);
+        fs::remove_dir_all(dir.join("n2.kontiki")).unwrap();
+        let replaced = until("n2 is replaced", async || with_cert(client1, "members replace n2"));
+        let _n2 = Running::start(&mut shell(dir, &start_arguments(&replaced.await)));
+        assert_joined(3).await;
+    });
 }

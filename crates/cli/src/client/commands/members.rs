@@ -3,6 +3,7 @@
 use std::io;
 
 use clap::{Args, Subcommand};
+use http::Uri;
 use kontiki_server::proto::{
     etcdserverpb::{
         Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
@@ -15,28 +16,34 @@ use super::status::status_of;
 use crate::{
     client::{ClientArgs, Connection, Format, output::visible},
     failure::Failure,
+    shell,
 };
 
 const EXAMPLES: &str = "\
-A server is known by its name or by its id, as `kontiki members` lists them.
+Members are identified by name or ID, as listed by `kontiki members`.
 
 Examples:
-  kontiki members                                          who is there
-  kontiki members add n4 --peer-urls http://10.0.0.4:2380  then start n4 as the answer says
-  kontiki members replace n3                               n3's disk is gone: see the answer
+  kontiki members                                          # list the members
+  kontiki members add n4 --peer-urls http://10.0.0.4:2380  # prints the command to start n4
+  kontiki members replace n3                               # after n3 has lost its disk
   kontiki members remove n3
   kontiki move-leader n2";
 
 const ADD_HELP: &str = "\
-The server is a learner at first: it receives everything and does not vote, so one that cannot be
-reached costs the cluster nothing. Once it has caught up it is made a voter, unless --learner says
-otherwise. The answer shows the command that starts it.";
+The new member joins as a learner, so it does not affect the quorum while it is unreachable. It is
+promoted to voter automatically once it has caught up, unless --learner is set. The output includes
+the command that starts the new member.";
 
 const REPLACE_HELP: &str = "\
-For a server whose disk is lost, or that moves to another machine. The new server joins as a
-learner; once it has caught up it takes the place and the vote of the old one in a single step,
-and until then nothing changes. The answer shows the command that starts it: with an empty
---data-dir and --initial-cluster-state existing.";
+Use this command when a member has lost its disk or moves to another machine. The new member joins
+as a learner. Once it has caught up, a single membership change promotes it and removes the old
+member. The output includes the command that starts the new member, which needs an empty --data-dir
+and --initial-cluster-state existing.";
+
+/// The API does not expose the servers' TLS settings, so the start command uses placeholders.
+const TLS_NOTE: &str = "\
+The .crt and .key paths are placeholders. Replace them with the new member's certificates and the
+cluster's CA files, or with --auto-tls and --peer-auto-tls if the cluster uses those.\n";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -50,15 +57,15 @@ pub(crate) struct MembersArgs {
 enum Action {
     /// List the members (the default)
     List,
-    /// Add a server
+    /// Add a member
     #[command(after_help = ADD_HELP)]
     Add {
-        /// The --name that the new server will have
+        /// Name of the new member (its --name)
         name: String,
         /// Peer URLs of the new member
         #[arg(long, value_name = "URL", required = true)]
         peer_urls: String,
-        /// Keep it a learner until it is promoted manually
+        /// Keep the member as a learner until it is promoted manually
         #[arg(long)]
         learner: bool,
     },
@@ -68,28 +75,31 @@ enum Action {
         /// The member to replace
         #[arg(value_name = "NAME|ID")]
         old: String,
-        /// Peer URLs of the new member; by default those of the old one
+        /// Peer URLs of the new member (default: the old member's peer URLs)
         #[arg(long, value_name = "URL")]
         peer_urls: Option<String>,
-        /// The --name that the new server will have; by default that of the old one
+        /// Name of the new member (default: the old member's name)
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
         /// Replace the member even if it is reachable and another voter is not
         #[arg(long)]
         force: bool,
     },
-    /// Remove a server
+    /// Remove a member
     Remove {
+        /// Name or ID of the member
         #[arg(value_name = "NAME|ID")]
         member: String,
     },
     /// Promote a learner to a voter
     Promote {
+        /// Name or ID of the member
         #[arg(value_name = "NAME|ID")]
         member: String,
     },
     /// Update the peer URLs of a member
     Update {
+        /// Name or ID of the member
         #[arg(value_name = "NAME|ID")]
         member: String,
         /// The new peer URLs
@@ -100,7 +110,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 pub(crate) struct MoveLeaderArgs {
-    /// The new leader
+    /// Name or ID of the new leader
     #[arg(value_name = "NAME|ID")]
     to: String,
 }
@@ -121,13 +131,16 @@ pub(super) async fn members(
             let added = client.with_timeout(server.member_add(add)).await?;
             let id = added.member.map_or(0, |member| member.id);
             let fate = if learner {
-                "It stays a learner until it is promoted by hand."
+                "The member remains a learner until you run `kontiki members promote`."
             } else {
-                "It is a learner until it has caught up, and a voter then by itself."
+                "The member joins as a learner and is promoted automatically once it has caught \
+                 up."
             };
             let text = told(&before, id, "added to");
-            let start = start_command(&before, None, &name, &urls);
-            format!("{text}\n{fate}\n{start}\nOr take it back: kontiki members remove {id:x}")
+            let start = start_command(&before, None, &name, &urls, client);
+            format!(
+                "{text}\n{fate}\n{start}\nTo undo this change, run: kontiki members remove {id:x}"
+            )
         }
         Action::Replace { old, peer_urls, name, force } => {
             let old = find(&before, &old)?;
@@ -141,10 +154,10 @@ pub(super) async fn members(
             let added = client.with_timeout(server.member_replace(replace)).await?;
             let id = added.member.map_or(0, |member| member.id);
             format!(
-                "{}\nIt takes the place of {} once it has caught up.\n{}",
+                "{}\nThe new member replaces {} once it has caught up.\n{}",
                 told(&before, id, "added to"),
                 shown(old),
-                start_command(&before, Some(old), &name, &urls)
+                start_command(&before, Some(old), &name, &urls, client)
             )
         }
         Action::Remove { member } => {
@@ -188,7 +201,7 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
         (Some(member), None) => return Ok(member),
         (Some(_), Some(_)) => {
             return Err(Failure::new(format!(
-                "several members are called {name}: name one by its id, see `kontiki members`"
+                "multiple members are named {name}; specify a member ID from `kontiki members`"
             )));
         }
         (None, _) => {}
@@ -198,8 +211,8 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
     member.ok_or_else(|| {
         let known: Vec<String> = list.members.iter().map(shown).collect();
         Failure::new(format!(
-            "no member is called {name}; there are: {} (one that has not started yet has no name, \
-             only its id)",
+            "member {name} not found; current members: {} (members that have not started yet are \
+             listed by ID)",
             known.join(", ")
         ))
     })
@@ -215,8 +228,8 @@ fn refuse_used_name(
     let mut others = list.members.iter().filter(|member| Some(member.id) != except);
     match others.find(|member| member.name == name && !name.is_empty()) {
         Some(used) => Err(Failure::new(format!(
-            "{name} is the name of the member {:x} already: choose another, or put a new server \
-             into its place with `kontiki members replace {name}`",
+            "the name {name} is already used by member {:x}; choose another name, or run `kontiki \
+             members replace {name}`",
             used.id
         ))),
         None => Ok(()),
@@ -237,8 +250,8 @@ async fn refuse_needed(
         if !answers(other, client).await {
             let (old, other) = (shown(old), shown(other));
             return Err(Failure::new(format!(
-                "{old} answers, and {other} does not: without both the cluster may have no majority. \
-                 Bring {other} back or replace it first; --force replaces {old} all the same"
+                "cannot replace {old}: {old} is reachable but {other} is not, so the cluster \
+                 could lose quorum; restart or replace {other} first, or pass --force"
             )));
         }
     }
@@ -260,13 +273,13 @@ fn shown(member: &Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) }
 }
 
-/// Describes how to start the new member. It omits `gone` from the peers, and reuses its client
-/// URLs if the address is unchanged.
+/// Describes how to start the new member. It omits `gone` from the peers.
 fn start_command(
     list: &MemberListResponse,
     gone: Option<&Member>,
     name: &str,
     urls: &[String],
+    client: &ClientArgs,
 ) -> String {
     let others = list.members.iter().filter(|member| Some(member.id) != gone.map(|gone| gone.id));
     let others = others.filter(|member| !member.name.is_empty() && member.name != name);
@@ -274,21 +287,64 @@ fn start_command(
         .flat_map(|member| member.peer_ur_ls.iter().map(|url| format!("{}={url}", member.name)))
         .collect();
     cluster.extend(urls.iter().map(|url| format!("{name}={url}")));
-    let client_urls = match gone.filter(|gone| gone.peer_ur_ls == urls) {
-        Some(gone) if !gone.client_ur_ls.is_empty() => gone.client_ur_ls.join(","),
-        _ => {
-            // The host of the peer URL, with the default client port.
-            let host = urls.first().and_then(|url| url.rsplit_once(':')).map(|(host, _)| host);
-            format!("{}:2379", host.unwrap_or("http://HOST"))
+    let client_urls = client_urls(list, gone, urls);
+
+    let flag = |flag: &str, value: &str| format!("--{flag} {}", shell::quote(&visible(value)));
+    let file = |name_of_flag: &str, suffix: &str| flag(name_of_flag, &format!("{name}{suffix}"));
+    let mut lines = vec![
+        vec![
+            flag("name", name),
+            file("data-dir", ".kontiki"),
+            flag("initial-cluster-state", "existing"),
+        ],
+        vec![flag("initial-cluster", &cluster.join(","))],
+        vec![
+            flag("listen-peer-urls", &urls.join(",")),
+            flag("listen-client-urls", &client_urls.join(",")),
+        ],
+    ];
+    let mut note = "";
+    if uses_tls(&client_urls) {
+        let mut line = vec![file("cert-file", ".crt"), file("key-file", ".key")];
+        // If the cluster requires client certificates, the new member must require them too.
+        if client.tls.cert.is_some() {
+            line.push(flag("trusted-ca-file", "ca.crt"));
         }
-    };
+        lines.push(line);
+        note = TLS_NOTE;
+    }
+    if uses_tls(urls) {
+        lines.push(vec![
+            file("peer-cert-file", "-peer.crt"),
+            file("peer-key-file", "-peer.key"),
+            flag("peer-trusted-ca-file", "peer-ca.crt"),
+        ]);
+        note = TLS_NOTE;
+    }
+    let lines: Vec<String> = lines.iter().map(|line| line.join(" ")).collect();
     format!(
-        "\nStart it, with an empty data directory:\n  kontiki serve --name {name} \
-         --data-dir {name}.kontiki --initial-cluster-state existing \\\n    \
-         --initial-cluster {} \\\n    --listen-peer-urls {} --listen-client-urls {client_urls}",
-        cluster.join(","),
-        urls.join(","),
+        "\nStart the new member with an empty data directory:\n  kontiki serve {}\n\n{note}\
+         Add any other flags that the existing members use.",
+        lines.join(" \\\n    ")
     )
+}
+
+/// The client URLs of a replaced member if the address is unchanged. Otherwise, the host of the
+/// peer URL with the default client port. Client TLS is independent of peer TLS, so the scheme
+/// comes from the client URLs of the existing members.
+fn client_urls(list: &MemberListResponse, gone: Option<&Member>, urls: &[String]) -> Vec<String> {
+    let reused = gone.filter(|gone| gone.peer_ur_ls == urls && !gone.client_ur_ls.is_empty());
+    if let Some(gone) = reused {
+        return gone.client_ur_ls.clone();
+    }
+    let has_tls = list.members.iter().any(|member| uses_tls(&member.client_ur_ls));
+    let scheme = if has_tls { "https" } else { "http" };
+    let url = urls.first().and_then(|url| url.parse::<Uri>().ok());
+    vec![format!("{scheme}://{}:2379", url.as_ref().and_then(Uri::host).unwrap_or("HOST"))]
+}
+
+fn uses_tls(urls: &[String]) -> bool {
+    urls.iter().any(|url| url.starts_with("https://"))
 }
 
 /// Finds the leader and requests a leadership transfer.
@@ -324,7 +380,24 @@ async fn leader(
         }
     }
     Err(Failure::new(
-        "the leader was not found: none of --endpoints leads, nor any server that the members \
-         list can be reached at",
+        "cannot find the leader at --endpoints or at any member's client URL; check the cluster \
+         with `kontiki status --cluster`",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_client_scheme_follows_the_existing_client_urls() {
+        for (existing, peer_url, expected) in [
+            ("https://a:2379", "http://b:2380", "https://b:2379"),
+            ("http://a:2379", "https://[::1]:2380", "http://[::1]:2379"),
+        ] {
+            let member = Member { client_ur_ls: split(existing), ..Member::default() };
+            let list = MemberListResponse { header: None, members: vec![member] };
+            assert_eq!(client_urls(&list, None, &split(peer_url)), [expected]);
+        }
+    }
 }
