@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Parses a duration in Go's manner, for clap.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let bad = || format!("`{text}` is no duration; examples: 5s, 300ms, 1m30s");
+    let bad = || format!("invalid duration `{text}`; expected a value such as 5s, 300ms or 1m30s");
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(u64::from(seconds)));
     }

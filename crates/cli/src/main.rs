@@ -36,14 +36,14 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 const VERSION: &str = env!("KONTIKI_VERSION");
 
 const SESSION: &str = "\
-A session:
-  kontiki dev                                   three servers on this machine; Ctrl-C stops them
+Examples:
+  kontiki dev                                   # start a local three-node cluster
   kontiki put hello world
-  kontiki get hello --endpoints 127.0.0.1:2389  another server has it too
-  kontiki status --cluster                      who leads; kill it with kill -9, and go on
-  etcdctl get hello                             etcd's tools and clients work unchanged";
+  kontiki get hello --endpoints 127.0.0.1:2389  # read from another member
+  kontiki status --cluster                      # show the leader and each member's status
+  etcdctl get hello                             # etcd tools and clients also work";
 
-/// A key-value store on Raft that speaks etcd's v3 API and loses nothing when servers die
+/// A Raft-replicated key-value store compatible with the etcd v3 API
 #[derive(Debug, Parser)]
 #[command(name = "kontiki", version = VERSION, after_help = SESSION, subcommand_required = true)]
 #[command(arg_required_else_help = true, disable_help_subcommand = true)]
@@ -54,19 +54,19 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a cluster on this machine
+    /// Run a local development cluster
     Dev(dev::DevArgs),
-    /// Run one server
+    /// Run a server
     Serve(Box<serve::ServeArgs>),
-    /// Measure a cluster, ours or etcd's
+    /// Benchmark a Kontiki or etcd cluster
     Bench(Box<bench::BenchArgs>),
-    /// Run the labs of the Raft course in simulated worlds
+    /// Run the lab scenarios of the Raft course in the deterministic simulator
     Labs(labs::LabsArgs),
-    /// Run random worlds with every fault there is
+    /// Run randomized simulations with fault injection
     Sim(sim::SimArgs),
-    /// Make a cluster of the one server that is left, and lose what it has not received
+    /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
-    /// Print the version, and the commit that it was built from
+    /// Print the version and build commit
     Version,
     #[command(name = job::launcher::SUBCOMMAND, hide = true)]
     Launcher(job::launcher::LauncherArgs),
@@ -94,9 +94,9 @@ fn main() -> ExitCode {
             // Printing fails only if nobody can see it.
             drop(error.print());
             if let Some(file) = file {
-                complain(&format!("the settings are those of {}", file.display()));
+                complain(&format!("the settings were read from {}", file.display()));
             } else if let Some(origin) = arguments::environment_at_fault(&error, &args) {
-                complain(&format!("the value is that of the environment variable {origin}"));
+                complain(&format!("the value was read from the environment variable {origin}"));
             }
             if let Some(advice) = arguments::advice(&error, &args) {
                 complain(&advice);
@@ -147,3 +147,6 @@ fn one_thread() -> Result<tokio::runtime::Runtime, Failure> {
 fn complain(message: &str) {
     eprintln!("Error: {message}");
 }
+
+#[cfg(test)]
+mod reference;

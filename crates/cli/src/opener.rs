@@ -15,7 +15,7 @@ pub(crate) fn open(target: &OsStr) -> Result<(), String> {
     let is_mac = cfg!(target_os = "macos");
     let has = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
     if !is_mac && !has("DISPLAY") && !has("WAYLAND_DISPLAY") {
-        return Err("there is no display".to_owned());
+        return Err("no display is available".to_owned());
     }
     let program = if is_mac { "open" } else { "xdg-open" };
     let mut command = Command::new(program);

@@ -11,21 +11,22 @@ use kontiki_server::Rebuild;
 use crate::failure::{Failure, with_causes};
 
 const HELP: &str = "\
-For a cluster of which so many servers are gone for good that the rest is no majority: it can
-never decide anything again. This makes the server in --data-dir a cluster of its own, with what
-it has. Where any of the others can be brought back, even slowly, bring it back instead.
+Use this command only when a majority of the voters is permanently lost. It turns the member in
+--data-dir into a new single-member cluster. If the other members can be recovered, recover them
+instead.
 
-What may be lost or invented:
-  - writes that the others acknowledged and this server never received are lost
-  - writes that this server received and nobody acknowledged become part of the data
-So run it on the survivor that got furthest: at /metrics the highest kontiki_log_last_term, and of
-those the highest kontiki_log_last_index or kontiki_applied_index, whichever is larger. Run it on
-that one only, and while it is stopped. The others join afterwards as new members, with empty data
-directories (kontiki members add).
+Rebuilding can change the data in two ways:
+  - Acknowledged writes that this member never received are lost.
+  - Unacknowledged writes in this member's log become committed.
+
+Choose the survivor with the most up-to-date log, using each survivor's /metrics. Compare
+kontiki_log_last_term first. If the terms are equal, compare the larger of kontiki_log_last_index
+and kontiki_applied_index. Stop that member, and rebuild only that one. Then add the other servers
+as new members with empty data directories, using `kontiki members add`.
 
 Example:
   kontiki rebuild --data-dir /var/lib/kontiki
-  kontiki serve --name n1 --data-dir /var/lib/kontiki …    as before";
+  kontiki serve --name n1 --data-dir /var/lib/kontiki …    # with the same flags as before";
 
 /// What has to be typed.
 const CONFIRMATION: &str = "lose data";
@@ -33,19 +34,19 @@ const CONFIRMATION: &str = "lose data";
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct RebuildArgs {
-    /// The --data-dir of the server that is to go on alone
+    /// Data directory of the surviving member
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Where servers that join will find it; by default where they found it before
+    /// Peer URL to advertise in the new cluster (default: the current peer URL)
     #[arg(long, value_name = "URL")]
     peer_url: Option<String>,
 
-    /// Go on though entries of its log are damaged or gone, and so lost
+    /// Continue even if log entries are corrupt or missing; those entries are lost
     #[arg(long)]
     accept_damaged_log: bool,
 
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     i_accept_data_loss: bool,
 }
@@ -58,11 +59,13 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
     let survivor = rebuild.survivor().map_err(told)?;
     writeln!(
         stdout,
-        "This is {survivor}.\nIt becomes a cluster of its own. Writes that the others have \
-         acknowledged and it has not received\nARE LOST; writes that nobody has acknowledged may \
-         appear. There is no way back.\nSee to it first that none of the others can start with its \
-         old data: they may be a majority of the\nold cluster, which would serve clients beside \
-         this one."
+        "The data directory belongs to {survivor}.\n\
+         Rebuilding turns it into a new single-member cluster and cannot be undone.\n\
+         Acknowledged writes that it has not received ARE LOST. Unacknowledged writes may become \
+         committed.\n\
+         Before you continue, make sure that no other member can start with its old data. Those \
+         members\n\
+         could form a quorum of the old cluster and serve clients alongside the new one."
     )?;
     if !args.i_accept_data_loss {
         confirm(stdout)?;
@@ -70,8 +73,11 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
     let rebuilt = rebuild.run().map_err(told)?;
     writeln!(
         stdout,
-        "{rebuilt}\nStart it as before. The others join as new members, each with an empty data \
-         directory:\n  kontiki members add NAME --peer-urls URL"
+        "{rebuilt}\n\
+         Start the server with the same flags as before. Then add the other servers as new \
+         members,\n\
+         each with an empty data directory:\n  \
+         kontiki members add NAME --peer-urls URL"
     )?;
     Ok(())
 }
@@ -79,12 +85,17 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
 fn confirm(stdout: &mut dyn io::Write) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
-            "nobody is there to be asked: --i-accept-data-loss says that it may be lost",
+            "cannot prompt for confirmation: stdin is not a terminal; pass --i-accept-data-loss \
+             to proceed",
         ));
     }
-    write!(stdout, "Type `{CONFIRMATION}` to go on: ")?;
+    write!(stdout, "Type `{CONFIRMATION}` to continue: ")?;
     stdout.flush()?;
     let mut typed = String::new();
     io::stdin().read_line(&mut typed)?;
-    if typed.trim() == CONFIRMATION { Ok(()) } else { Err(Failure::new("nothing was changed")) }
+    if typed.trim() == CONFIRMATION {
+        Ok(())
+    } else {
+        Err(Failure::new("rebuild canceled; nothing was changed"))
+    }
 }

@@ -6,7 +6,7 @@ use std::{env, io, os::unix::net::UnixDatagram};
 pub(crate) fn tell_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = notify(&socket.to_string_lossy(), b"READY=1") {
-        tracing::warn!(%error, "cannot tell the service manager that this server has started");
+        tracing::warn!(%error, "failed to send the readiness notification to the service manager");
     }
 }
 

@@ -12,11 +12,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         let (units, rest) = bytes.as_chunks::<2>();
         let text = char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<_, _>>();
         let text: Option<String> = text.ok().filter(|_| rest.is_empty());
-        text.ok_or_else(|| "it begins as UTF-16 and is not: save it as UTF-8".to_owned())
+        text.ok_or_else(|| "invalid UTF-16 text; save the file as UTF-8".to_owned())
     };
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            Err("it is in UTF-32: save it as UTF-8".to_owned())
+            Err("UTF-32 is not supported; save the file as UTF-8".to_owned())
         }
         [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
@@ -33,7 +33,7 @@ fn utf_8(bytes: &[u8]) -> Result<String, String> {
         Cow::Borrowed(text) => Ok(text.to_owned()),
         Cow::Owned(text) => {
             let line = text.split('\u{fffd}').next().unwrap_or_default().matches('\n').count() + 1;
-            Err(format!("line {line} is not UTF-8 (Latin-1?): save the file as UTF-8"))
+            Err(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
         }
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn another_encoding_is_named() {
         let error = decode(b"name: a\nx: n\xe4\n").unwrap_err();
-        assert!(error.starts_with("line 2 is not UTF-8"), "{error}");
+        assert!(error.starts_with("line 2 is not valid UTF-8"), "{error}");
         assert!(decode(b"\xff\xfea").unwrap_err().contains("UTF-16"));
         assert!(decode(b"\xff\xfe\0\0a\0\0\0").unwrap_err().contains("UTF-32"));
         assert_eq!(decode(b"").as_deref(), Ok(""));

@@ -33,16 +33,16 @@ const KEPT_BYTES: u64 = 128 << 20;
 type Habit = fn(&str, &AtomicBool);
 
 const HABITS: [(&str, Habit); 10] = [
-    ("1,000 connections that say nothing", say_nothing),
-    ("requests without an end", begin_only),
-    ("text that is no HTTP", babble),
-    ("a connection for each request", reconnect),
-    ("lists of 60 MB that nobody reads", read_nothing),
-    ("the same as JSON", read_no_json),
-    ("lists of 60 MB with 20 ms of patience", lose_patience),
+    ("1,000 idle connections", say_nothing),
+    ("incomplete requests", begin_only),
+    ("invalid HTTP", babble),
+    ("one connection per request", reconnect),
+    ("unread 60 MB range responses", read_nothing),
+    ("unread 60 MB JSON responses", read_no_json),
+    ("60 MB ranges with a 20 ms timeout", lose_patience),
     ("transactions that read 180 MB", read_much),
-    ("200 watchers that take nothing", watch_and_sleep),
-    ("puts of a megabyte", put_much),
+    ("200 stalled watchers", watch_and_sleep),
+    ("1 MB puts", put_much),
 ];
 
 /// `endpoints`: where careless clients reach each server.
@@ -56,7 +56,7 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
     latencies(&mut client).await;
     let quiet = latencies(&mut client).await;
     println!(
-        "a put and a get of one client:           p50 {:>9}  p99 {:>9}",
+        "baseline put and get from one client:    p50 {:>9}  p99 {:>9}",
         ms(quiet.0),
         ms(quiet.1)
     );
@@ -87,7 +87,7 @@ async fn check(endpoint: &str, client: &mut Client, (term, more): (u64, u64)) {
     let budget = metric(endpoint, "kontiki_client_memory_max_bytes");
     // What is written is in memory until it is on the disk.
     let bound = (2 * budget + KEPT_BYTES) >> 20;
-    assert!(more <= bound, "{more} MB more memory, and {bound} MB are allowed");
+    assert!(more <= bound, "memory grew by {more} MB, above the limit of {bound} MB");
 }
 
 fn ms(time: Duration) -> String {

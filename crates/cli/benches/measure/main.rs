@@ -106,7 +106,7 @@ async fn failover(kills: usize) {
         servers.kill(leader);
         until("a write after the kill", async || writers.has_written_since(moment)).await;
         let gap = writers.longest_gap(moment, Instant::now());
-        println!("kill {number}: no write for {} ms", gap.as_millis());
+        println!("kill {number}: writes unavailable for {} ms", gap.as_millis());
         gaps.push(gap);
         servers.start(leader);
         servers.until_ready(leader).await;
@@ -114,7 +114,7 @@ async fn failover(kills: usize) {
     gaps.sort_unstable();
     let (least, most) = (gaps[0], gaps[gaps.len() - 1]);
     println!(
-        "kill -9 of the leader, {kills} times: no write for {} ms (median), {} to {} ms",
+        "{kills} leader kills: writes unavailable for {} ms (median), range {} to {} ms",
         gaps[gaps.len() / 2].as_millis(),
         least.as_millis(),
         most.as_millis()
@@ -134,7 +134,7 @@ async fn catch_up(megabytes: usize) {
     servers.kill(follower);
     let began = Instant::now();
     writers::fill(&servers, follower, megabytes).await;
-    println!("{megabytes} MB of state after {:.1} s", began.elapsed().as_secs_f64());
+    println!("loaded {megabytes} MB of state in {:.1} s", began.elapsed().as_secs_f64());
     println!("log and snapshots of the leader: {}", process::files(&servers));
 
     let writers = Writers::start(&servers, 8).await;
@@ -159,9 +159,9 @@ async fn catch_up(megabytes: usize) {
     pause(10).await;
     let rest = process::Memory::of(receiver);
     println!("caught up after {:.1} s", took.as_secs_f64());
-    println!("longest write pause: {} ms, {} ms before", worst.as_millis(), calm.as_millis());
+    println!("longest write pause: {} ms (baseline: {} ms)", worst.as_millis(), calm.as_millis());
     println!(
-        "of a bystander on the disk: {} ms, {} ms before",
+        "longest pause of an unrelated writer on the same disk: {} ms (baseline: {} ms)",
         worst_disk.as_millis(),
         calm_disk.as_millis()
     );
@@ -171,7 +171,7 @@ async fn catch_up(megabytes: usize) {
         "follower: {} MB above idle ({received} when done, {rest} at rest)",
         received.peak.saturating_sub(rest.now)
     );
-    println!("files now: {}", process::files(&servers));
+    println!("files after catch-up: {}", process::files(&servers));
 }
 
 /// How long no write succeeds while a follower is replaced by a new server.
@@ -185,9 +185,9 @@ async fn replace() {
     let took = began.elapsed();
     pause(2).await;
     let gap = writers.longest_gap(began, Instant::now());
-    println!("{} is replaced by {}", servers.name(old), servers.name(new));
+    println!("replaced {} with {}", servers.name(old), servers.name(new));
     println!(
-        "after {:.1} s; longest write gap {} ms, {} writes meanwhile",
+        "took {:.1} s; longest write gap {} ms; {} writes during the replacement",
         took.as_secs_f64(),
         gap.as_millis(),
         writers.count() - before
@@ -218,9 +218,9 @@ async fn slow_link(megabytes: usize) {
     let needed = (megabytes << 20) + written.get();
     let sent = to_follower() - sent;
     println!(
-        "{megabytes} MB and {:.1} MB that were written meanwhile: caught up after {:.1} s",
+        "{megabytes} MB backlog and {:.1} MB of concurrent writes: caught up after {:.1} s",
         (written.get() - missed) as f64 / 1e6,
         took.as_secs_f64()
     );
-    println!("{:.2} bytes were sent for each that was missing", sent as f64 / needed as f64);
+    println!("{:.2} bytes sent per missing byte", sent as f64 / needed as f64);
 }

@@ -33,7 +33,7 @@ impl fmt::Display for Memory {
 /// Lets the peak begin anew.
 pub(crate) fn forget_peak(process: u32) {
     if let Err(error) = fs::write(format!("/proc/{process}/clear_refs"), "5") {
-        eprintln!("the peak counts from the start of the process: {error}");
+        eprintln!("cannot reset the peak memory counter, so it includes startup: {error}");
     }
 }
 

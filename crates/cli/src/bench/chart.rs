@@ -92,12 +92,12 @@ pub(super) fn text(tally: &Tally) -> String {
         };
         let cells: String = cells.iter().collect();
         writeln!(text, "{label:>12} ┤{}", cells.trim_end())
-            .expect("a string takes what is written");
+            .expect("writing to a String cannot fail");
     }
     let seconds = format!("{:.1} s", tally.seconds());
     let width = points.len().saturating_sub(1);
     writeln!(text, "{:>12} └0{seconds:>width$}   █ p50  │ up to p99  · max", "")
-        .expect("a string takes what is written");
+        .expect("writing to a String cannot fail");
     text
 }
 
@@ -158,7 +158,7 @@ fn panel(svg: &mut String, name: &str, tally: &Tally) {
         svg.push_str(&text);
         svg.push('\n');
     };
-    let rate = format!("{} operations, {:.0} a second", tally.measured(), tally.rate());
+    let rate = format!("{} operations, {:.0} per second", tally.measured(), tally.rate());
     put(format!("<text x=\"14\" y=\"18\" font-weight=\"600\">{}</text>", escaped(name)));
     put(format!("<text x=\"{LEFT}\" y=\"18\" class=\"quiet\" dx=\"40\">{rate}</text>"));
     put(format!("<text x=\"{RIGHT}\" y=\"18\" class=\"quiet\">percentiles</text>"));
@@ -183,7 +183,7 @@ fn panel(svg: &mut String, name: &str, tally: &Tally) {
     ));
     put(format!(
         "<text x=\"{}\" y=\"{}\" text-anchor=\"middle\" class=\"quiet\">line: p50, band: up to \
-         p99, dots: the longest</text>",
+         p99, dots: max</text>",
         f64::midpoint(LEFT, MIDDLE),
         BOTTOM + 18.0
     ));

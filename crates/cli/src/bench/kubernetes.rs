@@ -78,7 +78,7 @@ impl Load {
         let answer = time::timeout(self.timeout, call).await;
         let answer = match answer {
             Ok(answer) => answer.map_err(|status| describe(&status)),
-            Err(_) => Err("no answer in time".to_owned()),
+            Err(_) => Err("request timed out".to_owned()),
         };
         let (answer, outcome) = match answer {
             Ok(answer) => (Some(answer), Ok(())),
@@ -91,7 +91,7 @@ impl Load {
 
 pub(super) async fn run(args: &BenchArgs, connections: &[Connection]) -> Result<String, Failure> {
     if args.nodes == 0 {
-        return Err(Failure::usage("--nodes must not be 0"));
+        return Err(Failure::usage("--nodes must be greater than 0"));
     }
     let measured_from = Instant::now() + args.warmup;
     let tally = || RefCell::new(Tally::new(measured_from, None));
@@ -104,14 +104,14 @@ pub(super) async fn run(args: &BenchArgs, connections: &[Connection]) -> Result<
     let clients = LocalSet::new();
     let mut next = connections.iter().cycle().cloned();
     for node in 0..args.nodes {
-        let connection = next.next().expect("there is one at least");
+        let connection = next.next().expect("there is at least one connection");
         clients.spawn_local(keep_node(Rc::clone(&load), connection, node));
     }
     for connection in next.by_ref().take(args.watchers) {
         clients.spawn_local(cache(Rc::clone(&load), connection));
     }
     let (lister, compactor) = (next.next(), next.next());
-    let (lister, compactor) = lister.zip(compactor).expect("there is one at least");
+    let (lister, compactor) = lister.zip(compactor).expect("there is at least one connection");
     clients.spawn_local(list(Rc::clone(&load), lister));
     clients.spawn_local(compact(Rc::clone(&load), compactor));
     clients.run_until(time::sleep_until((measured_from + args.duration).into())).await;

@@ -130,7 +130,7 @@ async fn renew(
     let (requests, received) = mpsc::channel(1);
     let ask = async || {
         let sent = requests.send(pb::LeaseKeepAliveRequest { id }).await;
-        sent.map_err(|_| "the stream has ended".to_owned())
+        sent.map_err(|_| "the keepalive stream was closed".to_owned())
     };
     let mut started = Instant::now();
     ask().await?;
@@ -139,7 +139,7 @@ async fn renew(
     loop {
         let answer = answers.message().await.map_err(|status| describe(&status))?;
         if answer.is_none_or(|answer| answer.ttl <= 0) {
-            return Err("a lease has ended".to_owned());
+            return Err("a lease expired or was revoked".to_owned());
         }
         recorder.add(started, Ok(Done::Plainly));
         started = Instant::now();

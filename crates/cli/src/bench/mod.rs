@@ -36,13 +36,13 @@ Examples:
   kontiki bench put --clients 256
   kontiki bench get --clients 64 --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399
   kontiki bench range --limit 1000 --clients 16 --json
-  kontiki bench put --clients 64 --svg put.svg         latency over time and percentiles, drawn
-  kontiki bench watch --watchers 1000 --clients 1      how long events take to every watcher
-  kontiki bench lease --clients 64                     renewals, each client of its lease
-  kontiki bench kubernetes --nodes 5000 --duration 3m  the API server of a cluster of that size
+  kontiki bench put --clients 64 --svg put.svg         # chart latency over time and percentiles
+  kontiki bench watch --watchers 1000 --clients 1      # measure event delivery latency
+  kontiki bench lease --clients 64                     # renew one lease per client
+  kontiki bench kubernetes --nodes 5000 --duration 3m  # simulate a Kubernetes API server
 
-It speaks plain etcd: the same command measures etcd. It leaves its keys behind, below bench/ and,
-of kubernetes, below /registry/leases/kube-node-lease/.";
+The benchmark uses only the etcd v3 API, so it also runs against etcd. It does not delete its keys.
+They are under bench/, or under /registry/leases/kube-node-lease/ for the kubernetes workload.";
 
 /// How long a client waits after a failure, so that a dead server is not hammered.
 const BACK_OFF: Duration = Duration::from_millis(10);
@@ -53,69 +53,69 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct BenchArgs {
-    /// What the clients do
+    /// Workload to run
     #[arg(value_enum)]
     work: Work,
 
-    /// Servers to measure, separated by commas; the connections are spread over them
+    /// Comma-separated endpoints; connections are distributed across them
     #[arg(long, env = "KONTIKI_ENDPOINTS", hide_env_values = true, value_delimiter = ',')]
     #[arg(value_name = "HOST:PORT", default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
 
-    /// Operations in flight at any time
+    /// Number of concurrent clients, each with one request in flight
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     clients: usize,
 
-    /// Connections that the clients share
+    /// Number of connections shared by the clients
     #[arg(long, value_name = "COUNT", default_value_t = 8)]
     conns: usize,
 
-    /// Bytes of a key
+    /// Key size
     #[arg(long, value_name = "BYTES", default_value_t = 16, value_parser = crate::size::parse::<usize>)]
     key_size: usize,
 
-    /// Bytes of a value
+    /// Value size
     #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = crate::size::parse::<usize>)]
     val_size: usize,
 
-    /// Number of different keys; all but put load them first
+    /// Number of distinct keys; the get, mixed, txn and range workloads preload them
     #[arg(long, value_name = "COUNT", default_value_t = 10_000)]
     keys: usize,
 
-    /// Keys in one answer of range
+    /// Number of keys per response in the range workload
     #[arg(long, value_name = "COUNT", default_value_t = 1000)]
     limit: usize,
 
-    /// Of 100 operations of mixed, how many read
+    /// Percentage of reads in the mixed workload
     #[arg(long, value_name = "PERCENT", default_value_t = 50)]
     #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
 
-    /// Watchers of all that watch and kubernetes write, spread over the connections
+    /// Number of watchers in the watch and kubernetes workloads
     #[arg(long, value_name = "COUNT", default_value_t = 10)]
     watchers: usize,
 
-    /// Nodes of the cluster of kubernetes; each writes every ten seconds that it is alive
+    /// Number of nodes in the kubernetes workload; each writes a heartbeat every 10 seconds
     #[arg(long, value_name = "COUNT", default_value_t = 1000)]
     nodes: usize,
 
-    /// Time to measure
+    /// Measurement duration
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse)]
     duration: Duration,
 
-    /// Time to run before measuring
+    /// Warm-up duration before the measurement
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration::parse)]
     warmup: Duration,
 
-    /// Measure this many operations instead of a time
+    /// Stop after this many operations instead of after --duration
     #[arg(long, value_name = "COUNT", conflicts_with = "duration")]
     total: Option<u64>,
 
-    /// Read from the server's own state, without asking the leader
+    /// Use serializable reads, which do not contact the leader
     #[arg(long)]
     serializable: bool,
 
-    /// After this time an operation has failed
+    /// Timeout for each operation
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = duration::parse)]
     timeout: Duration,
 
@@ -123,11 +123,11 @@ pub(crate) struct BenchArgs {
     #[arg(long)]
     json: bool,
 
-    /// Draw latency over time and percentiles into this file
+    /// Write an SVG chart of latency over time and percentiles to this file
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 
-    /// Who the clients are, where servers ask for that
+    /// User name and password for authentication
     #[arg(long, value_name = "NAME:PASSWORD")]
     user: Option<String>,
 
@@ -166,7 +166,9 @@ impl Work {
 /// Measures, and returns the text to print.
 pub(crate) async fn run(args: BenchArgs) -> Result<String, Failure> {
     if [args.clients, args.conns, args.keys, args.watchers].contains(&0) {
-        return Err(Failure::usage("--clients, --conns, --keys and --watchers must not be 0"));
+        return Err(Failure::usage(
+            "--clients, --conns, --keys and --watchers must be greater than 0",
+        ));
     }
     let workload = Rc::new(Workload::new(&args)?);
     draw(&args, &[])?; // nobody measures for an hour, and hears then that there is no such place
@@ -288,7 +290,7 @@ async fn work(mut kv: Connection, workload: Rc<Workload>, timeout: Duration, rec
     loop {
         let started = Instant::now();
         let outcome = time::timeout(timeout, workload.operate(&mut kv)).await;
-        let outcome = outcome.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+        let outcome = outcome.unwrap_or_else(|_| Err("request timed out".to_owned()));
         let has_failed = outcome.is_err();
         recorder.add(started, outcome);
         if has_failed {

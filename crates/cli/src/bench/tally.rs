@@ -44,7 +44,7 @@ impl Tally {
             done: 0,
             conflicts: 0,
             errors: BTreeMap::new(),
-            latencies: latencies.expect("the bounds are constants that fit"),
+            latencies: latencies.expect("the histogram bounds are valid"),
             timeline: Timeline::default(),
             last_success: measured_from,
             longest_gap: Duration::ZERO,
@@ -139,7 +139,7 @@ impl Tally {
     pub(super) fn text(&self, args: &BenchArgs) -> String {
         let mut text = String::new();
         let mut line = |name: &str, value: String| {
-            writeln!(text, "{name:<12} {value}").expect("a string takes what is written");
+            writeln!(text, "{name:<12} {value}").expect("writing to a String cannot fail");
         };
         line(
             args.work.name(),
@@ -164,12 +164,18 @@ impl Tally {
                 millis(self.latencies.max())
             ),
         );
-        line("longest gap", format!("{} ms without a success", self.longest_gap.as_millis()));
+        line(
+            "longest gap",
+            format!("{} ms without a successful operation", self.longest_gap.as_millis()),
+        );
         if let Some(cpu) = self.cpu_us() {
-            line("client CPU", format!("{cpu:.1} µs an operation"));
+            line("client CPU", format!("{cpu:.1} µs per operation"));
         }
         if 0 < self.conflicts {
-            line("conflicts", format!("{} transactions lost to another", self.conflicts));
+            line(
+                "conflicts",
+                format!("{} transactions conflicted with a concurrent write", self.conflicts),
+            );
         }
         for (error, count) in &self.errors {
             line("failed", format!("{count} × {error}"));
@@ -225,9 +231,9 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = (&'static str, &'a Tally)>) -
     let heads = ["", "count", "/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms", "failed"];
     let mut text = String::new();
     let mut row = |[name, rest @ ..]: [&str; 8]| {
-        write!(text, "{name:<12}").expect("a string takes what is written");
+        write!(text, "{name:<12}").expect("writing to a String cannot fail");
         let cells = rest.iter().map(|cell| format!("{cell:>10}"));
-        writeln!(text, "{}", cells.collect::<String>()).expect("a string takes what is written");
+        writeln!(text, "{}", cells.collect::<String>()).expect("writing to a String cannot fail");
     };
     row(heads);
     let mut errors = BTreeMap::new();
@@ -240,7 +246,7 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = (&'static str, &'a Tally)>) -
         errors.extend(tally.errors.iter().map(|(error, count)| ((name, error), count)));
     }
     for ((name, error), count) in errors {
-        writeln!(text, "{name}: {count} × {error}").expect("a string takes what is written");
+        writeln!(text, "{name}: {count} × {error}").expect("writing to a String cannot fail");
     }
     text
 }

@@ -44,20 +44,22 @@ impl Workload {
         let digits = args.keys.to_string().len();
         if args.key_size < digits {
             return Err(Failure::usage(format!(
-                "--key-size {}: {} different keys need at least {digits} bytes",
+                "--key-size {} is too small: {} distinct keys require at least {digits} bytes",
                 args.key_size, args.keys
             )));
         }
         let prefix = if PREFIX.len() + digits <= args.key_size { PREFIX } else { "" };
         if args.work == Work::Watch && prefix.is_empty() {
             let least = PREFIX.len() + digits;
-            return Err(Failure::usage(format!("--key-size: watch needs at least {least}")));
+            return Err(Failure::usage(format!(
+                "--key-size must be at least {least} for the watch workload"
+            )));
         }
         let width = args.key_size - prefix.len();
         let keys = (0..args.keys).map(|index| format!("{prefix}{index:0width$}").into_bytes());
         let range_limit = args.limit.min(args.keys);
         if args.work == Work::Range && range_limit == 0 {
-            return Err(Failure::usage("--limit must not be 0"));
+            return Err(Failure::usage("--limit must be greater than 0"));
         }
         Ok(Self {
             work: args.work,
@@ -86,7 +88,7 @@ impl Workload {
             Work::Txn => self.swap(kv, index).await,
             Work::Range => self.range(kv).await,
             Work::Watch | Work::Lease | Work::Kubernetes => {
-                unreachable!("{} has operations of its own", self.work.name())
+                unreachable!("the {} workload has its own driver", self.work.name())
             }
         }
     }
@@ -113,7 +115,7 @@ impl Workload {
         let answer = kv.put(self.put_request(index)).await.map_err(|status| describe(&status))?;
         let revision = answer.header.map_or(0, |header| header.revision);
         if revision <= 0 {
-            return Err("bad answer: no revision".to_owned());
+            return Err("invalid response: missing revision".to_owned());
         }
         self.learn(index, revision);
         Ok(())
@@ -125,7 +127,7 @@ impl Workload {
             [pair] if pair.value.len() == self.value.len() => Ok(Done::Plainly),
             // A server that lags behind may not have the newest keys yet.
             [] if self.is_serializable => Ok(Done::Plainly),
-            _ => Err("bad answer: not the value that was put".to_owned()),
+            _ => Err("invalid response: the value differs from the one written".to_owned()),
         }
     }
 
@@ -137,7 +139,7 @@ impl Workload {
         if answer.kvs.len() == self.range_limit || self.is_serializable {
             Ok(Done::Plainly)
         } else {
-            Err("bad answer: too few keys".to_owned())
+            Err("invalid response: too few keys".to_owned())
         }
     }
 
@@ -168,7 +170,9 @@ impl Workload {
                 self.learn(index, now.kvs.first().map_or(0, |pair| pair.mod_revision));
                 Ok(Done::AfterConflict)
             }
-            _ => Err("bad answer: no key in the transaction's failure".to_owned()),
+            _ => {
+                Err("invalid response: the transaction's failure branch returned no key".to_owned())
+            }
         }
     }
 

@@ -26,13 +26,13 @@ pub(crate) use transport::{Connection, TlsArgs, connect, describe};
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Client options")]
 pub(crate) struct ClientArgs {
-    /// Servers to talk to, separated by commas; the first that can be reached is used
+    /// Comma-separated endpoints; the first reachable one is used
     #[arg(long, global = true, env = "KONTIKI_ENDPOINTS", hide_env_values = true)]
     #[arg(value_delimiter = ',')]
     #[arg(value_name = "HOST[:PORT]", default_value = "127.0.0.1:2379")]
     pub(crate) endpoints: Vec<String>,
 
-    /// How to print the answer
+    /// Output format
     #[arg(
         short = 'w',
         long,
@@ -43,23 +43,23 @@ pub(crate) struct ClientArgs {
     )]
     write_out: Format,
 
-    /// Print keys and values as \x00 escapes (with -w simple)
+    /// Print keys and values as hexadecimal escapes (with `-w simple`)
     #[arg(long, global = true)]
     hex: bool,
 
-    /// Time to wait for a connection to a server
+    /// Connection timeout
     #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = duration::parse)]
     dial_timeout: Duration,
 
-    /// Time to wait for an answer
+    /// Request timeout
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = duration::parse)]
     command_timeout: Duration,
 
-    /// Who you are, where servers ask for that; a password that is not given is asked for
+    /// User name for authentication; prompts for the password if it is omitted
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
 
-    /// Password of --user
+    /// Password for --user
     #[arg(long, global = true, value_name = "PASSWORD", requires = "user")]
     password: Option<String>,
 

@@ -28,7 +28,7 @@ const DESCRIPTION: &str = "dev.json";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What to do about a program on a port that cannot be another.
-const END_IT: &str = "end it and try again";
+const END_IT: &str = "free the port and retry";
 
 /// Leaders are replaced sooner than by default, for all servers share one machine and its
 /// network cannot be slow; and segments are shorter, so that a start does not wait for the disk.
@@ -125,8 +125,9 @@ impl Cluster {
         (cache_bytes, has_tls): (Option<usize>, bool),
         page: Option<String>,
     ) -> Result<Self, Failure> {
-        let program = env::current_exe()
-            .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
+        let program = env::current_exe().map_err(|error| {
+            Failure::new(format!("cannot locate the kontiki executable: {error}"))
+        })?;
         let known = Description::read(data_dir)?;
         let is_new = known.is_none();
         let mut description = known.unwrap_or_else(|| Description::new(nodes, base_port));
@@ -144,9 +145,9 @@ impl Cluster {
         let mut servers = servers.collect::<Result<Vec<_>, _>>()?;
         // The ports of a cluster that is there stay what they are.
         let advice = if is_new {
-            "choose others with --base-port"
+            "choose different ports with --base-port"
         } else {
-            "end it, or make another cluster with --base-port and --data-dir"
+            "free the port, or create another cluster with --base-port and --data-dir"
         };
         for server in &servers {
             server.check_ports(advice)?;
@@ -188,7 +189,8 @@ impl Cluster {
         let server = self.find(name)?;
         if server.is_running() {
             let process = server.process.as_mut().filter(|process| !process.troubles.is_empty());
-            let process = process.ok_or_else(|| Failure::new(format!("{name} runs already")))?;
+            let process =
+                process.ok_or_else(|| Failure::new(format!("{name} is already running")))?;
             return process.recover().map_err(|error| unheard(name, &error));
         }
         server.check_ports(END_IT)?;
@@ -201,7 +203,7 @@ impl Cluster {
         let number = name.strip_prefix('n').and_then(|number| number.parse().ok());
         let highest = self.description.highest;
         let Some(number @ 1..) = number.filter(|number| *number <= highest + 1) else {
-            return Err(Failure::new(format!("{name} is not the name of a server")));
+            return Err(Failure::new(format!("invalid server name {name}")));
         };
         self.end(name)?;
         let dir = self.data_dir.join(name);
@@ -223,7 +225,7 @@ impl Cluster {
     pub(super) fn trouble(&mut self, name: &str, trouble: Trouble) -> Result<(), Failure> {
         let server = self.find(name)?;
         if !server.is_running() {
-            return Err(Failure::new(format!("{name} does not run")));
+            return Err(Failure::new(format!("{name} is not running")));
         }
         let Some(process) = &mut server.process else { return Ok(()) };
         if process.troubles.contains(&trouble) {
@@ -261,15 +263,15 @@ impl Cluster {
         let known: Vec<String> = self.servers.iter().map(|server| server.name.clone()).collect();
         let server = self.servers.iter_mut().find(|server| server.name == name);
         server.ok_or_else(|| {
-            Failure::new(format!("there is no server {name}; there are {}", known.join(", ")))
+            Failure::new(format!("unknown server {name}; expected one of {}", known.join(", ")))
         })
     }
 
     pub(super) fn greeting(&self) -> String {
         format!(
-            "{} servers, {} data in {}",
+            "starting {} servers with {} data in {}",
             self.servers.len(),
-            if self.is_new { "new" } else { "going on with the" },
+            if self.is_new { "new" } else { "existing" },
             self.data_dir.display()
         )
     }
@@ -313,7 +315,10 @@ impl Cluster {
         if running.is_empty() {
             return Ok(());
         }
-        Err(Failure::new(format!("{} did not stop in order and was killed", running.join(", "))))
+        Err(Failure::new(format!(
+            "killed {} before graceful shutdown completed",
+            running.join(", ")
+        )))
     }
 
     fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
@@ -430,7 +435,7 @@ impl Server {
             Some(signal) => format!("{} was killed by signal {signal}", self.name),
             None => {
                 let code = status.code().unwrap_or_default();
-                format!("{} ended with code {code}: {}", self.name, self.last_words())
+                format!("{} exited with code {code}: {}", self.name, self.last_words())
             }
         }
     }
@@ -446,16 +451,15 @@ impl Server {
     }
 
     fn check_ports(&self, advice: &str) -> Result<(), Failure> {
-        for (port, whose) in [(self.client_port, "clients"), (self.peer_port, "the other servers")]
-        {
+        for (port, whose) in [(self.client_port, "client"), (self.peer_port, "peer")] {
             TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
                 let name = &self.name;
                 let reason = match error.kind() {
-                    io::ErrorKind::AddrInUse => "another program listens there".to_owned(),
+                    io::ErrorKind::AddrInUse => "address already in use".to_owned(),
                     _ => error.to_string(),
                 };
                 Failure::new(format!(
-                    "port {port} is needed by {name} for {whose}, and {reason}; {advice}"
+                    "cannot bind {whose} port {port} for {name}: {reason}; {advice}"
                 ))
             })?;
         }
@@ -486,7 +490,7 @@ impl Description {
             read => read.map_err(|error| cannot_use(data_dir, &error))?,
         };
         let mut found: Self = serde_json::from_slice(&bytes).map_err(|error| {
-            cannot_use(data_dir, &format_args!("{} is damaged: {error}", path.display()))
+            cannot_use(data_dir, &format_args!("{} is corrupt: {error}", path.display()))
         })?;
         found.highest = found.highest.max(found.nodes);
         Ok(Some(found))
@@ -499,7 +503,7 @@ impl Description {
         }
         let Self { nodes, base_port, .. } = self;
         Err(Failure::usage(format!(
-            "{} holds a cluster of {nodes} servers from port {base_port}: go on with it by \
+            "{} contains a {nodes}-node cluster with base port {base_port}; restart it with \
              --nodes {nodes} --base-port {base_port}, or choose another --data-dir",
             data_dir.display(),
         )))
@@ -540,7 +544,10 @@ impl Description {
     fn ports(&self, number: u16) -> Result<(u16, u16), Failure> {
         let port = |extra: u16| self.base_port.checked_add(10 * (number - 1) + extra);
         port(0).zip(port(1)).ok_or_else(|| {
-            Failure::usage(format!("--base-port {} leaves no room for all ports", self.base_port))
+            Failure::usage(format!(
+                "--base-port {} is too high for this number of servers",
+                self.base_port
+            ))
         })
     }
 
@@ -603,7 +610,7 @@ fn end_of(path: &Path) -> io::Result<String> {
 }
 
 fn unheard(name: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("{name} cannot be told: {error}"))
+    Failure::new(format!("cannot send the command to {name}: {error}"))
 }
 
 fn cannot_use(data_dir: &Path, why: &dyn fmt::Display) -> Failure {

@@ -99,9 +99,9 @@ impl Desk {
 pub(super) async fn refuse_used(data_dir: &Path) -> Result<(), Failure> {
     match UnixStream::connect(data_dir.join(SOCKET)).await {
         Ok(_) => Err(Failure::new(format!(
-            "a `kontiki dev` runs on {} already: change its cluster with `kontiki dev add` and \
-             its like, stop it with Ctrl-C, or make a second cluster with another --data-dir and \
-             --base-port",
+            "`kontiki dev` is already running in {}; stop it with Ctrl-C, control it with \
+             subcommands such as `kontiki dev add`, or start a second cluster with a different \
+             --data-dir and --base-port",
             data_dir.display()
         ))),
         // One that was killed leaves its socket behind.
@@ -119,14 +119,16 @@ pub(super) async fn obey(
         Order::List => (Ok(cluster.seats()), None),
         Order::Plan => (cluster.planned().map(|seat| vec![seat]), None),
         Order::Start(name) => (changed(cluster, |c| c.start_one(name)), Some(("started", name))),
-        Order::Join(name) => (changed(cluster, |c| c.join(name)), Some(("started, new:", name))),
+        Order::Join(name) => {
+            (changed(cluster, |c| c.join(name)), Some(("started new member", name)))
+        }
         Order::Stop(name) => (changed(cluster, |c| c.stop_one(name)), Some(("stopping", name))),
         Order::Kill(name) => (changed(cluster, |c| c.end(name)), Some(("killed", name))),
         Order::Trouble(name, trouble) => {
             let said = match trouble {
                 Trouble::Paused => "paused",
-                Trouble::CutOff => "cut off from the others:",
-                Trouble::DiskFull => "takes its disk for full:",
+                Trouble::CutOff => "partitioned",
+                Trouble::DiskFull => "simulating a full disk on",
             };
             (changed(cluster, |c| c.trouble(name, *trouble)), Some((said, name)))
         }
@@ -154,19 +156,21 @@ pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Fai
     let path = data_dir.join(SOCKET);
     let mut stream = UnixStream::connect(&path).await.map_err(|error| {
         Failure::new(format!(
-            "no `kontiki dev` runs on {}: {error}; start one, or name its --data-dir",
+            "`kontiki dev` is not running in {}: {error}; start it, or pass the --data-dir of the \
+             running cluster",
             data_dir.display()
         ))
     })?;
     let mut line = serde_json::to_string(order).map_err(Failure::new)?;
     line.push('\n');
     // An error of this connection is none of the terminal, which may be closed without a word.
-    let lost = |error: io::Error| Failure::new(format!("`kontiki dev` has hung up: {error}"));
+    let lost =
+        |error: io::Error| Failure::new(format!("lost the connection to `kontiki dev`: {error}"));
     stream.write_all(line.as_bytes()).await.map_err(lost)?;
     let mut answer = String::new();
     BufReader::new(stream).read_line(&mut answer).await.map_err(lost)?;
     let answer: Answer = serde_json::from_str(&answer)
-        .map_err(|error| Failure::new(format!("`kontiki dev` has answered nonsense: {error}")))?;
+        .map_err(|error| Failure::new(format!("invalid response from `kontiki dev`: {error}")))?;
     answer.map_err(Failure::new)
 }
 

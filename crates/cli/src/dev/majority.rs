@@ -88,7 +88,7 @@ impl Shortage {
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { up, count, .. } = self;
-        write!(f, "{up} of {count} are up, {} are needed", count / 2 + 1)
+        write!(f, "{up} of {count} voters available, {} required for quorum", count / 2 + 1)
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
         let four = voters(&["n2", "n3", "n4"], &["n1"]);
         assert_eq!(four.check("n2"), Ok(()));
         let shortage = four.with_dead("n2").check("n2").unwrap_err();
-        assert_eq!(shortage.to_string(), "2 of 4 are up, 3 are needed");
+        assert_eq!(shortage.to_string(), "2 of 4 voters available, 3 required for quorum");
         assert!(shortage.advice(" --data-dir x").ends_with(" dev start n1 --data-dir x"));
         // Whoever is dead already can be replaced, and removed.
         assert_eq!(four.with_dead("n1").check("n1"), Ok(()));

@@ -41,16 +41,18 @@ use screen::Screen;
 use watch::Watcher;
 
 const HELP: &str = "\
-Server i listens for clients on BASE_PORT + 10 i and for the others one above: 2379, 2389, 2399
-and 2380, 2390, 2400. What they log is in DATA_DIR/n1.log and so on. Started again on the same
-directory, the cluster goes on with its data.
+The client ports start at --base-port and increase by 10 per server: 2379, 2389 and 2399 by default.
+Each peer port is the client port plus 1. Logs are written to n1.log, n2.log and so on in the data
+directory. Restarting with the same directory preserves the data.
 
-While it runs, from another terminal (with the same --data-dir, if one is given):
-  kontiki dev add           a fourth server, which catches up and then votes
-  kontiki dev replace n2    n2 loses its disk, and a new server takes its place
-  kontiki dev remove n2     n2 leaves the cluster
-  kontiki dev kill n1       and stop, pause, cut-off, fill-disk; start n1 brings it back
-Orders that would leave the cluster without a majority are refused.";
+Control the running cluster from another terminal, with the same --data-dir:
+  kontiki dev add           # add a server, which becomes a voter once it has caught up
+  kontiki dev replace n2    # delete the data of n2 and replace it with a new member
+  kontiki dev remove n2     # remove n2 from the cluster
+  kontiki dev kill n1       # see also stop, pause, cut-off and fill-disk
+  kontiki dev start n1      # restart n1, or clear its injected faults
+
+The kill, stop, replace and remove commands are rejected if the cluster would lose quorum.";
 
 const DATA_DIR: &str = "./kontiki-data";
 
@@ -63,37 +65,37 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct DevArgs {
-    /// Change a cluster that runs already
+    /// Control a running development cluster
     #[command(subcommand)]
     order: Option<DevOrder>,
 
-    /// Number of servers; with 2n+1 the cluster survives the death of n
+    /// Number of servers; a cluster of 2n+1 tolerates n failures
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
 
-    /// Where the servers keep their data
+    /// Directory for the servers' data and logs
     #[arg(long, global = true, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 
-    /// The first server's port for clients
+    /// Client port of the first server
     #[arg(long, value_name = "PORT", default_value_t = 2379)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65_000))]
     base_port: u16,
 
-    /// What --cache-bytes of each server is; see kontiki serve --help
+    /// Value cache size of each server; see `kontiki serve --help`
     #[arg(long, value_name = "BYTES", value_parser = crate::size::parse::<usize>)]
     cache_bytes: Option<usize>,
 
-    /// Encrypt all connections, with certificates that are made for it in DATA_DIR/tls
+    /// Use TLS for all connections, with certificates generated in tls/ under the data directory
     #[arg(long)]
     tls: bool,
 
-    /// Open the page of the cluster in a browser
+    /// Open the web UI in a browser
     #[arg(long)]
     open: bool,
 
-    /// Keep the data in a temporary directory, which goes with the cluster
+    /// Use a temporary data directory that is deleted on exit
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
 }
@@ -112,7 +114,9 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     // Held until the end: the directory goes when it is dropped.
     let temporary = if args.ephemeral {
         let made = tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
-        Some(made.map_err(|error| Failure::new(format!("no temporary directory: {error}")))?)
+        Some(made.map_err(|error| {
+            Failure::new(format!("cannot create a temporary directory: {error}"))
+        })?)
     } else {
         None
     };
@@ -129,7 +133,10 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     let mut desk = match Desk::open(&data_dir) {
         Ok(desk) => Some(desk),
         Err(error) => {
-            screen.say(&format!("`kontiki dev add` and its like will not work: {error}"))?;
+            screen.say(&format!(
+                "cannot open the control socket, so `kontiki dev` subcommands are unavailable: \
+                 {error}"
+            ))?;
             None
         }
     };
@@ -140,7 +147,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
             }
             tokio::spawn(page::serve(listener, address, data_dir.clone()));
         }
-        Err(error) => screen.say(&format!("there is no page of the cluster: {error}"))?,
+        Err(error) => screen.say(&format!("cannot start the web UI: {error}"))?,
     }
     screen.say(&cluster.greeting())?;
     let mut watcher = Watcher::new(&cluster);
@@ -170,9 +177,9 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         _ = terminate.recv() => cluster.kill(),
     };
     screen.say(if temporary.is_some() {
-        "stopped; the data is gone with its temporary directory"
+        "stopped; the temporary data directory will be deleted"
     } else {
-        "stopped; the same command goes on with the data"
+        "stopped; run the same command to restart with the existing data"
     })?;
     stopped
 }
@@ -185,7 +192,7 @@ fn open(url: &str, screen: &mut Screen) -> io::Result<()> {
         Command::new(program).arg(url).stdin(silent()).stdout(silent()).stderr(silent()).spawn();
     match opened {
         Ok(_) => Ok(()),
-        Err(error) => screen.say(&format!("{program} cannot open a browser: {error}")),
+        Err(error) => screen.say(&format!("cannot open a browser with {program}: {error}")),
     }
 }
 

@@ -46,32 +46,52 @@ pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum DevOrder {
     /// Add a server to the running cluster
     Add,
-    /// Wipe a server and put a new one into its place
-    Replace { name: String },
+    /// Delete a server's data and replace it with a new member
+    Replace {
+        /// Server name, such as n1
+        name: String,
+    },
     /// Remove a server from the cluster
-    Remove { name: String },
-    /// End a server at once, as kill -9 does
+    Remove {
+        /// Server name, such as n1
+        name: String,
+    },
+    /// Kill a server with SIGKILL
     Kill {
+        /// Server name, such as n1
         name: String,
-        /// Even if the others are no majority and the cluster stands still
+        /// Proceed even if the cluster would lose quorum
         #[arg(long)]
         force: bool,
     },
-    /// Stop a server in order
+    /// Stop a server gracefully
     Stop {
+        /// Server name, such as n1
         name: String,
-        /// Even if the others are no majority and the cluster stands still
+        /// Proceed even if the cluster would lose quorum
         #[arg(long)]
         force: bool,
     },
-    /// Have a server stand still, as a machine does that is suspended
-    Pause { name: String },
-    /// Cut a server off from the others; clients still reach it
-    CutOff { name: String },
-    /// Have a server take its disk for full; nothing is written for it
-    FillDisk { name: String },
-    /// Bring back a server that was killed, stopped, paused, cut off or has a full disk
-    Start { name: String },
+    /// Suspend a server with SIGSTOP
+    Pause {
+        /// Server name, such as n1
+        name: String,
+    },
+    /// Partition a server from its peers; clients can still reach it
+    CutOff {
+        /// Server name, such as n1
+        name: String,
+    },
+    /// Simulate a full disk on a server, without using disk space
+    FillDisk {
+        /// Server name, such as n1
+        name: String,
+    },
+    /// Restart a killed or stopped server, or clear its injected faults
+    Start {
+        /// Server name, such as n1
+        name: String,
+    },
 }
 
 /// Carries out an order on the cluster in `data_dir`.
@@ -84,18 +104,20 @@ pub(super) async fn run(order: DevOrder, data_dir: &Path) -> Result<(), Failure>
         DevOrder::Kill { name, force } => {
             steps.may_go(&name, force).await?;
             steps.order(Order::Kill(name.clone())).await?;
-            say(&format!("{name} is dead; {} brings it back", steps.start_command(&name)))
+            say(&format!("{name} was killed; restart it with: {}", steps.start_command(&name)))
         }
         DevOrder::Stop { name, force } => {
             steps.may_go(&name, force).await?;
             steps.order(Order::Stop(name.clone())).await?;
             steps.until_stopped(&name).await?;
-            say(&format!("{name} has stopped; {} brings it back", steps.start_command(&name)))
+            say(&format!("{name} has stopped; restart it with: {}", steps.start_command(&name)))
         }
-        DevOrder::Pause { name } => steps.trouble(&name, Trouble::Paused, "stands still").await,
-        DevOrder::CutOff { name } => steps.trouble(&name, Trouble::CutOff, "is cut off").await,
+        DevOrder::Pause { name } => steps.trouble(&name, Trouble::Paused, "is paused").await,
+        DevOrder::CutOff { name } => {
+            steps.trouble(&name, Trouble::CutOff, "is partitioned from its peers").await
+        }
         DevOrder::FillDisk { name } => {
-            steps.trouble(&name, Trouble::DiskFull, "takes its disk for full").await
+            steps.trouble(&name, Trouble::DiskFull, "is simulating a full disk").await
         }
         DevOrder::Start { name } => {
             steps.order(Order::Start(name.clone())).await?;
@@ -117,14 +139,14 @@ impl Steps<'_> {
 
     async fn trouble(&mut self, name: &str, trouble: Trouble, is: &str) -> Result<(), Failure> {
         self.order(Order::Trouble(name.to_owned(), trouble)).await?;
-        say(&format!("{name} {is}; {} brings it back", self.start_command(name)))
+        say(&format!("{name} {is}; clear the fault with: {}", self.start_command(name)))
     }
 
     fn known(&self, name: &str) -> Result<&Seat, Failure> {
         let seat = self.seats.iter().find(|seat| seat.name == name);
         seat.ok_or_else(|| {
             let known: Vec<&str> = self.seats.iter().map(|seat| seat.name.as_str()).collect();
-            Failure::new(format!("there is no server {name}; there are {}", known.join(", ")))
+            Failure::new(format!("unknown server {name}; expected one of {}", known.join(", ")))
         })
     }
 
@@ -141,7 +163,9 @@ impl Steps<'_> {
         let voters = Voters::ask(&self.seats).await.with_dead(name);
         voters.check(name).map_err(|shortage| {
             let advice = self.advice(&shortage);
-            Failure::new(format!("without {name}, {shortage}: {advice} (or --force)"))
+            Failure::new(format!(
+                "stopping {name} would leave {shortage}; run {advice} first, or pass --force"
+            ))
         })
     }
 
@@ -151,17 +175,22 @@ impl Steps<'_> {
 
     async fn add(&mut self) -> Result<(), Failure> {
         let voters = Voters::ask(&self.seats).await;
-        voters
-            .check("")
-            .map_err(|shortage| Failure::new(format!("{shortage}: {}", self.advice(&shortage))))?;
+        voters.check("").map_err(|shortage| {
+            Failure::new(format!(
+                "cannot add a server: {shortage}; run {} first",
+                self.advice(&shortage)
+            ))
+        })?;
         let planned = ask(self.data_dir, &Order::Plan).await?;
-        let seat = planned.first().ok_or_else(|| Failure::new("there is no room for another"))?;
+        let seat = planned
+            .first()
+            .ok_or_else(|| Failure::new("no ports are available for another server"))?;
         let mut cluster = self.client(None).await?;
         let urls = vec![seat.peer_url.clone()];
         let add = MemberAddRequest { peer_ur_ls: urls, is_learner: false };
         let added = cluster.member_add(add).await.map_err(refused)?;
         let id = added.member.map_or(0, |member| member.id);
-        say(&format!("{} is a member, as a learner; starting it", seat.name))?;
+        say(&format!("added {} as a learner; starting it", seat.name))?;
         self.order(Order::Join(seat.name.clone())).await?;
         self.until_voter(&seat.name, id).await
     }
@@ -174,22 +203,23 @@ impl Steps<'_> {
         let voters = Voters::ask(&self.seats).await.with_dead(name);
         voters.check(name).map_err(|shortage| {
             let advice = self.advice(&shortage);
-            Failure::new(format!("without {name}, {shortage}: first {advice}"))
+            Failure::new(format!("replacing {name} would leave {shortage}; run {advice} first"))
         })?;
         let list = self.members(Some(name)).await?;
-        let old = id_at(&list, &url).ok_or_else(|| Failure::new(format!("{name} is no member")))?;
+        let old = id_at(&list, &url)
+            .ok_or_else(|| Failure::new(format!("{name} is not a member of the cluster")))?;
         let mut others =
             self.seats.iter().filter(|seat| seat.is_running && seat.endpoint != endpoint);
-        let asked = others.next().ok_or_else(|| Failure::new("no other server runs"))?;
+        let asked = others.next().ok_or_else(|| Failure::new("no other server is running"))?;
         let asked = asked.endpoint.clone();
         self.order(Order::Kill(name.to_owned())).await?;
         let start = self.start_command(name);
         let id = replace(&asked, old).await.map_err(|failure| {
             Failure::new(format!(
-                "{failure}; {name} is stopped, and its data is as it was: {start}"
+                "{failure}; {name} was stopped and its data is intact; restart it with: {start}"
             ))
         })?;
-        say(&format!("{name} is dead and wiped; a new one takes its place once it has caught up"))?;
+        say(&format!("killed {name}; starting its replacement with an empty data directory"))?;
         self.order(Order::Join(name.to_owned())).await?;
         self.until_voter(name, id).await
     }
@@ -200,7 +230,7 @@ impl Steps<'_> {
         // The old majority decides, and the new one goes on.
         voters.check("").and_then(|()| voters.without(name).check(name)).map_err(|shortage| {
             let advice = self.advice(&shortage);
-            Failure::new(format!("{name} cannot leave, for {shortage}: first {advice}"))
+            Failure::new(format!("cannot remove {name}: {shortage}; run {advice} first"))
         })?;
         let list = self.members(Some(name)).await?;
         if let Some(id) = id_at(&list, &url) {
@@ -210,12 +240,12 @@ impl Steps<'_> {
             drop(time::timeout(PARTING, self.until_stopped(name)).await);
         }
         self.order(Order::Forget(name.to_owned())).await?;
-        say(&format!("{name} is removed; its data stays in {}/{name}", self.data_dir.display()))
+        say(&format!("{name} was removed; its data remains in {}/{name}", self.data_dir.display()))
     }
 
     /// A client of a server that answers, other than `except`.
     async fn client(&self, except: Option<&str>) -> Result<Connection, Failure> {
-        let mut last = Failure::new("no other server runs");
+        let mut last = Failure::new("no other server is running");
         for seat in self.seats.iter().filter(|seat| Some(seat.name.as_str()) != except) {
             match super::connect(&seat.endpoint, DIAL_TIMEOUT).await {
                 Ok(client) => return Ok(client),
@@ -237,12 +267,12 @@ impl Steps<'_> {
             if let Ok(list) = self.members(Some(name)).await
                 && list.members.iter().any(|member| member.id == id && !member.is_learner)
             {
-                return say(&format!("{name} has caught up, and votes"));
+                return say(&format!("{name} has caught up and is now a voter"));
             }
             time::sleep(LOOK_INTERVAL).await;
         }
         Err(Failure::new(format!(
-            "{name} has not caught up within {PATIENCE:?}: it stays a learner until it has; see \
+            "{name} did not catch up within {PATIENCE:?} and remains a learner until it does; see \
              {}/{name}.log",
             self.data_dir.display()
         )))
@@ -255,12 +285,12 @@ impl Steps<'_> {
         while Instant::now() < deadline {
             self.check_running(name).await?;
             if watch::ask(&endpoint, None).await.is_some() {
-                return say(&format!("{name} serves"));
+                return say(&format!("{name} is ready"));
             }
             time::sleep(LOOK_INTERVAL).await;
         }
         let log = self.data_dir.join(format!("{name}.log"));
-        say(&format!("{name} runs and does not serve yet; see {}", log.display()))
+        say(&format!("{name} is running but not ready yet; see {}", log.display()))
     }
 
     /// Fails with the last words of a server that has ended.
@@ -268,10 +298,9 @@ impl Steps<'_> {
         self.order(Order::List).await?;
         let seat = self.known(name)?;
         match &seat.ended {
-            Some(ended) => Err(Failure::new(format!(
-                "{ended}; all that it has logged is in {}/{name}.log",
-                self.data_dir.display()
-            ))),
+            Some(ended) => {
+                Err(Failure::new(format!("{ended}; see {}/{name}.log", self.data_dir.display())))
+            }
             None => Ok(()),
         }
     }
@@ -280,7 +309,7 @@ impl Steps<'_> {
         let deadline = Instant::now() + PATIENCE;
         while self.known(name)?.is_running {
             if deadline < Instant::now() {
-                return Err(Failure::new(format!("{name} has not stopped within {PATIENCE:?}")));
+                return Err(Failure::new(format!("{name} did not stop within {PATIENCE:?}")));
             }
             time::sleep(LOOK_INTERVAL).await;
             self.order(Order::List).await?;

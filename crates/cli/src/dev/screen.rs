@@ -92,7 +92,7 @@ impl Screen {
             if status.success() {
                 return Some(obituary); // it was stopped or removed: whoever did that knows
             }
-            let again = format!("to start it again: kontiki dev start {}", server.name);
+            let again = format!("restart it with: kontiki dev start {}", server.name);
             return Some(format!("{obituary}; {again}"));
         }
         let is_same = (view.state, view.term) == (before.state, before.term);
@@ -155,14 +155,14 @@ const COLUMNS: [Column; 9] = [
     ("CLIENT ADDRESS", 15, |row, _| row.address.clone()),
     ("PID", 8, |row, _| match (row.view.state, row.view.pid) {
         (State::Dead, _) => String::new(),
-        (_, 0) => "by hand".to_owned(),
+        (_, 0) => "external".to_owned(),
         (_, pid) => pid.to_string(),
     }),
     ("TERM", 6, |row, _| row.view.term.to_string()),
     ("APPLIED", 10, |row, _| row.view.applied.to_string()),
     ("LAG", 8, |row, last| last.saturating_sub(row.view.applied).to_string()),
-    ("PER SECOND", 10, |row, _| row.view.rate.to_string()),
-    ("VOTES", 5, |row, _| match row.view.votes {
+    ("APPLIED/S", 10, |row, _| row.view.rate.to_string()),
+    ("VOTER", 5, |row, _| match row.view.votes {
         Some(true) => "yes".to_owned(),
         Some(false) => "no".to_owned(),
         None => String::new(),
@@ -227,7 +227,7 @@ fn invitation(
     let (first, second) = (cluster.endpoint(0), cluster.endpoint(1 % views.len().max(1)));
     let flags = cluster.client_flags();
     let mut text = format!(
-        "\nready; in another terminal:\n  \
+        "\nready; try these commands in another terminal:\n  \
          etcdctl --endpoints {first}{flags} put hello world\n  \
          etcdctl --endpoints {second}{flags} get hello\n  \
          {program} put hello world --endpoints {first}{flags}\n  \
@@ -235,16 +235,18 @@ fn invitation(
     );
     if 2 < views.len() {
         text.push_str(&format!(
-            "  kill -9 {pid}    # {name} leads; the others answer again within 2 s\n"
+            "  kill -9 {pid}    # {name} is the leader; the cluster recovers within 2 s\n"
         ));
     }
     text.push_str(&format!(
-        "  {program} dev add{data_dir_flag}    # or: dev replace n2, remove n2, kill n1, start n1\n"
+        "  {program} dev add{data_dir_flag}    # see also: dev replace, remove, kill and start\n"
     ));
     if let Some(page) = page {
-        text.push_str(&format!("or in a browser, to watch it and to give it trouble:\n  {page}\n"));
+        text.push_str(&format!(
+            "Open the web UI to monitor the cluster and inject faults:\n  {page}\n"
+        ));
     }
-    text.push_str("Ctrl-C stops all servers.");
+    text.push_str("Press Ctrl-C to stop all servers.");
     text
 }
 

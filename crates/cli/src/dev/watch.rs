@@ -59,7 +59,7 @@ impl State {
             Self::Follower => "follower",
             Self::Learner => "learner",
             Self::NoLeader => "no leader",
-            Self::Silent => "silent",
+            Self::Silent => "no reply",
             Self::Dead => "dead",
         }
     }

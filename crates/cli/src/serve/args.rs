@@ -23,241 +23,295 @@ use super::{
 use crate::{duration, size};
 
 const HELP: &str = "\
-Every flag is also an environment variable, KONTIKI_NAME or ETCD_NAME for --name. The command
-line wins over KONTIKI_…, and that over ETCD_…. One dash is as good as two.
+Every flag can also be set with an environment variable: --name is KONTIKI_NAME or ETCD_NAME. Flags
+take precedence over KONTIKI_* variables, which take precedence over ETCD_* variables. Flags can
+be written with one dash or two.
 
-Exit codes: 0 stopped by SIGTERM or SIGINT, 1 a fault (the last line on stderr says which),
-2 a wrong flag.
+Exit codes:
+  0  stopped by SIGTERM or SIGINT, or removed from the cluster
+  1  fatal error; the last log line gives the cause
+  2  invalid configuration
 
-Example, the first of three servers:
+Example for the first member of a three-node cluster:
   kontiki serve --name n1 --data-dir /var/lib/kontiki \\
     --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\
     --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\
     --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380";
 
+// Sections of `--help` and of docs/configuration.md.
+const MEMBER: &str = "Member";
+const NETWORK: &str = "Network";
+const CLUSTER: &str = "Cluster";
+const LIMITS: &str = "Resource limits";
+const STORAGE: &str = "Storage and compaction";
+const HTTP: &str = "HTTP and web UI";
+const AUTH: &str = "Authentication";
+const LOGGING: &str = "Logging";
+
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct ServeArgs {
-    /// YAML file of all settings, in etcd's form; other flags and variables do not count then
-    #[arg(long, value_name = "FILE")]
+    /// YAML configuration file in etcd's format; if set, all other flags and environment variables
+    /// are ignored
+    #[arg(long, value_name = "FILE", help_heading = MEMBER)]
     config_file: Option<PathBuf>,
 
-    /// Name of this server, one of those in --initial-cluster
-    #[arg(long, default_value = "default")]
+    /// Name of this member; must appear in --initial-cluster
+    #[arg(long, default_value = "default", help_heading = MEMBER)]
     name: String,
 
-    /// Directory of everything durable; by default NAME.kontiki
-    #[arg(long, value_name = "DIR")]
+    /// Data directory (default: NAME.kontiki)
+    #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     data_dir: Option<PathBuf>,
 
-    /// Where the log is; by default in the data directory. It must be the first start, or the same as then
-    #[arg(long, value_name = "DIR")]
+    /// Directory for the write-ahead log (default: inside the data directory); cannot be changed
+    /// after the first start
+    #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     wal_dir: Option<PathBuf>,
 
-    /// Where to listen for clients
+    /// URLs to listen on for client requests
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    #[arg(default_value = "http://localhost:2379")]
+    #[arg(default_value = "http://localhost:2379", help_heading = NETWORK)]
     listen_client_urls: Vec<String>,
 
-    /// Where to listen for those that speak HTTP and no gRPC; --listen-client-urls is for gRPC alone then
+    /// URLs to listen on for non-gRPC HTTP requests; if set, --listen-client-urls serves only gRPC
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(help_heading = NETWORK)]
     listen_client_http_urls: Vec<String>,
 
-    /// Where clients are told to find this server; by default where it listens
+    /// Client URLs to advertise (default: --listen-client-urls)
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(help_heading = NETWORK)]
     advertise_client_urls: Vec<String>,
 
-    /// Where else to answer /metrics and /health, and nothing else
+    /// Additional URLs that serve only /metrics, /health, /livez, /readyz and /version
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(help_heading = NETWORK)]
     listen_metrics_urls: Vec<String>,
 
-    /// Where to listen for the other servers
+    /// URLs to listen on for peer traffic
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    #[arg(default_value = "http://localhost:2380")]
+    #[arg(default_value = "http://localhost:2380", help_heading = NETWORK)]
     listen_peer_urls: Vec<String>,
 
-    /// Where the other servers find this one; by default where it listens for them
+    /// Peer URLs to advertise to the other members (default: --listen-peer-urls)
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(help_heading = NETWORK)]
     initial_advertise_peer_urls: Vec<String>,
 
-    /// All servers of the cluster, NAME=URL each; by default this one alone
+    /// Initial cluster members, as NAME=URL pairs (default: only this member)
     #[arg(long, value_name = "NAME=URL,…", default_value = "", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
     initial_cluster: String,
 
-    /// new, or existing for a server that was added to a running cluster
+    /// `new` to bootstrap a cluster, or `existing` to join a running cluster
     #[arg(long, value_name = "STATE", default_value = "new")]
+    #[arg(help_heading = CLUSTER)]
     initial_cluster_state: String,
 
-    /// Tells clusters apart that were made with the same URLs
+    /// Token that distinguishes clusters bootstrapped with the same URLs
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
+    #[arg(help_heading = CLUSTER)]
     initial_cluster_token: String,
 
-    /// Milliseconds between heartbeats of the leader
+    /// Interval between leader heartbeats, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 100)]
+    #[arg(help_heading = CLUSTER)]
     heartbeat_interval: u64,
 
-    /// Milliseconds without a heartbeat until the others look for a new leader
+    /// Time without a heartbeat before a follower starts an election, in milliseconds; at least
+    /// five times --heartbeat-interval
     #[arg(long, value_name = "MS", default_value_t = 1000)]
+    #[arg(help_heading = CLUSTER)]
     election_timeout: u64,
 
-    /// Largest write in bytes
+    /// Maximum size of a write request
     #[arg(long, value_name = "BYTES", default_value_t = 1_572_864)]
-    #[arg(value_parser = size::parse::<usize>)]
+    #[arg(value_parser = size::parse::<usize>, help_heading = LIMITS)]
     max_request_bytes: usize,
 
-    /// Most operations in one list of a transaction
+    /// Maximum number of comparisons, or of operations in one branch, in a transaction
     #[arg(long, value_name = "COUNT", default_value_t = 128)]
+    #[arg(help_heading = LIMITS)]
     max_txn_ops: usize,
 
-    /// Most calls in flight on one connection
+    /// Maximum number of concurrent requests per client connection (default: unlimited)
     #[arg(long, value_name = "COUNT", default_value_t = u32::MAX, hide_default_value = true)]
+    #[arg(help_heading = LIMITS)]
     max_concurrent_streams: u32,
 
-    /// Length of a file of the Raft log; two more are kept ready
+    /// Size of a Raft log segment; two additional segments are preallocated
     #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
-    #[arg(value_parser = size::parse::<u64>)]
+    #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_segment_bytes: u64,
 
-    /// Bytes of the log that are kept for servers that were away
+    /// Amount of Raft log to retain so that lagging followers can catch up without a snapshot
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 20)]
-    #[arg(value_parser = size::parse::<u64>)]
+    #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_keep_bytes: u64,
 
-    /// Bytes of log beyond which a server that needs it gets a snapshot instead; on a small disk a quarter of it
+    /// Maximum amount of Raft log to retain for a lagging follower before sending it a snapshot;
+    /// capped at a quarter of the disk
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 30)]
-    #[arg(value_parser = size::parse::<u64>)]
+    #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_bytes_max: u64,
 
-    /// Bytes of the newest values that are kept in memory; by default a quarter of the memory of
-    /// this machine or control group, at most 1 GiB
+    /// Size of the cache for recently written values (default: a quarter of the machine or cgroup
+    /// memory, up to 1 GiB)
     #[arg(long, value_name = "BYTES")]
-    #[arg(value_parser = size::parse::<usize>)]
+    #[arg(value_parser = size::parse::<usize>, help_heading = LIMITS)]
     cache_bytes: Option<usize>,
 
-    /// How often watchers that want to are told that there is nothing new
+    /// Interval between progress notifications for idle watchers that request them
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = progress_interval)]
     #[arg(alias = "experimental-watch-progress-notify-interval")]
+    #[arg(help_heading = NETWORK)]
     watch_progress_notify_interval: Duration,
 
-    /// Ask a client that is silent for so long whether it is still there; 0 never does
+    /// Idle time before the server sends a keepalive ping to a client; 0 disables pings
     #[arg(long, value_name = "DURATION", default_value = "2h", value_parser = duration::parse)]
+    #[arg(help_heading = NETWORK)]
     grpc_keepalive_interval: Duration,
 
-    /// Close its connection if it does not answer for so long
+    /// Time to wait for a keepalive response before closing the connection
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration::parse)]
+    #[arg(help_heading = NETWORK)]
     grpc_keepalive_timeout: Duration,
 
-    /// Answer JSON over HTTP, at /v3/…
+    /// Serve the JSON gateway at /v3/
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true")]
+    #[arg(help_heading = HTTP)]
     enable_grpc_gateway: bool,
 
-    /// Web pages of these origins may use the JSON API; * stands for all
+    /// Origins allowed to use the JSON gateway from a browser (CORS); `*` allows all
     #[arg(long, value_name = "ORIGINS", value_delimiter = ',', value_parser = origin)]
+    #[arg(help_heading = HTTP)]
     cors: Vec<String>,
 
-    /// Names that this server goes by in URLs; requests over HTTP for others are refused, those over
-    /// gRPC are not. * stands for all
+    /// Allowed values of the Host header in HTTP requests; `*` allows all. Does not apply to gRPC
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', default_value = "*", value_parser = host)]
+    #[arg(help_heading = HTTP)]
     host_whitelist: Vec<String>,
 
-    /// The live page at / of the clients' port: true, read (it cannot write) or false
+    /// Web UI at / on the client port: `true`, `read` (read-only) or `false`
     #[arg(long, value_name = "KIND", default_value = "true", value_parser = web_page)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(help_heading = HTTP)]
     web_page: WebPage,
 
-    /// What --auto-compaction-retention counts: time, or revisions
+    /// Whether --auto-compaction-retention is a duration or a number of revisions
     #[arg(long, value_enum, value_name = "MODE", default_value = "periodic")]
+    #[arg(help_heading = STORAGE)]
     auto_compaction_mode: auto_compaction::Mode,
 
-    /// How much history is kept: hours (8), a duration (30m), or a number of revisions; 0 keeps all
+    /// MVCC history to retain: hours (8) or a duration (30m) in periodic mode, or a count in
+    /// revision mode; 0 disables auto-compaction
     #[arg(long, value_name = "RETENTION", default_value = "0")]
+    #[arg(help_heading = STORAGE)]
     auto_compaction_retention: String,
 
-    /// How users show who they are: simple, or jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m
+    /// Authentication token type: `simple`, or
+    /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`
     #[arg(long, value_name = "KIND", default_value = "simple", value_parser = auth_token::parse)]
+    #[arg(help_heading = AUTH)]
     auth_token: AuthToken,
 
-    /// Seconds that the token of a user lives after it was used last
+    /// Time after its last use until a simple token expires, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(help_heading = AUTH)]
     auth_token_ttl: u64,
 
-    /// How much work the hash of a password is, from 4 to 31; each step doubles it
+    /// bcrypt cost for password hashing, from 4 to 31; each increment doubles the work
     #[arg(long, value_name = "COST", default_value_t = 10, value_parser = clap::value_parser!(u32).range(4..=31))]
+    #[arg(help_heading = AUTH)]
     bcrypt_cost: u32,
 
-    /// Bytes of disk that writes leave to deletions and compaction; by default 256 MiB, or an
-    /// eighth of a small disk
+    /// Free disk space reserved for deletions and compaction (default: 256 MiB, or an eighth of the
+    /// disk if that is less)
     #[arg(long, value_name = "BYTES")]
-    #[arg(value_parser = size::parse::<u64>)]
+    #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     disk_reserve_bytes: Option<u64>,
 
-    /// Most bytes of keys, values and history; beyond them only deletions and compaction are taken. 0
-    /// is no quota
+    /// Storage quota for keys, values and history; once it is exceeded, only deletions and
+    /// compaction are accepted. 0 disables the quota
     #[arg(long, value_name = "BYTES", default_value_t = 0, allow_negative_numbers = true)]
-    #[arg(value_parser = size::parse::<i64>)]
+    #[arg(value_parser = size::parse::<i64>, help_heading = STORAGE)]
     quota_backend_bytes: i64,
 
-    /// Who should lead if all else is equal: the highest
+    /// Leader election priority; an up-to-date member with a higher value is preferred
     #[arg(long, value_name = "0-255", default_value_t = 0)]
+    #[arg(help_heading = CLUSTER)]
     priority: u8,
 
-    /// Keep the cluster at this feature level or below, so that every server can still go back to
-    /// the version before
+    /// Maximum cluster feature level; set it during an upgrade to keep rollback possible
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(help_heading = CLUSTER)]
     feature_level_max: Option<u64>,
 
-    /// Serve reads under a lease, if clocks drift apart by less than so many millionths; 0 is off
+    /// Enable leader lease reads, assuming clock drift below this many parts per million; 0
+    /// disables them
     #[arg(long, value_name = "PPM", default_value_t = 0)]
+    #[arg(help_heading = CLUSTER)]
     experimental_lease_reads_drift_ppm: u32,
 
-    /// Keep all memory of this server from being swapped out
+    /// Lock the server's memory to prevent swapping
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
-    #[arg(alias = "experimental-memory-mlock")]
+    #[arg(alias = "experimental-memory-mlock", help_heading = LIMITS)]
     memory_mlock: bool,
 
-    /// Switches of etcd, NAME=true or NAME=false each; none of them changes anything here
+    /// etcd feature gates, as NAME=true or NAME=false; accepted for compatibility and ignored
     #[arg(long, value_name = "GATES", default_value = "", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
     feature_gates: String,
 
-    /// Log a request that takes longer, and where the time went
+    /// Log a warning with a timing breakdown for requests that take longer than this
     #[arg(long, value_name = "DURATION", default_value = "300ms", value_parser = duration::parse)]
     #[arg(alias = "experimental-warning-unary-request-duration")]
+    #[arg(help_heading = LOGGING)]
     warning_unary_request_duration: Duration,
 
-    /// Log a request for which the state machine takes longer
+    /// Log a warning for requests that take longer than this to apply
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
     #[arg(alias = "experimental-warning-apply-duration")]
+    #[arg(help_heading = LOGGING)]
     warning_apply_duration: Duration,
 
-    /// What to log
+    /// Minimum log level
     #[arg(long, value_enum, value_name = "LEVEL", default_value = "info")]
+    #[arg(help_heading = LOGGING)]
     log_level: LogLevel,
 
-    /// How a line of the log looks
+    /// Log output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "json")]
+    #[arg(help_heading = LOGGING)]
     log_format: LogFormat,
 
-    /// Where to log: stderr, stdout or files; default is stderr
+    /// Log destinations: `stderr`, `stdout` or file paths; `default` means stderr
     #[arg(long, value_name = "OUTPUTS", value_delimiter = ',', default_value = "default")]
+    #[arg(help_heading = LOGGING)]
     log_outputs: Vec<String>,
 
-    /// Begin a new file when the one in --log-outputs is full
+    /// Rotate the log file named in --log-outputs
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = LOGGING)]
     enable_log_rotation: bool,
 
-    /// When that is, and what is kept: MiB, days and files; 0 is no limit
+    /// Log rotation limits: file size in MiB, age in days and number of old files; 0 disables the
+    /// age or count limit
     #[arg(
         long,
         value_name = "JSON",
         default_value = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0}"#
     )]
+    #[arg(help_heading = LOGGING)]
     log_rotation_config_json: String,
 
-    /// Threads of the network runtime; one is the fastest on few cores
+    /// Number of network runtime threads; 1 is fastest on machines with few cores
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = threads)]
+    #[arg(help_heading = LIMITS)]
     threads: usize,
 
     #[command(flatten)]
@@ -266,7 +320,7 @@ pub(crate) struct ServeArgs {
     #[command(flatten)]
     of_etcd: EtcdArgs,
 
-    /// Stop when stdin ends: for a parent that must not leave servers behind
+    /// Stop when stdin is closed, so that the server does not outlive its parent process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
@@ -430,14 +484,15 @@ fn web_page(text: &str) -> Result<WebPage, String> {
 fn origin(text: &str) -> Result<String, String> {
     let rest = text.split_once("://").map(|(_, rest)| rest);
     let is_origin = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains('/'));
-    let refused = || "write SCHEME://HOST[:PORT], as in https://dashboard.example, or *".to_owned();
+    let refused =
+        || "expected SCHEME://HOST[:PORT], such as https://dashboard.example, or *".to_owned();
     if text == "*" || is_origin { Ok(text.to_owned()) } else { Err(refused()) }
 }
 
 /// A name or an address, without a port.
 fn host(text: &str) -> Result<String, String> {
     let has_port = text.matches(':').count() == 1; // an IPv6 address has more
-    let refused = || "write the name or address alone, without scheme and port".to_owned();
+    let refused = || "expected a host name or IP address without a scheme or port".to_owned();
     if text.is_empty() || has_port || text.contains('/') {
         Err(refused())
     } else {

@@ -14,13 +14,13 @@ pub(super) fn parse(text: &str) -> Result<AuthToken, String> {
     match parts.next() {
         Some("simple" | "") => return Ok(AuthToken(None)),
         Some("jwt") => {}
-        _ => return Err("must be simple, or jwt,sign-method=METHOD,pub-key=FILE,…".to_owned()),
+        _ => return Err("expected `simple` or `jwt,sign-method=METHOD,pub-key=FILE,…`".to_owned()),
     }
     let mut jwt = JwtOptions::default();
     for part in parts.filter(|part| !part.is_empty()) {
         let (name, value) = part.split_once('=').unwrap_or((part, ""));
         if value.is_empty() {
-            return Err(format!("{name} has no value: NAME=VALUE"));
+            return Err(format!("{name} has no value; expected NAME=VALUE"));
         }
         match name {
             "sign-method" => value.clone_into(&mut jwt.sign_method),
@@ -29,7 +29,9 @@ pub(super) fn parse(text: &str) -> Result<AuthToken, String> {
             "ttl" => jwt.ttl = duration::parse(value)?,
             _ => {
                 let known = "sign-method, pub-key, priv-key and ttl";
-                return Err(format!("{name} is not known; there are {known}"));
+                return Err(format!(
+                    "unknown JWT option {name}; the supported options are {known}"
+                ));
             }
         }
     }

@@ -16,9 +16,8 @@ pub(super) enum Mode {
 
 /// How much history is kept. `None` if it is all.
 pub(super) fn parse(mode: Mode, retention: &str) -> Result<Option<AutoCompaction>, String> {
-    let wrong = |examples| {
-        format!("--auto-compaction-retention: {retention:?} is not understood; {examples}")
-    };
+    let wrong =
+        |examples| format!("--auto-compaction-retention: invalid value {retention:?}; {examples}");
     let retention = retention.trim();
     if retention.is_empty() {
         return Ok(None);
@@ -30,13 +29,13 @@ pub(super) fn parse(mode: Mode, retention: &str) -> Result<Option<AutoCompaction
                 Ok(hours) => hours.checked_mul(60 * 60).map(Duration::from_secs),
                 Err(_) => duration::parse(retention).ok(),
             };
-            let time = time.ok_or_else(|| wrong("examples: 8 (hours), 30m, 1h30m; 0 is off"))?;
+            let time = time
+                .ok_or_else(|| wrong("expected hours (8), a duration (1h30m), or 0 to disable"))?;
             Ok((!time.is_zero()).then_some(AutoCompaction::Periodic(time)))
         }
         Mode::Revision => {
-            let count = number.map_err(|_| {
-                wrong("with --auto-compaction-mode revision it is a number of revisions; 0 is off")
-            })?;
+            let count =
+                number.map_err(|_| wrong("expected a number of revisions, or 0 to disable"))?;
             Ok(NonZeroU64::new(count).map(AutoCompaction::Revision))
         }
     }
@@ -56,7 +55,7 @@ mod tests {
         assert_eq!(periodic("0h"), Ok(None));
         assert_eq!(periodic("8"), minutes(8 * 60));
         assert_eq!(periodic(" 1h30m "), minutes(90));
-        assert!(periodic("a day").unwrap_err().contains("examples"));
+        assert!(periodic("a day").unwrap_err().contains("expected hours"));
         assert!(periodic("-1").is_err());
         assert!(periodic("99999999999999999999").is_err());
 

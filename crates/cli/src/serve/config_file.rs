@@ -96,8 +96,8 @@ fn parse(text: &str) -> Result<Settings, String> {
     let parsed: Option<Mapping> = yaml_serde::from_str(text).map_err(|error| {
         let tab = text.lines().position(|line| line.trim_start_matches(' ').starts_with('\t'));
         match tab {
-            Some(line) => format!("line {} is indented by a tab, and YAML wants blanks", line + 1),
-            None => format!("it is not YAML as etcd's file is, NAME: VALUE in each line: {error}"),
+            Some(line) => format!("line {} is indented with a tab; YAML requires spaces", line + 1),
+            None => format!("invalid YAML; expected NAME: VALUE on each line: {error}"),
         }
     })?;
     let mut settings = Vec::new();
@@ -124,9 +124,11 @@ fn parse(text: &str) -> Result<Settings, String> {
     settings.retain(|(_, value)| !value.is_empty());
     // Passed over, it would let in clients that were to be kept out.
     if settings.iter().any(|(name, _)| name == "client-cert-allowed-cn") {
-        return Err("client-transport-security: allowed-cn is not known here: let clients in by \
-                    allowed-hostname, or give them users with these names"
-            .to_owned());
+        return Err(
+            "client-transport-security: allowed-cn is not supported; use allowed-hostname, or \
+             enable authentication and create a user for each common name"
+                .to_owned(),
+        );
     }
     Ok(settings)
 }
@@ -142,7 +144,7 @@ fn text_of(value: &Value) -> Result<String, String> {
             let items: Result<Vec<_>, _> = items.iter().map(text_of).collect();
             Ok(items?.join(","))
         }
-        _ => Err("it must be a text, a number or a list".to_owned()),
+        _ => Err("expected a string, number or list".to_owned()),
     }
 }
 
@@ -187,11 +189,14 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         for (text, why) in [
-            ("name: a\npeer-transport-security:\n\tcert-file: c\n", "line 3 is indented by a tab"),
+            (
+                "name: a\npeer-transport-security:\n\tcert-file: c\n",
+                "line 3 is indented with a tab",
+            ),
             ("just words\n", "NAME: VALUE"),
             ("name=n1\ndata-dir=x\n", "NAME: VALUE"),
-            ("name: {a: b}\n", "name: it must be a text"),
-            ("client-transport-security:\n  allowed-cn: [a]\n", "allowed-cn is not known here"),
+            ("name: {a: b}\n", "name: expected a string"),
+            ("client-transport-security:\n  allowed-cn: [a]\n", "allowed-cn is not supported"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(why), "{text:?}: {error}");

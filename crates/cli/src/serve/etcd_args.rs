@@ -31,22 +31,22 @@ const fn switch(name: &'static str, fate: Fate) -> EtcdFlag {
     EtcdFlag { name, is_switch: true, fate }
 }
 
-const ALWAYS: Fate = Nothing("it is always done here");
-const BBOLT: Fate = Nothing("it is for the database of etcd, which this server does not have");
-const BYTES: Fate = Nothing("the log is measured in bytes here: --log-bytes-max, --log-keep-bytes");
+const ALWAYS: Fate = Nothing("this behavior is always enabled");
+const BBOLT: Fate = Nothing("Kontiki does not use bbolt");
+const BYTES: Fate =
+    Nothing("log retention is configured in bytes; use --log-bytes-max and --log-keep-bytes");
 const COMPARED: Fate =
-    Nothing("the members compare their data all the time, and repair what differs");
-const DISCOVERY: &str =
-    "there is no discovery: name the servers of the cluster in --initial-cluster";
-const FILES: Fate = Nothing("what is not needed any more is removed by itself");
-const NO_DEFRAG: Fate = Nothing("there is nothing to defragment");
-const NO_DISCOVERY: Fate = Nothing("it is for discovery, which this server does not have");
-const NO_PROXY: Fate = Nothing("no version of etcd since 3.6 has this proxy either");
-const NO_V2: Fate = Nothing("there is no API of version 2 here");
+    Nothing("members continuously check for divergence and repair it automatically");
+const DISCOVERY: &str = "discovery is not supported; list the members in --initial-cluster";
+const FILES: Fate = Nothing("obsolete files are removed automatically");
+const NO_DEFRAG: Fate = Nothing("the store does not need defragmentation");
+const NO_DISCOVERY: Fate = Nothing("discovery is not supported");
+const NO_PROXY: Fate = Nothing("the v2 proxy is not supported; etcd removed it in 3.6");
+const NO_V2: Fate = Nothing("the v2 API is not supported");
 const OFF: &[&str] = &["", "false"];
-const STEPS: Fate = Nothing("compaction takes small steps that nobody has to wait for");
+const STEPS: Fate = Nothing("compaction runs incrementally and does not block requests");
 const TRACING: Fate = Nothing(
-    "spans are not sent to a collector; a slow request says in the log where its time has gone",
+    "distributed tracing is not supported; slow requests are logged with a timing breakdown",
 );
 
 /// In the order of `etcd --help`, then those that only older versions have.
@@ -54,24 +54,21 @@ const FLAGS: &[EtcdFlag] = &[
     value("snapshot-count", BYTES),
     switch(
         "initial-election-tick-advance",
-        Nothing("a server that starts waits no longer than it has to"),
+        Nothing("the initial election delay is managed automatically"),
     ),
     value("max-snapshots", FILES),
     value("max-wals", FILES),
     value("backend-bbolt-freelist-type", BBOLT),
     value("backend-batch-interval", BBOLT),
     value("backend-batch-limit", BBOLT),
-    value(
-        "grpc-keepalive-min-time",
-        Nothing("clients may ask as often as they like whether their connection is alive"),
-    ),
+    value("grpc-keepalive-min-time", Nothing("client keepalive pings are not rate limited")),
     switch(
         "socket-reuse-port",
-        Nothing("a port is free as soon as its server has ended, and two do not share one"),
+        Nothing("ports are released on exit and cannot be shared between servers"),
     ),
     switch("socket-reuse-address", ALWAYS),
-    value("raft-read-timeout", Nothing("a connection to a server that is silent ends by itself")),
-    value("raft-write-timeout", Nothing("a connection to a server that is silent ends by itself")),
+    value("raft-read-timeout", Nothing("unresponsive peer connections are closed automatically")),
+    value("raft-write-timeout", Nothing("unresponsive peer connections are closed automatically")),
     value("discovery", Refused(DISCOVERY, &[""])),
     value("discovery-token", Refused(DISCOVERY, &[""])),
     value("discovery-endpoints", Refused(DISCOVERY, &[""])),
@@ -93,18 +90,12 @@ const FLAGS: &[EtcdFlag] = &[
     switch("strict-reconfig-check", ALWAYS),
     switch("pre-vote", ALWAYS),
     value("v2-deprecation", NO_V2),
-    value("client-cert-file", Nothing("this server is no client of itself")),
-    value("client-key-file", Nothing("this server is no client of itself")),
-    value(
-        "self-signed-cert-validity",
-        Nothing("certificates that a server makes by itself do not expire"),
-    ),
-    switch(
-        "enable-pprof",
-        Nothing("it is for programs in Go; `perf` shows where this one spends its time"),
-    ),
-    value("metrics", Nothing("all figures are always at /metrics")),
-    value("logger", Nothing("log lines are as zap writes them")),
+    value("client-cert-file", Nothing("the server does not open client connections to itself")),
+    value("client-key-file", Nothing("the server does not open client connections to itself")),
+    value("self-signed-cert-validity", Nothing("generated certificates do not expire")),
+    switch("enable-pprof", Nothing("pprof is specific to Go; use `perf` for profiling")),
+    value("metrics", Nothing("all metrics are always exported at /metrics")),
+    value("logger", Nothing("logs always use the zap format")),
     switch("enable-distributed-tracing", TRACING),
     value("distributed-tracing-address", TRACING),
     value("distributed-tracing-service-name", TRACING),
@@ -115,21 +106,21 @@ const FLAGS: &[EtcdFlag] = &[
     value("compaction-batch-limit", STEPS),
     switch(
         "peer-skip-client-san-verification",
-        Nothing("where a server connects from is never compared with its certificate"),
+        Nothing("a peer's source address is never checked against its certificate"),
     ),
     value("bootstrap-defrag-threshold-megabytes", NO_DEFRAG),
-    value(
-        "max-learners",
-        Nothing("any number of servers may be learners: each new one is, until it has caught up"),
-    ),
+    value("max-learners", Nothing("the number of learners is not limited")),
     value("compaction-sleep-interval", STEPS),
-    value("downgrade-check-time", Nothing("--feature-level-max keeps the way back open")),
+    value("downgrade-check-time", Nothing("use --feature-level-max to keep a downgrade possible")),
     value("snapshot-catchup-entries", BYTES),
     switch(
         "force-new-cluster",
-        Refused("kontiki rebuild makes a cluster of the one server that is left", OFF),
+        Refused("not supported; use `kontiki rebuild` to recover from quorum loss", OFF),
     ),
-    switch("unsafe-no-fsync", Nothing("whatever is acknowledged is on the disk")),
+    switch(
+        "unsafe-no-fsync",
+        Nothing("writes are always synced to disk before they are acknowledged"),
+    ),
     // Until 3.6, by the names that have become feature gates.
     switch("experimental-initial-corrupt-check", COMPARED),
     switch("experimental-compact-hash-check-enabled", COMPARED),
@@ -139,23 +130,26 @@ const FLAGS: &[EtcdFlag] = &[
     switch("experimental-stop-grpc-service-on-defrag", NO_DEFRAG),
     switch(
         "experimental-set-member-localaddr",
-        Nothing("the system chooses the address that a server connects from"),
+        Nothing("the operating system selects the source address of peer connections"),
     ),
     // Until 3.5.
-    switch("enable-v2", Refused("there is no API of version 2 here", OFF)),
-    value("experimental-enable-v2v3", Refused("there is no API of version 2 here", &[""])),
+    switch("enable-v2", Refused("the v2 API is not supported", OFF)),
+    value("experimental-enable-v2v3", Refused("the v2 API is not supported", &[""])),
     value(
         "experimental-wait-cluster-ready-timeout",
-        Nothing("a server listens at once; /readyz tells when it can serve"),
+        Nothing("the server listens immediately; use /readyz to check readiness"),
     ),
-    value("proxy", Refused("this server is no proxy", &["", "off"])),
+    value("proxy", Refused("proxy mode is not supported", &["", "off"])),
     value("proxy-failure-wait", NO_PROXY),
     value("proxy-refresh-interval", NO_PROXY),
     value("proxy-dial-timeout", NO_PROXY),
     value("proxy-write-timeout", NO_PROXY),
     value("proxy-read-timeout", NO_PROXY),
-    value("log-package-levels", Nothing("--log-level is for all lines")),
-    switch("debug", Nothing("--log-level debug does that")),
+    value(
+        "log-package-levels",
+        Nothing("per-package log levels are not supported; use --log-level"),
+    ),
+    switch("debug", Nothing("use `--log-level debug` instead")),
 ];
 
 /// Flags that were experimental once, and have a name without that now. Both are taken.
@@ -221,7 +215,12 @@ impl FromArgMatches for EtcdArgs {
 impl Args for EtcdArgs {
     fn augment_args(command: Command) -> Command {
         FLAGS.iter().fold(command, |command, flag| {
-            let mut arg = Arg::new(flag.name).long(flag.name).hide(true);
+            // The help text appears only in docs/configuration.md.
+            let help = match flag.fate {
+                Nothing(reason) => format!("Ignored: {reason}"),
+                Refused(advice, _) => format!("Rejected if enabled: {advice}"),
+            };
+            let mut arg = Arg::new(flag.name).long(flag.name).help(help).hide(true);
             if flag.is_switch {
                 arg = arg.num_args(0..=1).require_equals(true).default_missing_value("true");
             } else {
@@ -262,7 +261,7 @@ mod tests {
         for (arg, advice) in [
             ("--force-new-cluster", "kontiki rebuild"),
             ("--discovery-srv=example.com", "--initial-cluster"),
-            ("--enable-v2=true", "version 2"),
+            ("--enable-v2=true", "v2 API"),
         ] {
             let refusal = parse(&[arg]).refusal().unwrap();
             assert!(refusal.contains(advice), "{refusal}");

@@ -6,18 +6,18 @@ const GATES: [(&str, &str); 11] = [
     ("AllAlpha", NONE),
     ("AllBeta", NONE),
     ("CompactHashCheck", COMPARED),
-    ("FastLeaseKeepAlive", "leases are renewed through the log, many at a time"),
+    ("FastLeaseKeepAlive", "lease renewals are batched and replicated through the Raft log"),
     ("InitialCorruptCheck", COMPARED),
-    ("LeaseCheckpoint", "every server knows when a lease was renewed last"),
-    ("LeaseCheckpointPersist", "every server knows when a lease was renewed last"),
-    ("PriorityRequest", "what ends leases is never refused for want of room"),
-    ("SetMemberLocalAddr", "the system chooses the address that a server connects from"),
-    ("StopGRPCServiceOnDefrag", "there is nothing to defragment"),
-    ("TxnModeWriteWithSharedBuffer", "it is for the database of etcd"),
+    ("LeaseCheckpoint", "lease renewals are always replicated to all members"),
+    ("LeaseCheckpointPersist", "lease renewals are always replicated to all members"),
+    ("PriorityRequest", "lease revocations are never rejected under load"),
+    ("SetMemberLocalAddr", "the operating system selects the source address of peer connections"),
+    ("StopGRPCServiceOnDefrag", "the store does not need defragmentation"),
+    ("TxnModeWriteWithSharedBuffer", "Kontiki does not use bbolt"),
 ];
 
-const NONE: &str = "this server has no such gates of its own";
-const COMPARED: &str = "the members compare their data all the time, and repair what differs";
+const NONE: &str = "Kontiki has no feature gates of its own";
+const COMPARED: &str = "members continuously check for divergence and repair it automatically";
 
 /// The gates that are named, and why each does nothing.
 pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, String> {
@@ -26,7 +26,7 @@ pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, Stri
         .map(|gate| {
             let (name, value) = gate
                 .split_once('=')
-                .ok_or_else(|| format!("{gate:?}: write NAME=true or NAME=false"))?;
+                .ok_or_else(|| format!("{gate:?}: expected NAME=true or NAME=false"))?;
             let (name, value) = (name.trim(), value.trim());
             if !["true", "false", "1", "0", "t", "f", "T", "F", "TRUE", "FALSE", "True", "False"]
                 .contains(&value)
@@ -35,7 +35,7 @@ pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, Stri
             }
             GATES.iter().find(|(known, _)| *known == name).copied().ok_or_else(|| {
                 let known: Vec<&str> = GATES.iter().map(|(name, _)| *name).collect();
-                format!("there is no gate {name:?}; etcd has {}", known.join(", "))
+                format!("unknown feature gate {name:?}; expected one of {}", known.join(", "))
             })
         })
         .collect()
@@ -54,8 +54,8 @@ mod tests {
         );
         assert_eq!(read(""), Ok(Vec::new()));
         for (text, why) in [
-            ("NoSuchGate=true", "there is no gate \"NoSuchGate\""),
-            ("LeaseCheckpoint", "write NAME=true"),
+            ("NoSuchGate=true", "unknown feature gate \"NoSuchGate\""),
+            ("LeaseCheckpoint", "expected NAME=true"),
             ("LeaseCheckpoint=yes", "must be true or false"),
         ] {
             let error = read(text).unwrap_err();

@@ -52,8 +52,9 @@ impl Outputs {
             names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()).collect();
         let is_file = |name: &&str| !["default", "stderr", "stdout"].contains(name);
         if rotation.is_some() && !(names.len() == 1 && names.iter().all(is_file)) {
-            return Err("--enable-log-rotation needs one file in --log-outputs, and nothing else"
-                .to_owned());
+            return Err(
+                "--enable-log-rotation requires --log-outputs to be a single file".to_owned()
+            );
         }
         let outputs = names.iter().map(|&name| match name {
             "default" | "stderr" => Ok(Output::Stderr),
@@ -198,7 +199,7 @@ mod tests {
         assert_eq!(open(&[""], None), Ok(1));
         assert!(open(&["/dev/null/nowhere"], None).unwrap_err().contains("/dev/null/nowhere"));
         assert!(
-            open(&["stderr"], Some(Rotation::default())).unwrap_err().contains("needs one file")
+            open(&["stderr"], Some(Rotation::default())).unwrap_err().contains("a single file")
         );
         assert!(Rotation::parse("{").is_err());
     }

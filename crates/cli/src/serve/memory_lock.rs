@@ -12,8 +12,8 @@ pub(super) fn lock() {
     if let Err(error) = try_lock() {
         tracing::warn!(
             %error,
-            "--memory-mlock: the memory cannot be locked, and may be swapped out: give the service \
-             LimitMEMLOCK=infinity, or the program CAP_IPC_LOCK",
+            "--memory-mlock: failed to lock memory, so it may be swapped out; set \
+             LimitMEMLOCK=infinity for the service or grant CAP_IPC_LOCK",
         );
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let config = args.config();
     config
         .validate()
-        .map_err(|error| Failure::usage(format!("{error}; see kontiki serve --help")))?;
+        .map_err(|error| Failure::usage(format!("{error}; see `kontiki serve --help`")))?;
     let mut options = args.options().map_err(Failure::usage)?;
     let (ignored, renamed) = match args.config_file() {
         Some(path) => {
@@ -60,10 +60,10 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     };
     let _lines = args.log().map_err(Failure::usage)?;
     for name in ignored {
-        tracing::warn!("{name} is a setting that this server does not know, and is ignored");
+        tracing::warn!("ignoring unknown setting {name}");
     }
     for (old, new) in renamed {
-        tracing::warn!("{old} is an old name of {new}, and may go in a later version");
+        tracing::warn!("{old} is deprecated and may be removed in a future release; use {new}");
     }
     args.tell_ignored();
     if args.locks_memory() {
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
                 started.map_err(|error| cannot_start(&error))?
             }
             reason = stop.asked() => {
-                tracing::info!(reason, "stopped before it had started");
+                tracing::info!(reason, "stopped during startup");
                 return Ok(());
             }
         };
@@ -149,7 +149,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
                 Err(error) => return Err(Failure::new(with_causes(&error))),
             },
             reason = stop.asked() => {
-                tracing::info!(reason, "stopped while its store was moved aside");
+                tracing::info!(reason, "stopped while quarantining the store");
                 return Ok(());
             }
         };
@@ -163,7 +163,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
     tokio::select! {
         done = server.shutdown() => done.map_err(|fault| Failure::new(with_causes(&fault)))?,
         reason = second => {
-            return Err(Failure::new(format!("stopped at once by a second {reason}")));
+            return Err(Failure::new(format!("graceful shutdown aborted by a second {reason}")));
         }
     }
     tracing::info!("stopped");

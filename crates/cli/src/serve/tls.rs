@@ -9,73 +9,75 @@ use kontiki_server::{
 };
 
 #[derive(Args, Debug)]
-#[command(next_help_heading = "TLS, for URLs that begin with https://")]
+#[command(next_help_heading = "TLS (for https:// URLs)")]
 pub(super) struct TlsArgs {
-    /// Certificate for clients; renewed files are taken up while the server runs, here and below
+    /// Server certificate for client connections; all TLS files are reloaded automatically when
+    /// they change
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
 
-    /// Key of --cert-file
+    /// Private key for --cert-file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 
-    /// Authority of the clients' certificates; with it each client must have one
+    /// CA for verifying client certificates; if set, every client must present a certificate
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
 
-    /// Treat the common name of a client certificate as a user name; on by default with
-    /// --trusted-ca-file, which requires client certificates in either case
+    /// Use the common name of a client certificate as the user name (default: true if
+    /// --trusted-ca-file is set); setting it to false does not make certificates optional
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     client_cert_auth: Option<bool>,
 
-    /// Certificates of clients that their authority has revoked
+    /// Certificate revocation list (CRL) for client certificates
     #[arg(long, value_name = "FILE")]
     client_crl_file: Option<PathBuf>,
 
-    /// Let in only clients with a certificate for one of these hosts
+    /// Accept only client certificates that are valid for one of these hosts
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     client_cert_allowed_hostname: Vec<String>,
 
-    /// Make a certificate for clients, and an authority, in tls/client of the data directory
+    /// Generate a CA and a server certificate for client connections, in tls/client under the data
+    /// directory
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     auto_tls: bool,
 
-    /// Certificate for the other servers
+    /// Certificate for peer connections
     #[arg(long, value_name = "FILE")]
     peer_cert_file: Option<PathBuf>,
 
-    /// Key of --peer-cert-file
+    /// Private key for --peer-cert-file
     #[arg(long, value_name = "FILE")]
     peer_key_file: Option<PathBuf>,
 
-    /// Another certificate, for the connections that this server makes to the others
+    /// Client certificate for outgoing peer connections (default: --peer-cert-file)
     #[arg(long, value_name = "FILE")]
     peer_client_cert_file: Option<PathBuf>,
 
-    /// Key of --peer-client-cert-file
+    /// Private key for --peer-client-cert-file
     #[arg(long, value_name = "FILE")]
     peer_client_key_file: Option<PathBuf>,
 
-    /// Authority of the servers' certificates; with it each server must have one
+    /// CA for verifying peer certificates; if set, every peer must present a certificate
     #[arg(long, value_name = "FILE")]
     peer_trusted_ca_file: Option<PathBuf>,
 
-    /// Let in only servers with a certificate; needs --peer-trusted-ca-file, which says the same
+    /// Require peer certificates; needs --peer-trusted-ca-file, which already implies it
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_client_cert_auth: bool,
 
-    /// Certificates of servers that their authority has revoked
+    /// Certificate revocation list (CRL) for peer certificates
     #[arg(long, value_name = "FILE")]
     peer_crl_file: Option<PathBuf>,
 
-    /// Let in only servers with one of these common names in their certificate
+    /// Accept only peer certificates with one of these common names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     peer_cert_allowed_cn: Vec<String>,
 
-    /// Let in only servers with a certificate for one of these hosts
+    /// Accept only peer certificates that are valid for one of these hosts
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     peer_cert_allowed_hostname: Vec<String>,
 
@@ -84,20 +86,20 @@ pub(super) struct TlsArgs {
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_auto_tls: bool,
 
-    /// Meet servers without TLS, too: while a cluster moves to TLS
+    /// Also allow plaintext peer connections, for migrating a cluster to TLS
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_allow_plain_text: bool,
 
-    /// Cipher suites, by the names of the standards; by default all that are safe
+    /// Allowed cipher suites, by IANA name (default: all supported suites)
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     cipher_suites: Vec<String>,
 
-    /// Oldest version, TLS1.2 or TLS1.3
+    /// Minimum TLS version: TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION", default_value = "TLS1.2", value_parser = version)]
     tls_min_version: TlsVersion,
 
-    /// Newest version
+    /// Maximum TLS version: TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION", value_parser = version)]
     tls_max_version: Option<TlsVersion>,
 }
@@ -128,7 +130,7 @@ impl TlsArgs {
             ),
         ] {
             if asks && ca.is_none() {
-                return Err(format!("--{side}{flag} needs --{side}trusted-ca-file"));
+                return Err(format!("--{side}{flag} requires --{side}trusted-ca-file"));
             }
         }
         let mut common = TlsOptions::default();

@@ -55,8 +55,8 @@ pub(crate) fn advice<'a>(args: impl Iterator<Item = &'a str>) -> Option<String> 
     let unknown: Vec<&str> = unknown.filter(|flag| !known.contains(&variable(flag))).collect();
     (!unknown.is_empty()).then(|| {
         format!(
-            "--{}: not known to this server, though etcd may have it; leave it out, see kontiki \
-             serve --help",
+            "unknown flags: --{}; remove them, or see `kontiki serve --help` for the supported \
+             flags",
             unknown.join(", --")
         )
     })

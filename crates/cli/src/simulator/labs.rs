@@ -29,25 +29,25 @@ const HELP: &str = "\
 A failed run prints its seed, its last events and the command that replays it.
 
 Examples:
-  kontiki labs 2A                                all scenarios of a part
-  kontiki labs reelection_2a --seed 7 --open     a picture of one run, in the browser
-  kontiki labs reelection_2a --seed 7 --trace    the same in lines, event by event
+  kontiki labs 2A                                # run all scenarios of part 2A
+  kontiki labs reelection_2a --seed 7 --open     # open one run in the trace viewer
+  kontiki labs reelection_2a --seed 7 --trace    # print every event of that run
 
-With --open, --picture, --trace or --shiviz each scenario is run once, unless --runs is given.
-In a trace n2 is a server, n2/3 the same in term 3, and 5@3 the entry of index 5 from term 3.";
+With --open, --picture, --trace or --shiviz, each scenario runs once unless --runs is set.
+In a trace, n2 is a server, n2/3 is that server in term 3, and 5@3 is entry 5 from term 3.";
 
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct LabsArgs {
-    /// Scenarios to run, or parts: 2A, 2B, 2C, 2D, 3A, 3B; by default all
+    /// Scenarios or parts (2A, 2B, 2C, 2D, 3A, 3B) to run (default: all)
     #[arg(value_name = "NAME")]
     names: Vec<String>,
 
-    /// Runs of each scenario, each with another seed; by default 100, or 1 if a seed is given
+    /// Number of runs per scenario, each with a different seed (default: 100, or 1 with --seed)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     runs: Option<u64>,
 
-    /// Concurrent runs; by default one per processor
+    /// Number of parallel runs (default: one per CPU)
     #[arg(long, value_name = "COUNT", value_parser = jobs)]
     jobs: Option<usize>,
 
@@ -58,7 +58,7 @@ pub(crate) struct LabsArgs {
     #[command(flatten)]
     files: RunFileArgs,
 
-    /// Draw all runs into this page: times, elections, messages, the slowest seeds
+    /// Write an HTML report of all runs, with timings, elections, messages and the slowest seeds
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 
@@ -89,8 +89,8 @@ pub(crate) fn run(mut args: LabsArgs, stdout: &mut dyn io::Write) -> Result<(), 
     }
     if args.files.is_any() && args.jobs.is_some() {
         return Err(Failure::usage(
-            "--jobs does not go with --open, --picture, --trace and --shiviz: \
-             runs that are told of go one after the other",
+            "--jobs cannot be used with --open, --picture, --trace or --shiviz, because traced \
+             runs are sequential",
         ));
     }
     let picture_name = picture_name(&args);
@@ -115,7 +115,7 @@ pub(crate) fn run(mut args: LabsArgs, stdout: &mut dyn io::Write) -> Result<(), 
     files.map_or(Ok(()), |files: RunFiles| files.finish(stdout))?;
     if let Some(path) = &args.report {
         write_page(path, &report.page())?;
-        writeln!(stdout, "written: {}", path.display())?;
+        writeln!(stdout, "wrote {}", path.display())?;
     }
     if let Some(dir) = &args.out {
         for failed in report.failures.iter().take(PICTURES_MAX) {

@@ -17,19 +17,20 @@ use crate::{failure::Failure, opener};
 
 #[derive(Args, Debug, Default)]
 pub(crate) struct RunFileArgs {
-    /// Draw the run into a page, in this directory, and open it in the browser
+    /// Write an HTML visualization to the current directory and open it in a browser
     #[arg(long)]
     open: bool,
 
-    /// Draw the run into this page, an HTML file that needs nothing else
+    /// Write a self-contained HTML visualization to this file
     #[arg(long, value_name = "FILE")]
     picture: Option<PathBuf>,
 
-    /// Print every event, one a line; with FILE, write them there as JSON (docs/trace-format.md)
+    /// Print one line per event, or write the events to FILE as JSON Lines (see
+    /// docs/trace-format.md)
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     trace: Option<Option<PathBuf>>,
 
-    /// Write the run as a log with vector clocks, for ShiViz
+    /// Write a ShiViz log with vector clocks to this file
     #[arg(long, value_name = "FILE")]
     shiviz: Option<PathBuf>,
 }
@@ -108,7 +109,7 @@ impl RunFileArgs {
 /// Creates the directory for failure artifacts.
 pub(crate) fn make_dir(dir: &Path) -> Result<(), Failure> {
     fs::create_dir_all(dir)
-        .map_err(|error| Failure::usage(format!("cannot make {}: {error}", dir.display())))
+        .map_err(|error| Failure::usage(format!("cannot create {}: {error}", dir.display())))
 }
 
 /// Visualizes a failed run and reports the path. `run` holds the arguments that replay it. A
@@ -118,8 +119,8 @@ pub(crate) fn draw_failure(run: &[&OsStr], page: &Path) -> io::Result<String> {
     command.args(run).arg("--picture").arg(page);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()?;
     Ok(match page.is_file() {
-        true => format!("to see it: open {} in a browser", page.display()),
-        false => format!("{} could not be written", page.display()),
+        true => format!("to view the run, open {} in a browser", page.display()),
+        false => format!("failed to write {}", page.display()),
     })
 }
 
@@ -136,15 +137,15 @@ impl RunFiles {
             finish().map_err(|error| {
                 Failure::new(format!("cannot write {}: {error}", path.display()))
             })?;
-            writeln!(stdout, "written: {}", path.display())?;
+            writeln!(stdout, "wrote {}", path.display())?;
             if self.shiviz.as_ref() == Some(&path) {
-                writeln!(stdout, "  ShiViz reads it with the expression {SHIVIZ_EXPRESSION}")?;
+                writeln!(stdout, "  ShiViz parser expression: {SHIVIZ_EXPRESSION}")?;
             }
         }
         if let Some(path) = self.opened
             && let Err(why) = opener::open(path.as_os_str())
         {
-            writeln!(stdout, "not opened ({why}): open {} in a browser", path.display())?;
+            writeln!(stdout, "cannot launch a browser: {why}; open {} manually", path.display())?;
         }
         Ok(())
     }

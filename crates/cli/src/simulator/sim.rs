@@ -38,8 +38,8 @@ const LARGE_RUN: u64 = 10_000;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "A failing world is made smaller and written to a file, which --replay plays, and drawn \
-                  into a page beside it.\n\n\
+    after_help = "Each failing run is minimized and saved as a scenario file for --replay,\n\
+                  with an HTML visualization in the same directory.\n\n\
                   Examples:\n  \
                   kontiki sim --minutes 10 --out failures\n  \
                   kontiki sim --server --seeds 500\n  \
@@ -49,38 +49,38 @@ pub(crate) struct SimArgs {
     /// Simulate the whole server, including authentication, leases, locks and watches
     #[arg(long)]
     server: bool,
-    /// Worlds to run; by default 100, or as many as fit into --minutes
+    /// Number of runs (default: 100, or as many as fit in --minutes)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
 
-    /// Stop after so many minutes
+    /// Time limit in minutes
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     minutes: Option<u64>,
 
-    /// Seed of the first world
+    /// Seed of the first run
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     seed: u64,
 
-    /// Worlds that run at the same time; by default one a processor
+    /// Number of parallel runs (default: one per CPU)
     #[arg(long, value_name = "COUNT", value_parser = super::labs::jobs)]
     jobs: Option<usize>,
 
-    /// Kinds of trouble that every world has
+    /// Fault type to enable in every run; may be repeated
     #[arg(long, value_name = "KIND", value_parser = kind)]
     with: Vec<Kind>,
 
-    /// Where scenarios and pictures of failures are written
+    /// Directory for the scenario files and visualizations of failed runs
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
 
-    /// Play the scenario of a file, and nothing else
+    /// Replay a scenario file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "minutes"])]
     replay: Option<PathBuf>,
 
     #[command(flatten)]
     files: RunFileArgs,
 
-    /// Make the failing scenario of a file smaller, in place
+    /// Minimize a failing scenario file in place
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "minutes", "replay"])]
     shrink: Option<PathBuf>,
 }
@@ -88,7 +88,7 @@ pub(crate) struct SimArgs {
 fn kind(word: &str) -> Result<Kind, String> {
     let known = || Kind::ALL.iter().copied();
     let names = || known().map(Kind::word).collect::<Vec<_>>().join(", ");
-    known().find(|kind| kind.word() == word).ok_or_else(|| format!("there are {}", names()))
+    known().find(|kind| kind.word() == word).ok_or_else(|| format!("expected one of {}", names()))
 }
 
 /// Runs worlds and prints what they have seen. Fails if a world failed, or if many worlds never
@@ -99,7 +99,7 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
     }
     if args.files.is_any() {
         return Err(Failure::usage(
-            "--open, --picture, --trace and --shiviz tell of one run: name it with --replay FILE",
+            "--open, --picture, --trace and --shiviz require --replay FILE",
         ));
     }
     if let Some(path) = &args.shrink {
@@ -125,12 +125,15 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         shrink_file(&scenario_path(&args.out, failed.seed), stdout)?;
     }
     if !report.failures.is_empty() {
-        return Err(Failure::new(format!("{} worlds failed", report.failures.len())));
+        return Err(Failure::new(format!("{} runs failed", report.failures.len())));
     }
     let missing: Vec<&str> =
         rows.into_iter().filter(|(_, count)| *count == 0).map(|(w, _)| w).collect();
     if LARGE_RUN <= report.seen.worlds && !missing.is_empty() {
-        return Err(Failure::new(format!("no world has seen any {}", missing.join(", "))));
+        return Err(Failure::new(format!(
+            "incomplete coverage: these events occurred in no run: {}",
+            missing.join(", ")
+        )));
     }
     Ok(())
 }
@@ -152,7 +155,7 @@ fn run_with_bar(options: &Options, is_server: bool) -> (Report, Vec<(&'static st
     let is_shown = !bar.is_hidden();
     let lines = AtomicU64::new(1);
     let show = |progress: Progress| {
-        let message = format!("{} worlds, {} failed", progress.done, progress.failed);
+        let message = format!("{} runs, {} failed", progress.done, progress.failed);
         if is_shown {
             let by_time = options.seeds.is_none() && options.time.is_some();
             bar.set_position(if by_time { progress.real_time.as_secs() } else { progress.done });
@@ -188,7 +191,7 @@ fn write_report(
     let failed = report.failures.len();
     writeln!(
         stdout,
-        "{} worlds passed, {failed} failed; {hours:.1} virtual hours in {:.0} s",
+        "{} runs passed, {failed} failed; {hours:.1} simulated hours in {:.0} s",
         report.seen.worlds,
         report.real_time.as_secs_f64()
     )?;
@@ -219,7 +222,7 @@ fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result
     };
     match played {
         Ok(_) => {
-            writeln!(stdout, "{}: nothing is wrong", path.display())?;
+            writeln!(stdout, "{}: passed", path.display())?;
             Ok(())
         }
         Err(failure) => {
@@ -227,7 +230,7 @@ fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result
                 writeln!(stdout, "{failure}")?;
             }
             writeln!(stdout, "{FAILED_AT}{} {}", failure.at.as_micros(), failure.what)?;
-            Err(Failure::new("the scenario fails"))
+            Err(Failure::new("the scenario failed"))
         }
     }
 }
@@ -244,13 +247,13 @@ fn shrink_file(path: &Path, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let shrunk = swarm::shrink(&scenario, SHRINK_TRIES, &mut fails);
     drop(fs::remove_file(&candidate)); // it may never have been written
     let Some(shrunk) = shrunk else {
-        writeln!(stdout, "{} does not fail when it is played again", path.display())?;
+        writeln!(stdout, "cannot minimize {}: the failure did not reproduce", path.display())?;
         return Ok(());
     };
     fs::write(path, shrunk.scenario.to_string())?;
     let (before, after) = (scenario.steps.len(), shrunk.scenario.steps.len());
     writeln!(stdout, "{}", shrunk.what)?;
-    writeln!(stdout, "{before} steps made {after} in {} tries", shrunk.tries)?;
+    writeln!(stdout, "minimized from {before} to {after} steps in {} attempts", shrunk.tries)?;
     writeln!(stdout, "to replay: kontiki sim --replay {}", path.display())?;
     let run = ["sim".as_ref(), "--replay".as_ref(), path.as_os_str()];
     writeln!(stdout, "{}", draw_failure(&run, &path.with_extension("html"))?)?;
@@ -290,7 +293,7 @@ fn speak_before_abort(out: PathBuf) {
         let Some(scenario) = swarm::current() else { return };
         let path = scenario_path(&out, scenario.setup.seed);
         let seed = scenario.setup.seed;
-        drop(writeln!(io::stderr(), "world {seed} has ended this process; see {}", path.display()));
+        drop(writeln!(io::stderr(), "the run with seed {seed} panicked; see {}", path.display()));
         let Ok(program) = std::env::current_exe() else { return };
         if fs::write(&path, scenario.to_string()).is_ok() {
             drop(Command::new(program).args(["sim", "--shrink"]).arg(&path).status());

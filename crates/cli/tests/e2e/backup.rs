@@ -70,7 +70,7 @@ fn one_command_restores_a_whole_cluster() {
         let fifo = dir.path().join("fifo");
         assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
         let refused = says(&at[0], &format!("snapshot save {}", fifo.display()));
-        assert!(refused.contains("no regular file"), "{refused}");
+        assert!(refused.contains("not a regular file"), "{refused}");
         assert!(fs::metadata(&fifo).unwrap().file_type().is_fifo());
         let link = dir.path().join("link");
         symlink("backup.db", &link).unwrap();
@@ -88,7 +88,8 @@ fn one_command_restores_a_whole_cluster() {
         assert!(restore(&[]).contains("--initial-cluster"), "who are they?");
         assert!(restore(&["--initial-cluster", "n1,n2"]).contains("`n1` is not NAME=URL"));
         assert!(
-            restore(&["--initial-cluster", "../n1=http://h:1"]).contains("name of a directory")
+            restore(&["--initial-cluster", "../n1=http://h:1"])
+                .contains("not a valid directory name")
         );
         // A file in the way of the second: nothing is left half done, and the same command goes on.
         fs::create_dir_all(made.join("n2")).unwrap();
@@ -97,7 +98,7 @@ fn one_command_restores_a_whole_cluster() {
         assert!(refused.contains("n2 has data already"), "{refused}");
         fs::remove_file(made.join("n2/mine")).unwrap();
         let told = restore(&["--initial-cluster", &peers]);
-        assert!(told.starts_with("1 keys at revision 1000000002 are in each of "), "{told}");
+        assert!(told.starts_with("Restored 1 keys at revision 1000000002 into "), "{told}");
         assert_eq!(told.matches("kontiki serve --name n").count(), 3, "{told}");
 
         fs::rename(&made, &new).unwrap();

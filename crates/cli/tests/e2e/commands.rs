@@ -54,10 +54,7 @@ fn the_client_commands_print_what_etcdctl_prints() {
 
         let refused = kontiki(&["--endpoints", first, "user", "passwd", "root"]);
         let told = String::from_utf8(refused.stderr).unwrap();
-        assert!(
-            told.contains("empty password: nothing was changed") && !told.contains("--n"),
-            "{told}"
-        );
+        assert!(told.contains("the password must not be empty") && !told.contains("--n"), "{told}");
 
         let refused = kontiki(&["--endpoints", first, "get", "k", "--rev", "1000"]);
         assert_eq!(refused.status.code(), Some(1));
@@ -347,7 +344,8 @@ fn a_lost_quorum_is_shown_and_logged() {
         .await;
         assert_eq!(shown.lines().count(), 1, "{shown}");
         assert!(shown.contains(&endpoint), "{shown}");
-        let expected = "there is no leader: 1 of 3 voters answer, and it takes 2";
+        let expected =
+            "the cluster has no leader: 1 of 3 voters responded, and a quorum requires 2";
         assert!(told.contains(expected), "{told}");
 
         let begin = "there is no leader: a quorum is missing";

@@ -113,7 +113,7 @@ fn dev_serves_survives_its_leaders_death_and_goes_on_with_its_data() {
         })
         .await;
         assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
-        dev.until_printed("was killed by signal 9; to start it again:").await;
+        dev.until_printed("was killed by signal 9; restart it with:").await;
         // Nothing is started again by itself.
         assert!(!is_alive(pid));
 
@@ -151,7 +151,7 @@ fn assert_fails_to_start(name: &str, data_dir: &str) {
     fs::rename(&dir, &away).unwrap();
     fs::write(&dir, "a file where a directory should be").unwrap();
     let told = refused(&["dev", "start", name, "--data-dir", data_dir]);
-    let begins = format!("Error: {name} ended with code 1: cannot use --data-dir");
+    let begins = format!("Error: {name} exited with code 1: cannot use --data-dir");
     assert!(told.starts_with(&begins), "{told}");
     fs::remove_file(&dir).unwrap();
     fs::rename(&away, &dir).unwrap();
@@ -179,20 +179,20 @@ fn servers_come_and_go_while_dev_runs() {
         dev.until_printed("ready;").await;
         done(&["put", "hello", "world", "--endpoints", &endpoint(1)]);
         let told = refused(&["dev", "--data-dir", data_dir]);
-        assert!(told.contains(&format!("a `kontiki dev` runs on {data_dir} already")), "{told}");
-        assert!(order(&["add"]).ends_with("n4 has caught up, and votes\n"));
+        assert!(told.contains(&format!("is already running in {data_dir}")), "{told}");
+        assert!(order(&["add"]).ends_with("n4 has caught up and is now a voter\n"));
         assert_eq!(done(&["get", "hello", "--endpoints", &endpoint(4)]), "hello\nworld\n");
-        assert!(order(&["replace", "n2"]).ends_with("n2 has caught up, and votes\n"));
+        assert!(order(&["replace", "n2"]).ends_with("n2 has caught up and is now a voter\n"));
         assert_eq!(names(4), ["n1", "n3", "n4", "n2"]);
         assert_eq!(done(&["get", "hello", "--endpoints", &endpoint(2)]), "hello\nworld\n");
-        assert!(order(&["remove", "n1"]).starts_with("n1 is removed"));
+        assert!(order(&["remove", "n1"]).starts_with("n1 was removed"));
         assert_eq!(names(3), ["n3", "n4", "n2"]);
         order(&["kill", "n4"]);
         let told = refused(&["dev", "stop", "n9", "--data-dir", data_dir]);
-        assert!(told.contains("there is no server n9; there are n2, n3, n4"), "{told}");
+        assert!(told.contains("unknown server n9; expected one of n2, n3, n4"), "{told}");
         done(&["put", "without", "n4", "--endpoints", &endpoint(3)]);
         assert_fails_to_start("n4", data_dir);
-        assert_eq!(order(&["start", "n4"]), "n4 serves\n");
+        assert_eq!(order(&["start", "n4"]), "n4 is ready\n");
         let moved = done(&["move-leader", "n2", "--endpoints", &endpoint(3)]);
         assert!(moved.starts_with("Leadership transferred from "), "{moved}");
         signal(&dev.child, Signal::TERM);
@@ -207,7 +207,7 @@ fn servers_come_and_go_while_dev_runs() {
         assert_eq!(end_of(&mut again.child, "dev stops").await.code(), Some(0));
     });
     let told = refused(&["dev", "add", "--data-dir", "/nowhere"]);
-    assert!(told.contains("no `kontiki dev` runs on /nowhere"), "{told}");
+    assert!(told.contains("`kontiki dev` is not running in /nowhere"), "{told}");
 }
 
 /// README's tour: the leader dies, a server is added, and another one is to be replaced.
@@ -232,20 +232,20 @@ fn no_order_takes_the_majority() {
             ["n1", "n2", "n3"].into_iter().filter(|name| *name != leader).collect();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
 
-        assert!(done(&["dev", "add", "--data-dir", data_dir]).contains("and votes"));
+        assert!(done(&["dev", "add", "--data-dir", data_dir]).contains("is now a voter"));
         for order in ["replace", "kill", "stop"] {
             let told = refused(&["dev", order, others[0], "--data-dir", data_dir]);
             let advice = format!(" dev start {leader} --data-dir {data_dir}`");
-            assert!(told.contains("2 of 4 are up, 3 are needed"), "{told}");
+            assert!(told.contains("2 of 4 voters available, 3 required for quorum"), "{told}");
             assert!(told.contains(&advice), "{told}");
         }
         done(&["dev", "start", leader, "--data-dir", data_dir]);
         let told = done(&["dev", "replace", others[0], "--data-dir", data_dir]);
-        assert!(told.ends_with("has caught up, and votes\n"), "{told}");
+        assert!(told.ends_with("has caught up and is now a voter\n"), "{told}");
         done(&["dev", "kill", leader, "--data-dir", data_dir]);
         done(&["dev", "kill", others[0], "--data-dir", data_dir, "--force"]);
         let told = refused(&["dev", "add", "--data-dir", data_dir]);
-        assert!(told.contains("Error: 2 of 4 are up, 3 are needed"), "{told}");
+        assert!(told.contains("Error: cannot add a server: 2 of 4 voters available"), "{told}");
     });
 }
 
@@ -275,8 +275,8 @@ fn dev_names_a_port_that_is_taken_before_it_starts_anything() {
     let base_port = base.to_string();
     let args = ["dev", "--base-port", &base_port, "--data-dir", data_dir.to_str().unwrap()];
     let told = refused(&args);
-    assert!(told.contains(&format!("port {} is needed by n2", base + 11)), "{told}");
-    assert!(told.contains("choose others with --base-port"), "{told}");
+    assert!(told.contains(&format!("cannot bind peer port {} for n2", base + 11)), "{told}");
+    assert!(told.contains("choose different ports with --base-port"), "{told}");
     assert!(!data_dir.exists());
 
     // A cluster that is there has its ports for life.
@@ -284,7 +284,7 @@ fn dev_names_a_port_that_is_taken_before_it_starts_anything() {
     let description = format!(r#"{{"nodes":3,"base_port":{base}}}"#);
     fs::write(data_dir.join("dev.json"), description).unwrap();
     let told = refused(&args);
-    assert!(told.contains("make another cluster with --base-port and --data-dir"), "{told}");
+    assert!(told.contains("create another cluster with --base-port and --data-dir"), "{told}");
 }
 
 #[test]

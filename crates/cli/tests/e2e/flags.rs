@@ -39,7 +39,7 @@ fn a_wrong_flag_is_named_with_the_reason() {
         (&["dev", "--ephemeral", "--data-dir", "x"], "--ephemeral"),
         (&["get"], "<KEY>"),
         (&["get", "a", "--prefix", "--from-key"], "--from-key"),
-        (&["put", "a"], "put needs a value"),
+        (&["put", "a"], "put requires a value"),
         (&["compact", "x"], "<REVISION>"),
         (&["get", "a", "--endpoints", "ftp://h:1"], "`ftp` is not supported"),
         (&["bench", "put", "--key-size", "1"], "--key-size 1"),
@@ -124,13 +124,13 @@ fn every_flag_of_etcd_is_taken() {
     // One that nobody knows ends it at once, and all that are not known are named with it.
     let args = ["serve", "--no-such-flag"].into_iter().chain(flags.iter().map(String::as_str));
     let told = refused(&args.collect::<Vec<_>>(), &[]);
-    assert!(told.contains("Error: --no-such-flag: not known to this server"), "{told}");
+    assert!(told.contains("Error: unknown flags: --no-such-flag;"), "{told}");
 }
 
 #[test]
 fn flags_of_etcd_that_are_not_known_are_all_named_with_advice() {
     let told = refused(&["serve", "-no-such-flag", "x", "--nor-this=w"], &[]);
-    let named = "--no-such-flag, --nor-this: not known to this server, though etcd may have it";
+    let named = "unknown flags: --no-such-flag, --nor-this; remove them";
     assert!(told.contains(named), "{told}");
 }
 
@@ -154,9 +154,12 @@ fn a_file_has_all_settings() {
     assert!(told.contains("300 ms is less than"), "{told}");
 
     for (text, why) in [
-        ("election-timeout: soon\n", "the settings are those of"),
-        ("peer-transport-security:\n  client-cert-auth: true\n", "--peer-client-cert-auth needs"),
-        ("peer-transport-security:\n\tcert-file: c\n", "line 2 is indented by a tab"),
+        ("election-timeout: soon\n", "the settings were read from"),
+        (
+            "peer-transport-security:\n  client-cert-auth: true\n",
+            "--peer-client-cert-auth requires",
+        ),
+        ("peer-transport-security:\n\tcert-file: c\n", "line 2 is indented with a tab"),
     ] {
         std::fs::write(&path, text).unwrap();
         let told = refused(&args, &[]);
@@ -215,7 +218,7 @@ fn a_variable_of_ours_that_is_not_known_is_told_of() {
         .output()
         .unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
-    assert!(told.contains("KONTIKI_ELECTION_TIMOUT is a setting that this server"), "{told}");
+    assert!(told.contains("ignoring unknown setting KONTIKI_ELECTION_TIMOUT"), "{told}");
 }
 
 #[test]
@@ -285,7 +288,7 @@ fn a_file_that_is_no_backup_is_called_so() {
             &["snapshot", "restore", path, "--data-dir", "made", "--skip-hash-check"],
         ] {
             let told = String::from_utf8(kontiki(args).stderr).unwrap();
-            assert!(told.contains("notes.txt is no backup"), "{length}, {args:?}: {told}");
+            assert!(told.contains("notes.txt is not a backup file"), "{length}, {args:?}: {told}");
         }
     }
 }

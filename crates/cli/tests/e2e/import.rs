@@ -206,10 +206,13 @@ fn a_cluster_in_use_is_copied_and_followed() {
         assert!(to.says("get short").contains("v"), "its lease has ended at the destination");
         writing.abort();
         let told = import.change_over().await;
-        assert!(told.starts_with("Both are equal: "), "{told}");
+        assert!(told.starts_with("The clusters match: "), "{told}");
         assert!(told.contains(" and 3 leases at revision "), "{told}");
-        assert!(told.contains("kontiki user passwd NAME: ann\n"), "{told}");
-        assert!(told.contains("The user root is not copied"), "{told}");
+        assert!(
+            told.contains("`kontiki user passwd NAME` for each of these users: ann\n"),
+            "{told}"
+        );
+        assert!(told.contains("The root user is not copied"), "{told}");
         let (theirs, ours) = (from.content(), to.content());
         assert!(theirs == ours && 10_000 < ours.len(), "{}, {}", theirs.len(), ours.len());
         assert!(!ours.contains("kontiki-import"));
@@ -234,7 +237,7 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         let mut import = Running::import(&from, &to, &[]);
         import.until_it_follows().await;
         let second = to.says(&format!("import --once --from {}", from.endpoint()));
-        assert!(second.contains("another import is at work"), "{second}");
+        assert!(second.contains("another import into the destination is in progress"), "{second}");
         import.child.kill().unwrap();
         import.child.wait().unwrap();
         from.says("del k/000007");
@@ -244,10 +247,7 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         let third = Server::start(dir.path().join("third"), &[]).await;
         let refused = Running::import(&third, &to, &["--once"]);
         until("it is refused", async || {
-            refused
-                .read("err")
-                .contains("an import from another cluster that has not ended")
-                .then_some(())
+            refused.read("err").contains("an unfinished import of another cluster").then_some(())
         })
         .await;
         let import = Running::import(&from, &to, &[]);
@@ -270,7 +270,7 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         until("it has caught up", async || (to.says("get last") == "last\n1\n").then_some(()))
             .await;
         let told = import.change_over().await;
-        assert!(told.starts_with("Both are equal: 2999 keys"), "{told}");
+        assert!(told.starts_with("The clusters match: 2999 keys"), "{told}");
         assert_eq!(from.content(), to.content());
     });
 }
@@ -289,20 +289,20 @@ fn keys_that_are_there_are_not_touched_without_a_word() {
         let import =
             |line: &str| to.says(&format!("import --from {} --once {line}", from.endpoint()));
         let refused = import("--prefix=");
-        assert!(refused.contains("has 1 keys already: nothing was changed"), "{refused}");
+        assert!(refused.contains("already has 1 keys, so nothing was changed"), "{refused}");
         let told = import("--prefix app/");
-        assert!(told.contains("Both are equal: 1 keys"), "{told}");
+        assert!(told.contains("The clusters match: 1 keys"), "{told}");
         assert_eq!(to.says("get --prefix --print-value-only "), "a\nc\n");
-        assert!(import("--prefix app/").contains("has 1 keys below app/ already"));
-        assert!(import("--overwrite").contains("Both are equal: 2 keys"));
+        assert!(import("--prefix app/").contains("already has 1 keys under app/"));
+        assert!(import("--overwrite").contains("The clusters match: 2 keys"));
         to.says("put lone/1 d");
         let refused = import("--overwrite --prefix lone/");
-        assert!(refused.contains("the source has no keys below lone/, and"), "{refused}");
+        assert!(refused.contains("the source has no keys under lone/ but"), "{refused}");
         assert_eq!(to.says("del lone/1"), "1\n");
         assert_eq!(to.content(), from.content());
 
         let same = to.says(&format!("import --overwrite --from {}", to.endpoint()));
-        assert!(same.contains("are of the same cluster"), "{same}");
+        assert!(same.contains("refer to the same cluster"), "{same}");
         assert_eq!(to.content(), from.content());
     });
 }
@@ -323,11 +323,11 @@ fn clusters_with_tls_and_users_are_copied_too() {
         }
         let flags = format!("import --once --from {} --from-cacert {}", from.endpoint(), from.ca());
         let nobody = to.says(&format!("{flags} --user root:r"));
-        assert!(nobody.contains("the source: ") && nobody.contains("give --from-user"), "{nobody}");
+        assert!(nobody.contains("the source: ") && nobody.contains("pass --from-user"), "{nobody}");
         let nobody = to.says(&format!("{flags} --from-user root:r"));
-        assert!(nobody.contains("the destination: ") && nobody.contains("give --user"), "{nobody}");
+        assert!(nobody.contains("the destination: ") && nobody.contains("pass --user"), "{nobody}");
         let told = to.says(&format!("{flags} --from-user root:r --user root:r"));
-        assert!(told.contains("Both are equal: 1 keys"), "{told}");
+        assert!(told.contains("The clusters match: 1 keys"), "{told}");
         assert_eq!(to.says("get a --user root:r"), "a\n1\n");
     });
 }
@@ -380,10 +380,10 @@ fn an_older_source_asks_for_users_too() {
         let args = ["import", "--once", "--from", &older, "--from-user=root:r", "--endpoints", &at];
         let import = Running::start(&args);
         let told = until("it ends", async || {
-            Some(import.read("out")).filter(|told| told.contains("Both are equal"))
+            Some(import.read("out")).filter(|told| told.contains("The clusters match"))
         })
         .await;
-        assert!(told.contains("The source asks for users. To do so here, too"), "{told}");
+        assert!(told.contains("Authentication is enabled at the source"), "{told}");
 
         // Nobody could log in.
         let refused = to.says("auth enable");
@@ -421,7 +421,7 @@ fn a_mirror_repeats_what_is_written() {
 
         let itself = Running::start(&["make-mirror", &source, "--endpoints", &source]);
         until("it is refused", async || {
-            itself.read("err").contains("are of the same cluster").then_some(())
+            itself.read("err").contains("refer to the same cluster").then_some(())
         })
         .await;
         assert_eq!(from.says("get --prefix --print-value-only "), "b\ne\nc\n");

@@ -91,14 +91,14 @@ fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
             get(ports[1], Some(&ours)).1.contains("refuses").then_some(())
         })
         .await;
-        let another = "; give another one by --cert and --key\n";
+        let another = "; pass a different certificate with --cert and --key\n";
         for (port, shown, why) in [
             (ports[0], Some(&theirs), [": no authority that it trusts has signed it", another]),
             (ports[1], Some(&ours), [": only some names may be allowed there", another]),
             (
                 ports[0],
                 None,
-                ["it wants to see a certificate of ours", ": give --cert and --key\n"],
+                ["it wants to see a certificate of ours", "; pass --cert and --key\n"],
             ),
         ] {
             let (_, told) = get(port, shown);
@@ -108,11 +108,11 @@ fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
     });
 }
 
-const EMPTY: &str = "Error: empty password: nothing was changed; give one by --new-user-password or on \
-                     stdin, or say --no-password for a user who shows a certificate\n";
+const EMPTY: &str = "Error: the password must not be empty; pass it with --new-user-password or on \
+     stdin, or use --no-password for a user that authenticates with a certificate\n";
 
 const EMPTY_NEW: &str =
-    "Error: empty password: nothing was changed; type one, or give it on stdin\n";
+    "Error: the password must not be empty; enter it at the prompt or pass it on stdin\n";
 
 /// They stay what they are.
 fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
@@ -148,7 +148,11 @@ fn users_are_made_and_asked_for() {
         };
         until("it serves", async || says("put app/1 v").starts_with("OK").then_some(())).await;
         for (line, said) in [
-            ("auth enable", "Error: first make the user root: kontiki user add root\n"),
+            (
+                "auth enable",
+                "Error: cannot enable authentication: the root user does not exist; run `kontiki \
+                 user add root`\n",
+            ),
             ("user add root:", EMPTY),
             ("user add root", EMPTY),
             ("user add root:r", "User root created\n"),
@@ -163,7 +167,7 @@ fn users_are_made_and_asked_for() {
             ("auth enable", "Authentication Enabled\n"),
             (
                 "get app/1",
-                "Error: etcdserver: user name is empty: the servers ask who you are, give --user NAME\n",
+                "Error: etcdserver: user name is empty: authentication is required; pass --user NAME\n",
             ),
             ("get app/1 --user ann:a", "app/1\nv\n"),
             ("get app/1 --user ann --password a", "app/1\nv\n"),
@@ -211,7 +215,7 @@ fn a_server_names_what_is_wrong_with_its_certificates() {
     for (args, why) in [
         (&["--listen-client-urls", "https://127.0.0.1:0"][..], "needs --cert-file and --key-file"),
         (&["--listen-peer-urls", "https://127.0.0.1:0"], "needs --peer-cert-file"),
-        (&["--client-cert-auth"], "--client-cert-auth needs --trusted-ca-file"),
+        (&["--client-cert-auth"], "--client-cert-auth requires --trusted-ca-file"),
         (&["--tls-min-version", "TLS1.0"], "must be TLS1.2 or TLS1.3"),
         (
             &["--listen-client-urls", "https://127.0.0.1:0", "--cert-file", "/no/cert"],

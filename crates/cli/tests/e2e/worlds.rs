@@ -50,7 +50,7 @@ fn a_trace_shows_every_event_of_a_run() {
 #[test]
 fn a_replay_can_be_traced() {
     let traced = printed(&["sim", "--replay", FOUND, "--trace"]);
-    assert!(traced.ends_with(": nothing is wrong\n") && 200 < events(&traced), "{traced}");
+    assert!(traced.ends_with(": passed\n") && 200 < events(&traced), "{traced}");
     assert_eq!(events(&printed(&["sim", "--replay", FOUND])), 0);
 }
 
@@ -63,7 +63,7 @@ fn a_run_is_drawn_and_written_down_where_it_is_asked_for() {
     let told = printed(&[&["labs", "reelection_2a", "--seed", "7"], &files[..]].concat());
     assert_eq!(events(&told), 0, "{told}");
     let read = |path: &str| {
-        assert!(told.contains(&format!("written: {path}\n")), "{told}");
+        assert!(told.contains(&format!("wrote {path}\n")), "{told}");
         fs::read_to_string(path).unwrap()
     };
     let (page, trace, log) = (read(&page), read(&trace), read(&log));
@@ -98,10 +98,10 @@ fn all_runs_of_the_labs_have_a_report() {
 #[test]
 fn what_cannot_be_drawn_is_refused_before_anything_runs() {
     for (args, told) in [
-        (&["sim", "--open"][..], "name it with --replay"),
+        (&["sim", "--open"][..], "require --replay"),
         (&["labs", "2A", "--picture", "/nowhere/run.html"], "cannot write /nowhere/run.html"),
         (&["labs", "2A", "--report", "/nowhere/labs.html"], "cannot write /nowhere/labs.html"),
-        (&["labs", "2A", "--jobs", "2", "--shiviz", "/nowhere/log"], "one after the other"),
+        (&["labs", "2A", "--jobs", "2", "--shiviz", "/nowhere/log"], "traced runs are sequential"),
         (&["labs", "2Z", "--picture", "/nowhere/run.html"], "there is no scenario 2Z"),
     ] {
         let output = kontiki(args);

@@ -8,12 +8,13 @@ use kontiki_server::proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmActi
 use crate::{client::ClientArgs, failure::Failure};
 
 const EXAMPLES: &str = "\
-An alarm says what is wrong with a member, and ends with it: NOSPACE while a disk is full, CORRUPT
-while a damaged store is being fetched anew. One that is disarmed while it is true comes back.
+A member raises NOSPACE while its disk is full, and CORRUPT while its store is corrupt or has
+diverged. Alarms clear automatically when the condition is resolved. A disarmed alarm is raised
+again if the condition persists.
 
 Examples:
   kontiki alarm list
-  kontiki alarm disarm     forget those of members that will not come back";
+  kontiki alarm disarm     # clear the alarms of members that are permanently down";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]

@@ -31,7 +31,7 @@ pub(crate) struct AuthArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum AuthAction {
-    /// Enable authentication; requires the user root
+    /// Enable authentication; the root user must exist
     Enable,
     /// Disable authentication
     Disable,
@@ -50,10 +50,10 @@ pub(crate) struct UserArgs {
 enum UserAction {
     /// Add a user; prompts for the password
     Add {
-        /// NAME, or NAME:PASSWORD
+        /// User name, optionally followed by a colon and the password
         #[arg(value_name = "NAME[:PASSWORD]")]
         name: String,
-        /// Password, for scripts
+        /// Password of the new user, instead of prompting for it
         #[arg(long, value_name = "PASSWORD")]
         new_user_password: Option<String>,
         /// Add a user that can only authenticate with a certificate
@@ -61,21 +61,37 @@ enum UserAction {
         no_password: bool,
     },
     /// Delete a user
-    Delete { name: String },
+    Delete {
+        /// User name
+        name: String,
+    },
     /// Show the roles of a user
-    Get { name: String },
+    Get {
+        /// User name
+        name: String,
+    },
     /// List all users
     List,
     /// Change the password of a user; prompts for the new one
     Passwd {
-        /// NAME, or NAME:PASSWORD
+        /// User name, optionally followed by a colon and the password
         #[arg(value_name = "NAME[:PASSWORD]")]
         name: String,
     },
     /// Grant a role to a user
-    GrantRole { name: String, role: String },
+    GrantRole {
+        /// User name
+        name: String,
+        /// Role name
+        role: String,
+    },
     /// Revoke a role from a user
-    RevokeRole { name: String, role: String },
+    RevokeRole {
+        /// User name
+        name: String,
+        /// Role name
+        role: String,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -88,16 +104,27 @@ pub(crate) struct RoleArgs {
 #[command(disable_help_subcommand = true)]
 enum RoleAction {
     /// Add a role
-    Add { name: String },
+    Add {
+        /// Role name
+        name: String,
+    },
     /// Delete a role and revoke it from all users
-    Delete { name: String },
+    Delete {
+        /// Role name
+        name: String,
+    },
     /// Show the permissions of a role
-    Get { name: String },
+    Get {
+        /// Role name
+        name: String,
+    },
     /// List all roles
     List,
     /// Grant a permission to a role
     GrantPermission {
+        /// Role name
         name: String,
+        /// Permission type
         #[arg(value_enum)]
         kind: Kind,
         #[command(flatten)]
@@ -105,6 +132,7 @@ enum RoleAction {
     },
     /// Revoke a permission from a role
     RevokePermission {
+        /// Role name
         name: String,
         #[command(flatten)]
         keys: Keys,
@@ -123,13 +151,14 @@ enum Kind {
 /// A key or a key range.
 #[derive(Args, Debug)]
 struct Keys {
+    /// Key, or start of the range
     key: String,
-    /// Exclusive end of the range
+    /// End of the range (exclusive)
     range_end: Option<String>,
-    /// All keys that begin with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long, conflicts_with = "range_end")]
     prefix: bool,
-    /// KEY and all after it
+    /// Match all keys greater than or equal to KEY
     #[arg(long, conflicts_with_all = ["range_end", "prefix"])]
     from_key: bool,
 }
@@ -161,7 +190,7 @@ pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String
     };
     let password = ask(format!("Password of {what}: "))?;
     if is_new && ask(format!("Type password of {what} again for confirmation: "))? != password {
-        return Err(Failure::new("the passwords are different: nothing was changed"));
+        return Err(Failure::new("the passwords do not match; nothing was changed"));
     }
     Ok(password)
 }
@@ -177,15 +206,15 @@ fn name_and_password(name: String) -> (String, Option<String>) {
 /// An empty password is usually a script error, and would let anyone log in.
 fn not_empty(password: String, advice: &str) -> Result<String, Failure> {
     if password.is_empty() {
-        return Err(Failure::new(format!("empty password: nothing was changed; {advice}")));
+        return Err(Failure::new(format!("the password must not be empty; {advice}")));
     }
     Ok(password)
 }
 
-const ADD_ADVICE: &str = "give one by --new-user-password or on stdin, or say --no-password for a user who \
-                          shows a certificate";
+const ADD_ADVICE: &str = "pass it with --new-user-password or on stdin, or use --no-password for \
+     a user that authenticates with a certificate";
 
-const PASSWD_ADVICE: &str = "type one, or give it on stdin";
+const PASSWD_ADVICE: &str = "enter it at the prompt or pass it on stdin";
 
 pub(super) async fn auth(
     args: &AuthArgs,
@@ -200,7 +229,10 @@ pub(super) async fn auth(
             let granted = server.user_grant_role(grant).await;
             let is_missing = |status: &Status| status.message().ends_with("user name not found");
             if granted.is_err_and(|status| is_missing(&status)) {
-                return Err(Failure::new("first make the user root: kontiki user add root"));
+                return Err(Failure::new(
+                    "cannot enable authentication: the root user does not exist; run `kontiki \
+                     user add root`",
+                ));
             }
             client.with_timeout(server.auth_enable(pb::AuthEnableRequest {})).await?;
             writeln!(stdout, "Authentication Enabled")?;

@@ -20,12 +20,12 @@ use crate::{
 };
 
 pub(super) const EXAMPLES: &str = "\
-Each writes keys below a prefix of its own, and deletes them.
+Each check writes keys under its own prefix and deletes them afterwards.
 
 Examples:
-  kontiki check perf               150 writes/s of 50 clients for a minute
-  kontiki check perf --load m      1000 writes/s of 200 clients
-  kontiki check datascale          memory of the server for 10,000 keys";
+  kontiki check perf               # 150 writes/s from 50 clients for one minute
+  kontiki check perf --load m      # 1,000 writes/s from 200 clients
+  kontiki check datascale          # server memory usage for 10,000 keys";
 
 /// Clients per connection.
 const SHARING: usize = 64;
@@ -64,7 +64,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct Rest {
-    /// Workload size: small, medium, large or very large
+    /// Workload size: small, medium, large or extra large
     #[arg(long, value_enum, default_value = "s")]
     load: Load,
 
@@ -297,8 +297,8 @@ async fn write_then(
     };
     if prefix.is_empty() || 0 < client.read_with_timeout(server.range(all)).await?.count {
         return Err(Failure::new(format!(
-            "prefix \"{prefix}\" has keys. Delete with 'kontiki del --prefix {prefix}' first, or name \
-             another --prefix"
+            "prefix \"{prefix}\" has keys; delete them with `kontiki del --prefix {prefix}`, or \
+             choose another --prefix"
         )));
     }
     let mut connections = Vec::new();
@@ -320,10 +320,12 @@ async fn write_then(
         ..pb::DeleteRangeRequest::default()
     };
     let deleted = time::timeout(CLEANUP_TIME, server.delete_range(delete)).await;
-    let deleted = deleted.map_err(|_| "no answer in time".to_owned());
+    let deleted = deleted.map_err(|_| "request timed out".to_owned());
     let deleted = deleted.and_then(|done| done.map_err(|status| describe(&status)));
     let deleted = deleted.map_err(|why| {
-        Failure::new(format!("the keys below {prefix} are still there, delete them: {why}"))
+        Failure::new(format!(
+            "failed to delete the test keys under {prefix}: {why}; delete them manually"
+        ))
     })?;
     if rest.auto_compact {
         let revision = deleted.header.unwrap_or_default().revision;
@@ -398,7 +400,7 @@ async fn write_some(
                     plan.is_refused.set(true);
                 }
             }
-            Err(_) => *stats.errors.entry("no answer in time".to_owned()).or_default() += 1,
+            Err(_) => *stats.errors.entry("request timed out".to_owned()).or_default() += 1,
         }
         bar.inc(1);
     }

@@ -11,13 +11,14 @@ use crate::{
 };
 
 const HELP: &str = "\
-Servers can go back to the version before as long as the feature level of the cluster has not risen.
-TARGET_VERSION is the version of etcd's API below the present one, as `validate` of a wrong one says.
+Members can be rolled back to the previous release until the cluster's feature level is raised.
+TARGET_VERSION is the etcd API version that precedes the current one. If you pass a different
+version, `validate` reports the expected one.
 
 Examples:
-  kontiki downgrade validate 3.5   is there a way back?
-  kontiki downgrade enable 3.5     keep it open, whatever the servers know
-  kontiki downgrade cancel         the feature level may rise again";
+  kontiki downgrade validate 3.5   # check that a rollback is possible
+  kontiki downgrade enable 3.5     # freeze the feature level
+  kontiki downgrade cancel         # allow the feature level to increase again";
 
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
@@ -30,10 +31,16 @@ pub(crate) struct DowngradeArgs {
 #[command(disable_help_subcommand = true)]
 enum Action {
     /// Check whether a downgrade is possible
-    Validate { target_version: String },
-    /// Freeze the feature level
-    Enable { target_version: String },
-    /// Let the feature level rise again
+    Validate {
+        /// etcd API version to downgrade to, such as 3.5
+        target_version: String,
+    },
+    /// Freeze the feature level so that members can be rolled back
+    Enable {
+        /// etcd API version to downgrade to, such as 3.5
+        target_version: String,
+    },
+    /// Cancel the downgrade and allow the feature level to increase
     Cancel,
 }
 

@@ -18,10 +18,11 @@ use crate::{
     failure::Failure,
 };
 
-pub(super) const EXAMPLES: &str = "Examples:
-  kontiki endpoint health --cluster          whether each member can write
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kontiki endpoint health --cluster          # check the health of every member
   kontiki endpoint status --cluster -w table
-  kontiki endpoint hashkv --cluster          the same number for all, if their data are the same";
+  kontiki endpoint hashkv --cluster          # members with the same data print the same hash";
 
 #[derive(Args, Debug)]
 pub(crate) struct EndpointArgs {
@@ -34,7 +35,7 @@ pub(crate) struct EndpointArgs {
 
 #[derive(Args, Debug)]
 struct Which {
-    /// Ask all members of the cluster, not only the given endpoints
+    /// Use the endpoints of all cluster members
     #[arg(long, global = true)]
     cluster: bool,
 }
@@ -44,12 +45,12 @@ struct Which {
 enum Action {
     /// Check the health and latency of each server
     Health,
-    /// Show version, size, role, term and index of each server
+    /// Show the version, size, role, term and index of each server
     Status,
     /// Show a hash of all keys and their history for each server
     #[command(name = "hashkv")]
     HashKv {
-        /// Highest revision to hash; 0 is the latest
+        /// Highest revision to hash (default: the latest)
         #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
         rev: i64,
     },
@@ -71,8 +72,8 @@ impl Which {
         let unknown: Vec<&str> = unknown.map(|member| &member.name[..]).collect();
         if !unknown.is_empty() {
             return Err(Failure::new(format!(
-                "nobody knows yet where clients reach {}: name all servers in --endpoints instead of \
-                 --cluster",
+                "the client URLs of {} are not known yet; list all members in --endpoints instead \
+                 of using --cluster",
                 unknown.join(", ")
             )));
         }

@@ -20,13 +20,13 @@ use crate::{
 
 #[derive(Args, Debug)]
 pub(crate) struct PutArgs {
-    /// The key
+    /// Key to set
     key: OsString,
 
-    /// The value; read from stdin if left out
+    /// Value to set; read from stdin if omitted
     value: Option<OsString>,
 
-    /// Lease to attach the key to, in hex
+    /// ID of the lease to attach the key to, in hexadecimal
     #[arg(long, value_name = "ID", value_parser = parse_lease, default_value = "0")]
     #[arg(hide_default_value = true)]
     lease: i64,
@@ -35,11 +35,11 @@ pub(crate) struct PutArgs {
     #[arg(long)]
     prev_kv: bool,
 
-    /// Keep the value, change the lease
+    /// Keep the key's current value
     #[arg(long, conflicts_with = "value")]
     ignore_value: bool,
 
-    /// Keep the lease, change the value
+    /// Keep the key's current lease
     #[arg(long)]
     ignore_lease: bool,
 }
@@ -65,36 +65,36 @@ impl PutArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct GetArgs {
-    /// The key, or the first of a range
+    /// Key, or start of the range
     key: OsString,
 
-    /// End of the range; the range holds KEY and not END
+    /// End of the range (exclusive)
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
     end: Option<OsString>,
 
-    /// All keys that begin with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long, conflicts_with = "from_key")]
     prefix: bool,
 
-    /// All keys from KEY on
+    /// Match all keys greater than or equal to KEY
     #[arg(long)]
     from_key: bool,
 
-    /// State at this revision; 0 is now
+    /// Revision to read at (default: the latest)
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     #[arg(allow_negative_numbers = true)]
     rev: i64,
 
-    /// At most this many keys; 0 is no limit
+    /// Maximum number of keys to return (default: unlimited)
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     #[arg(allow_negative_numbers = true)]
     limit: i64,
 
-    /// Order of the result
+    /// Sort order
     #[arg(long, value_enum, ignore_case = true)]
     order: Option<Order>,
 
-    /// What to order by
+    /// Field to sort by
     #[arg(long, value_enum, ignore_case = true)]
     sort_by: Option<SortBy>,
 
@@ -102,11 +102,11 @@ pub(crate) struct GetArgs {
     #[arg(long, conflicts_with = "count_only")]
     keys_only: bool,
 
-    /// Only count the keys
+    /// Print only the number of keys
     #[arg(long)]
     count_only: bool,
 
-    /// l: linearizable, sees every finished write; s: serializable, from the server's own state
+    /// Read consistency: `l` (linearizable) or `s` (serializable, which may return stale data)
     #[arg(long, value_enum, default_value = "l", hide_possible_values = true)]
     consistency: Consistency,
 
@@ -114,23 +114,23 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     stream: bool,
 
-    /// Print the values and nothing else (with -w simple)
+    /// Print only the values (with `-w simple`)
     #[arg(long)]
     pub(super) print_value_only: bool,
 
-    /// Only keys last changed at or after this revision
+    /// Return only keys last modified at or after this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     min_mod_rev: i64,
 
-    /// Only keys last changed at or before this revision
+    /// Return only keys last modified at or before this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     max_mod_rev: i64,
 
-    /// Only keys created at or after this revision
+    /// Return only keys created at or after this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     min_create_rev: i64,
 
-    /// Only keys created at or before this revision
+    /// Return only keys created at or before this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     max_create_rev: i64,
 }
@@ -201,22 +201,22 @@ impl GetArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct DelArgs {
-    /// The key, or the first of a range
+    /// Key, or start of the range
     key: OsString,
 
-    /// End of the range; the range holds KEY and not END
+    /// End of the range (exclusive)
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
     end: Option<OsString>,
 
-    /// All keys that begin with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long, conflicts_with = "from_key")]
     prefix: bool,
 
-    /// All keys from KEY on
+    /// Match all keys greater than or equal to KEY
     #[arg(long)]
     from_key: bool,
 
-    /// Show the deleted pairs
+    /// Print the deleted key-value pairs
     #[arg(long)]
     prev_kv: bool,
 }
@@ -261,19 +261,20 @@ pub(in crate::client) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 
 #[derive(Args, Debug)]
 pub(crate) struct CompactArgs {
-    /// The oldest revision to keep readable
+    /// Oldest revision to keep
     #[arg(allow_negative_numbers = true)]
     revision: i64,
 
-    /// Wait until the old revisions are gone from the disk
+    /// Wait until the compacted revisions are removed from disk
     #[arg(long)]
     physical: bool,
 }
 
 pub(super) fn parse_lease(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
-    i64::from_str_radix(digits, 16)
-        .map_err(|_| "a lease ID is a number in hex, as `kontiki lease list` prints it".to_owned())
+    i64::from_str_radix(digits, 16).map_err(|_| {
+        "expected a hexadecimal lease ID, as printed by `kontiki lease list`".to_owned()
+    })
 }
 
 pub(super) async fn put(
@@ -296,7 +297,9 @@ fn value_of_stdin() -> Result<Vec<u8>, Failure> {
         .read_to_end(&mut value)
         .map_err(|error| Failure::input(format!("cannot read the value from stdin: {error}")))?;
     if value.is_empty() {
-        return Err(Failure::usage("put needs a value, as second argument or on stdin"));
+        return Err(Failure::usage(
+            "put requires a value; pass it as the second argument or on stdin",
+        ));
     }
     Ok(value)
 }

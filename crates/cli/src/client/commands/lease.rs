@@ -16,12 +16,12 @@ use crate::{
 const TTL_MAX: i64 = 9_000_000_000;
 
 const EXAMPLES: &str = "\
-Keys that are put with a lease are deleted when it ends.
+Keys attached to a lease are deleted when the lease expires or is revoked.
 
 Examples:
-  kontiki lease grant 60                      prints the id
+  kontiki lease grant 60                      # prints the lease ID
   kontiki put hello world --lease 694d8b1e
-  kontiki lease keep-alive 694d8b1e           until Ctrl-C
+  kontiki lease keep-alive 694d8b1e           # renew the lease until Ctrl-C
   kontiki lease timetolive 694d8b1e --keys";
 
 #[derive(Args, Debug)]
@@ -43,13 +43,13 @@ enum Action {
     },
     /// Revoke a lease and delete its keys
     Revoke {
-        /// Lease ID, in hex
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = parse_lease)]
         id: i64,
     },
     /// Renew a lease continuously
     KeepAlive {
-        /// Lease ID, in hex
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = parse_lease)]
         id: i64,
 
@@ -60,7 +60,7 @@ enum Action {
     /// Show the remaining time to live of a lease
     #[command(name = "timetolive", visible_alias = "ttl")]
     TimeToLive {
-        /// Lease ID, in hex
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = parse_lease)]
         id: i64,
 

@@ -15,36 +15,38 @@ use tonic::Status;
 use super::session::{Interrupted, Session};
 use crate::{client::ClientArgs, failure::Failure, job::Job};
 
-pub(super) const LOCK_EXAMPLES: &str = "Examples:
-  kontiki lock backup                     hold it until Ctrl-C
-  kontiki lock backup -- ./backup.sh      run a command while it is held
+pub(super) const LOCK_EXAMPLES: &str = "\
+Examples:
+  kontiki lock backup                     # hold the lock until Ctrl-C
+  kontiki lock backup -- ./backup.sh      # run a command while holding the lock
 
 SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded to the command. The command and its descendants
-are killed if the lease is lost, or if this process is killed or stays stopped beyond the TTL.
-A signal that arrives before the lock is acquired gives exit code 128 plus the signal number.";
+are killed if the lease is lost, or if this process is killed or suspended for longer than the TTL.
+If a signal arrives before the lock is acquired, the exit code is 128 plus the signal number.";
 
 #[derive(Args, Debug)]
 pub(crate) struct LockArgs {
-    /// The name of the lock
+    /// Lock name
     name: OsString,
 
-    /// Seconds until others get the lock if this command dies
+    /// Lease TTL; the lock is released after this time if the process dies
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     ttl: i64,
 
-    /// A command to run while the lock is held; its exit code is passed on. If the lock is lost it is
-    /// killed. Put `--` before a command that has flags of its own
+    /// Command to run while holding the lock; its exit code is propagated. Put `--` before a
+    /// command that has its own flags
     #[arg(value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-pub(super) const ELECT_EXAMPLES: &str = "Examples:
-  kontiki elect scheduler host-1          lead until Ctrl-C
-  kontiki elect scheduler --listen        print each new leader";
+pub(super) const ELECT_EXAMPLES: &str = "\
+Examples:
+  kontiki elect scheduler host-1          # campaign, and remain the leader until Ctrl-C
+  kontiki elect scheduler --listen        # print each new leader";
 
 #[derive(Args, Debug)]
 pub(crate) struct ElectArgs {
-    /// The name of the election
+    /// Election name
     name: OsString,
 
     /// Value to publish as the leader
@@ -55,7 +57,7 @@ pub(crate) struct ElectArgs {
     #[arg(long, short)]
     listen: bool,
 
-    /// Seconds until others can win if this command dies
+    /// Lease TTL; leadership is released after this time if the process dies
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     ttl: i64,
 }
@@ -155,7 +157,7 @@ async fn listen(
             Ok(mut leaders) => loop {
                 let answer = match leaders.message().await {
                     Ok(Some(answer)) => answer,
-                    Ok(None) => break Status::unavailable("the server has ended the stream"),
+                    Ok(None) => break Status::unavailable("the server closed the stream"),
                     Err(status) => break status,
                 };
                 let kvs: Vec<_> = answer.kv.into_iter().collect();

@@ -31,7 +31,7 @@ use crate::failure::Failure;
 /// The client commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Put a key; the value may come from stdin
+    /// Set the value of a key
     #[command(after_help = "Examples:\n  kontiki put hello world\n  kontiki put config < file")]
     Put(Call<kv::PutArgs>),
     /// Get a key, a range of keys or all keys with a prefix
@@ -39,10 +39,10 @@ pub(crate) enum ClientCommand {
     Get(Call<kv::GetArgs>),
     /// Delete a key, a range of keys or all keys with a prefix
     Del(Call<kv::DelArgs>),
-    /// Run a transaction that is read from stdin
+    /// Run a transaction read from stdin
     #[command(after_help = txn_text::HELP)]
     Txn(Call<txn::TxnArgs>),
-    /// Compact the history before a revision
+    /// Compact the key history before a revision
     #[command(visible_alias = "compaction")]
     Compact(Call<kv::CompactArgs>),
     /// Watch a key, a range of keys or all keys with a prefix
@@ -50,25 +50,25 @@ pub(crate) enum ClientCommand {
     Watch(Call<watch::WatchArgs>),
     /// Grant, revoke, renew and list leases
     Lease(Call<lease::LeaseArgs>),
-    /// Hold a lock, or run a command while it is held
+    /// Acquire a lock, and optionally run a command while holding it
     #[command(after_help = lock::LOCK_EXAMPLES)]
     Lock(Call<lock::LockArgs>),
     /// Campaign in an election, or observe it
     #[command(after_help = lock::ELECT_EXAMPLES)]
     Elect(Call<lock::ElectArgs>),
-    /// Show role, term and index of each endpoint
+    /// Show the role, term and index of each endpoint
     Status(Call<status::StatusArgs>),
     /// Show which keys, clients and users cause the most load
     Top(Call<top::TopArgs>),
-    /// Show health, status or hash of each endpoint, as etcdctl does
+    /// Show the health, status or hash of each endpoint in etcdctl's format
     #[command(after_help = endpoint::EXAMPLES)]
     Endpoint(Call<endpoint::EndpointArgs>),
-    /// Measure whether a cluster is fast enough, or how much memory keys take
+    /// Check the performance or memory usage of a cluster
     #[command(after_help = check::EXAMPLES)]
     Check(Call<check::CheckArgs>),
     /// Reclaim the disk space of deleted data
     Defrag(Call<endpoint::DefragArgs>),
-    /// List the members of the cluster; add, replace or remove one
+    /// List, add, replace, remove, promote or update cluster members
     #[command(alias = "member", args_conflicts_with_subcommands = false)]
     Members(Call<members::MembersArgs>),
     /// Transfer leadership to another member
@@ -79,7 +79,7 @@ pub(crate) enum ClientCommand {
     Downgrade(Call<downgrade::DowngradeArgs>),
     /// Save, inspect or restore a backup
     Snapshot(Call<snapshot::SnapshotArgs>),
-    /// Copy a running etcd to this cluster, and follow it until the cutover
+    /// Copy a running etcd cluster into this cluster, and replicate changes until the cutover
     #[command(after_help = import::EXAMPLES)]
     Import(Call<import::ImportArgs>),
     /// Mirror the writes of this cluster to another
@@ -93,11 +93,12 @@ pub(crate) enum ClientCommand {
     Auth(Call<auth::AuthArgs>),
 }
 
-const GET_EXAMPLES: &str = "Examples:
+const GET_EXAMPLES: &str = "\
+Examples:
   kontiki get hello
-  kontiki get a f                        keys in [a, f)
+  kontiki get a f                        # keys in the range [a, f)
   kontiki get user/ --prefix --keys-only
-  kontiki get hello --rev 7              as it was at revision 7
+  kontiki get hello --rev 7              # the value at revision 7
   kontiki get user/ --prefix --sort-by modify --order descend --limit 10";
 
 /// A command's own flags and those of its connection.

@@ -11,18 +11,19 @@ use crate::failure::Failure;
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {
+    /// Path of the backup file
     file: PathBuf,
 
-    /// Create a directory below --data-dir for each member of --initial-cluster
+    /// Restore every member of --initial-cluster, each into a subdirectory of --data-dir
     #[arg(long, requires = "initial_cluster")]
     #[arg(conflicts_with_all = ["name", "initial_advertise_peer_urls"])]
     all: bool,
 
-    /// Name of the server, one of those in --initial-cluster
+    /// Name of the member to restore; must appear in --initial-cluster
     #[arg(long, default_value = "default")]
     name: String,
 
-    /// Directory to create; by default NAME.kontiki, or the current directory with --all
+    /// Data directory to create (default: NAME.kontiki, or the current directory with --all)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -35,15 +36,16 @@ pub(super) struct RestoreArgs {
     )]
     initial_advertise_peer_urls: Vec<String>,
 
-    /// Initial members of the new cluster; by default only this one
+    /// Members of the new cluster, as NAME=URL pairs (default: only this member)
     #[arg(long, value_name = "NAME=URL,…", default_value = "", hide_default_value = true)]
     initial_cluster: String,
 
-    /// Distinguishes clusters restored from the same backup with the same URLs
+    /// Token that distinguishes clusters restored from the same backup with the same URLs
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
 
-    /// Advance the revision by this amount, past lost revisions that clients may have seen
+    /// Amount to add to the revision, so that it exceeds any revision that clients saw after the
+    /// backup
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
     bump_revision: i64,
@@ -52,7 +54,7 @@ pub(super) struct RestoreArgs {
     #[arg(long, hide = true)]
     mark_compacted: bool,
 
-    /// Accept a file copied from an etcd data directory
+    /// Skip the checksum verification, for a file copied from an etcd data directory
     #[arg(long)]
     skip_hash_check: bool,
 }
@@ -72,7 +74,8 @@ impl RestoreArgs {
             })?;
             if name.is_empty() || name.contains('/') || [".", ".."].contains(&name) {
                 return Err(Failure::usage(format!(
-                    "--all: `{name}` cannot be the name of a directory; make that of each server by --name"
+                    "--all: `{name}` is not a valid directory name; restore each member \
+                     separately with --name"
                 )));
             }
             Ok(self.server(name, &[url.to_owned()], dir.join(name)))
@@ -114,15 +117,14 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
 
     let dirs: Vec<String> = servers.iter().map(|one| one.data_dir.display().to_string()).collect();
     let (keys, revision) = (restored.keys, restored.revision);
-    let verb = if dirs.len() == 1 { "are in" } else { "are in each of" };
-    writeln!(stdout, "{keys} keys at revision {revision} {verb} {}.", dirs.join(", "))?;
+    writeln!(stdout, "Restored {keys} keys at revision {revision} into {}.", dirs.join(", "))?;
     let is_alone = !args.initial_cluster.contains(',');
     stdout.write_all(if is_alone {
         b"Start the server:\n"
     } else if args.all {
-        b"Move each to the machine of its server, then start all:\n"
+        b"Move each directory to its member's machine, then start all members:\n"
     } else {
-        b"Do the same for each other server in --initial-cluster, with this file, then start all:\n"
+        b"Restore the same file for every other member of --initial-cluster, then start them all:\n"
     })?;
     for (server, dir) in servers.iter().zip(dirs) {
         writeln!(stdout, "  kontiki serve --name {} --data-dir {dir} \u{2026}", server.name)?;

@@ -18,8 +18,8 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-A backup has all keys as they are, with leases, users and roles. etcdutl reads it, and `restore` reads
-those of etcd.
+A backup contains the current version of every key, and all leases, users and roles. The format is
+compatible with etcd: etcdutl can read Kontiki backups, and `restore` can read etcd snapshots.
 
 Examples:
   kontiki snapshot save backup.db
@@ -38,10 +38,16 @@ pub(crate) struct SnapshotArgs {
 #[command(disable_help_subcommand = true)]
 enum Action {
     /// Write a backup of a running cluster to a file
-    Save { file: PathBuf },
+    Save {
+        /// Path of the backup file to write
+        file: PathBuf,
+    },
     /// Verify a backup and summarize its contents
-    Status { file: PathBuf },
-    /// Create the data directories of a new cluster from a backup, for one member or all
+    Status {
+        /// Path of the backup file
+        file: PathBuf,
+    },
+    /// Restore a backup into the data directories of a new cluster
     Restore(Box<RestoreArgs>),
 }
 
@@ -69,7 +75,7 @@ pub(super) fn told(error: &BackupError) -> Failure {
             if is_something_else(path) =>
         {
             Failure::new(format!(
-                "{} is no backup: `kontiki snapshot save` writes one",
+                "{} is not a backup file; create one with `kontiki snapshot save`",
                 path.display()
             ))
         }
@@ -94,7 +100,7 @@ fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
     match fs::metadata(path) {
         Ok(found) if !found.is_file() => {
             return Err(Failure::new(format!(
-                "{} is there, and no regular file: name a new file, or one to replace",
+                "cannot save the backup: {} is not a regular file; choose another path",
                 path.display()
             )));
         }

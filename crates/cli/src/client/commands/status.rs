@@ -14,7 +14,7 @@ use crate::{
 
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
-    /// Ask all members of the cluster, not only the given endpoints
+    /// Use the endpoints of all cluster members
     #[arg(long)]
     cluster: bool,
 }
@@ -76,7 +76,7 @@ async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row
     let told = unknown.iter().map(|member| {
         let name =
             if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) };
-        format!("{name}: nobody knows yet where clients reach it; name it in --endpoints")
+        format!("{name}: client URL not known yet; add it to --endpoints")
     });
     told.collect()
 }
@@ -90,13 +90,13 @@ fn without_leader(members: &[Member], rows: &[Row]) -> Option<String> {
         members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
     let up: Vec<&Row> = rows.iter().filter(|row| voters.contains(&member_id(row))).collect();
     let (count, needed) = (voters.len(), voters.len() / 2 + 1);
-    let mut text = format!("there is no leader: {} of {count} voters answer", up.len());
+    let mut text = format!("the cluster has no leader: {} of {count} voters responded", up.len());
     let is_damaged = |row: &&&Row| row.1.errors.iter().any(|error| error.contains(DAMAGED_LOG));
     let damaged = up.iter().filter(is_damaged).count();
     if 0 < damaged {
-        text += &format!(", {damaged} of them with a damaged log, which may not vote");
+        text += &format!(" ({damaged} cannot vote because of log corruption)");
     }
-    Some(format!("{text}, and it takes {needed}"))
+    Some(format!("{text}, and a quorum requires {needed}"))
 }
 
 pub(super) async fn status_of(

@@ -21,13 +21,14 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-What is shown is of the last seconds, at most 10, of the servers that are asked, without what this
-command asks. A watcher counts once, when it begins. Servers with users show it to root alone.
+Rates are averaged over at most the last 10 seconds on the queried servers, and exclude this
+command's own requests. A watch counts as one request when it is created. If authentication is
+enabled, only root can run this command.
 
 Examples:
-  kontiki top --cluster                 of all servers together; Ctrl-C ends it
-  kontiki top --depth 3 --sort time     longer prefixes of keys, those first that take the most time
-  kontiki top --once -w json            for scripts";
+  kontiki top --cluster                 # combine all members; press Ctrl-C to exit
+  kontiki top --depth 3 --sort time     # group by longer prefixes and sort by total time
+  kontiki top --once -w json            # print one sample as JSON";
 
 /// Rows per category if the terminal height is unknown.
 const ROWS: usize = 10;
@@ -42,7 +43,7 @@ const OURS: &str = "Top";
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TopArgs {
-    /// Ask all members of the cluster, not only the given endpoints
+    /// Use the endpoints of all cluster members
     #[arg(long)]
     cluster: bool,
 
@@ -50,15 +51,15 @@ pub(crate) struct TopArgs {
     #[arg(long)]
     once: bool,
 
-    /// Key segments to group by: /a/ is one, /a/b/ is two
+    /// Number of key segments to group by: /a/ has one, /a/b/ has two
     #[arg(long, value_name = "1-3", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
     depth: u32,
 
-    /// Sort order
+    /// Column to sort by
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "requests")]
     sort: Sort,
 
-    /// Rows per category; by default as many as fit the terminal
+    /// Maximum rows per category (default: as many as fit the terminal)
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
 
@@ -187,19 +188,19 @@ impl Shown {
 
     fn text(&self) -> String {
         let mut text = format!(
-            "{} requests/s, {}/s in, {}/s out, {} each\n",
+            "{} requests/s, {}/s in, {}/s out, {} mean latency\n",
             number(self.total.requests),
             bytes(self.total.request_bytes),
             bytes(self.total.answer_bytes),
             short(self.total.latency()),
         );
         for (heading, rows) in
-            [("KEYS", &self.prefixes), ("CLIENT", &self.clients), ("USER", &self.users)]
+            [("PREFIX", &self.prefixes), ("CLIENT", &self.clients), ("USER", &self.users)]
         {
             if rows.is_empty() {
                 continue;
             }
-            let cells = ["REQ/S", "IN/S", "OUT/S", "EACH"].map(str::to_owned);
+            let cells = ["REQ/S", "IN/S", "OUT/S", "LATENCY"].map(str::to_owned);
             text += &line(heading, &cells, "METHODS");
             for row in rows {
                 let cells = [
@@ -350,11 +351,12 @@ async fn ask(
                         Ok(answer)
                     }
                     Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                        Err("this server does not tell: it is an etcd, or of an older version"
+                        Err("`top` is not supported by this server, which runs etcd or an older \
+                             Kontiki release"
                             .to_owned())
                     }
                     Ok(Err(status)) => Err(crate::client::describe(&status)),
-                    Err(_) => Err(format!("no answer within {:?}", client.command_timeout)),
+                    Err(_) => Err(format!("request timed out after {:?}", client.command_timeout)),
                 }
             }
             Err(failure) => Err(failure.to_string()),

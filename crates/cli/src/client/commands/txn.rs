@@ -9,7 +9,7 @@ use crate::{client::ClientArgs, failure::Failure, text_file};
 
 #[derive(Args, Debug)]
 pub(crate) struct TxnArgs {
-    /// Prompt for each list
+    /// Prompt for the comparisons and requests
     #[arg(short, long)]
     interactive: bool,
 }
@@ -33,7 +33,8 @@ pub(super) async fn txn(
         }
         loop {
             let Some(line) = lines.next() else { return list.end(read) };
-            let line = line.map_err(|error| Failure::input(format!("stdin: {error}")))?;
+            let line =
+                line.map_err(|error| Failure::input(format!("cannot read stdin: {error}")))?;
             // As in etcdctl, a whitespace-only line counts as empty.
             match line.trim() {
                 "" => return Ok(read),
@@ -49,6 +50,7 @@ pub(super) async fn txn(
 fn text_of_stdin() -> Result<String, Failure> {
     let mut bytes = Vec::new();
     let read = io::stdin().read_to_end(&mut bytes);
-    read.map_err(|error| Failure::input(format!("stdin: {error}")))?;
-    text_file::decode(&bytes).map_err(|why| Failure::input(format!("the transaction: {why}")))
+    read.map_err(|error| Failure::input(format!("cannot read stdin: {error}")))?;
+    text_file::decode(&bytes)
+        .map_err(|why| Failure::input(format!("cannot read the transaction: {why}")))
 }

@@ -14,11 +14,12 @@ use super::kv::{DelArgs, GetArgs, PutArgs};
 use crate::failure::Failure;
 
 pub(super) const HELP: &str = "\
-Three lists on stdin, each ended by an empty line, the last one also by the end of the input:
-comparisons, then requests for the case that all of them hold, then requests for the other case.
+The input has three sections: the comparisons, the requests to run if all comparisons succeed, and
+the requests to run otherwise. End each section with an empty line. The last one can also end at
+the end of the input.
 
-Comparisons: TARGET(\"KEY\") OP \"VALUE\", with TARGET one of value, version, create, mod, lease
-(in hex) and OP one of = != < >. Requests: put, get, del with their flags.
+A comparison has the form TARGET(\"KEY\") OP \"VALUE\". TARGET is value, version, create, mod or
+lease (in hexadecimal). OP is =, !=, < or >. A request is a put, get or del command with its flags.
 
 Example:
   kontiki txn <<'END'
@@ -53,7 +54,7 @@ impl List {
         match self {
             Self::Failure => Ok(read),
             Self::Compares | Self::Success => Err(Failure::input(format!(
-                "the input ended within the {}; each list ends with an empty line",
+                "unexpected end of input in the {}; end each section with an empty line",
                 self.prompt()
             ))),
         }
@@ -76,11 +77,13 @@ pub(super) fn read(
 /// `mod("key") > "0"`
 fn compare(line: &str) -> Result<Compare, Failure> {
     let malformed = |what: &str| Failure::input(format!("malformed comparison: {line} ({what})"));
-    let (target, rest) = line.split_once('(').ok_or_else(|| malformed("no parenthesis"))?;
+    let (target, rest) = line.split_once('(').ok_or_else(|| malformed("missing `(`"))?;
     let rest = rest.trim_start();
     let (key, rest) = quoted(rest).ok_or_else(|| malformed("the key must be in quotes"))?;
-    let rest =
-        rest.trim_start().strip_prefix(')').ok_or_else(|| malformed("no `)` after the key"))?;
+    let rest = rest
+        .trim_start()
+        .strip_prefix(')')
+        .ok_or_else(|| malformed("missing `)` after the key"))?;
     let rest = rest.trim_start();
     let op_len = rest.find(|c: char| !"=!<>".contains(c)).unwrap_or(rest.len());
     let (op, rest) = rest.split_at(op_len);
@@ -94,7 +97,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
     let (value, rest) =
         quoted(rest.trim_start()).ok_or_else(|| malformed("the value must be in quotes"))?;
     if !rest.trim().is_empty() {
-        return Err(malformed("something follows the value"));
+        return Err(malformed("unexpected text after the value"));
     }
     let number = |radix: u32| {
         let text =
@@ -129,7 +132,7 @@ enum RequestLine {
 
 fn request(line: &str) -> Result<RequestOp, Failure> {
     let words = words(line).ok_or_else(|| {
-        Failure::input(format!("invalid txn request: {line} (a quote is not closed)"))
+        Failure::input(format!("invalid txn request: {line} (unterminated quote)"))
     })?;
     let parsed = RequestLine::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
@@ -138,7 +141,7 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
     })?;
     let request = match parsed {
         RequestLine::Put(put) => Request::RequestPut(put.request().ok_or_else(|| {
-            Failure::input(format!("invalid txn request: {line} (put needs a value)"))
+            Failure::input(format!("invalid txn request: {line} (put requires a value)"))
         })?),
         RequestLine::Get(get) => Request::RequestRange(get.request()),
         RequestLine::Del(del) => Request::RequestDeleteRange(del.request()),
@@ -274,7 +277,7 @@ del 'k x'
     fn half_a_transaction_is_refused() {
         for text in ["", "\n", "\nput a b\n", "value(\"a\") = \"b\"\n\nput a b\n"] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains("the input ended within"), "{text:?}: {error}");
+            assert!(error.contains("unexpected end of input"), "{text:?}: {error}");
         }
         for text in ["\n\n", "\n\nput a b", "\n\nput a b\n"] {
             assert_eq!(parse(text), parse(&format!("{text}\n\n")), "the last list may end so");
@@ -296,9 +299,9 @@ del 'k x'
             ("ver(\"k\") = 1", "the value must be in quotes"),
             ("ver(\"k\") = \"a\"", "must be a number"),
             ("ver(\"k\") ~ \"1\"", "the operator must be"),
-            ("ver \"k\"", "no parenthesis"),
-            ("ver(\"k\" = \"1\"", "no `)`"),
-            ("ver(\"k\") = \"1\" or", "something follows"),
+            ("ver \"k\"", "missing `(`"),
+            ("ver(\"k\" = \"1\"", "missing `)`"),
+            ("ver(\"k\") = \"1\" or", "unexpected text"),
         ] {
             let error = parse(&format!("{line}\n\n\n\n")).unwrap_err();
             assert!(error.contains(line) && error.contains(reason), "{error}");

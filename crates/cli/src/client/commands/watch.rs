@@ -20,29 +20,31 @@ use crate::{
     failure::Failure,
 };
 
-pub(super) const EXAMPLES: &str = "Examples:
+pub(super) const EXAMPLES: &str = "\
+Examples:
   kontiki watch hello
   kontiki watch user/ --prefix --prev-kv
-  kontiki watch hello --rev 7               and what was written since revision 7
-  kontiki watch config -- ./reload.sh       run a command for each event; ETCD_WATCH_KEY,
-                                            ETCD_WATCH_VALUE and others tell it what happened,
-                                            in double quotes, as with etcdctl";
+  kontiki watch hello --rev 7               # include past events, starting at revision 7
+  kontiki watch config -- ./reload.sh       # run a command for each event
+
+The command receives the event in the environment variables ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY,
+ETCD_WATCH_VALUE and ETCD_WATCH_REVISION. As in etcdctl, the type, key and value are quoted.";
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {
-    /// The key, or the first of a range
+    /// Key, or start of the range
     #[arg(required_unless_present = "interactive")]
     key: Option<OsString>,
 
-    /// End of the range; the range holds KEY and not END
+    /// End of the range (exclusive)
     #[arg(conflicts_with = "prefix")]
     end: Option<OsString>,
 
-    /// All keys that begin with KEY
+    /// Watch all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
 
-    /// Begin with the events of this revision; 0 is now
+    /// Revision to start from (default: only new events)
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     rev: i64,
 
@@ -62,13 +64,13 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     no_delete: bool,
 
-    /// Read what to watch from stdin: lines such as `watch user/ --prefix`, and `progress`
+    /// Read commands from stdin, such as `watch user/ --prefix` or `progress`
     #[arg(long, short)]
     #[arg(conflicts_with_all = ["key", "prefix", "rev", "prev_kv", "progress_notify", "no_put"])]
     #[arg(conflicts_with_all = ["no_delete", "command"])]
     interactive: bool,
 
-    /// A command to run for each event
+    /// Command to run for each event
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -101,7 +103,7 @@ impl WatchArgs {
                 Failure::new(format!("cannot run {}: {error}", program.display()))
             })?;
             if !status.success() {
-                return Err(Failure::new(format!("{} has failed: {status}", program.display())));
+                return Err(Failure::new(format!("{} failed: {status}", program.display())));
             }
         }
         Ok(())
@@ -180,7 +182,7 @@ impl Session {
             }
         }
         let (requests, queued) = mpsc::channel(self.watchers.len());
-        let gone = || Some(Status::unavailable("the server has ended the stream"));
+        let gone = || Some(Status::unavailable("the server closed the stream"));
         for (at, watcher) in self.watchers.iter().enumerate().filter(|(_, it)| !it.is_over) {
             drop(requests.try_send(watcher.request(at)));
         }
@@ -234,7 +236,8 @@ impl Session {
         if answer.canceled {
             let why = if 0 < answer.compact_revision {
                 format!(
-                    "what was written before revision {} is compacted; begin there",
+                    "the requested revision has been compacted; restart the watch at revision {} \
+                     or later",
                     answer.compact_revision
                 )
             } else {
@@ -281,12 +284,15 @@ impl Watcher {
 }
 
 fn parse(line: &str) -> Result<Line, String> {
-    let words = words(line).ok_or("a quote is not closed")?;
+    let words = words(line).ok_or("unterminated quote")?;
     Line::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         let reason: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).collect();
         let reason = reason.join(" ");
-        format!("{} (there are `watch` and `progress`)", reason.trim_start_matches("error: "))
+        format!(
+            "{} (the commands are `watch` and `progress`)",
+            reason.trim_start_matches("error: ")
+        )
     })
 }
 
@@ -302,7 +308,7 @@ mod tests {
         assert_eq!(args.key, Some("a b".into()));
         assert!(args.prefix && args.rev == 7 && args.command == ["echo", "x y"]);
         assert!(matches!(parse("progress"), Ok(Line::Progress)));
-        assert_eq!(parse("watch 'a").unwrap_err(), "a quote is not closed");
+        assert_eq!(parse("watch 'a").unwrap_err(), "unterminated quote");
         assert!(parse("watch").unwrap_err().contains("required"));
         assert!(parse("unwatch a").unwrap_err().contains("unwatch"));
     }

@@ -23,17 +23,17 @@ use crate::{
 };
 
 pub(in crate::client) const EXAMPLES: &str = "\
-Copies keys, leases, users and roles, then follows what clients go on writing to the source.
-To change over, stop the writers and press Ctrl-C: the rest is copied, both clusters are
-compared key by key, and the clients can be started with the new addresses.
+Copies keys, leases, users and roles from the source, then replicates new key changes continuously.
+To cut over, stop all writers and press Ctrl-C. The import copies the remaining changes and verifies
+every key. You can then point the clients at the new cluster.
 
-An import that was interrupted is started again with the same command, and goes on.
+To resume an interrupted import, rerun the same command.
 
 Examples:
   kontiki import --from 10.0.0.1:2379,10.0.0.2:2379 --endpoints 10.0.1.1:2379
   kontiki import --from https://10.0.0.1:2379 --from-cacert ca.crt --from-user root
-  kontiki import --from 10.0.0.1:2379 --prefix /app/     only these keys, beside others
-  kontiki import --from 10.0.0.1:2379 --once             end when both are equal";
+  kontiki import --from 10.0.0.1:2379 --prefix /app/     # copy only the keys under /app/
+  kontiki import --from 10.0.0.1:2379 --once             # exit once the clusters match";
 
 /// The limit on repair passes. Needing more means that another client writes to the destination.
 const MENDINGS_MAX: u32 = 3;
@@ -50,7 +50,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// Exit as soon as both clusters are equal, without waiting for Ctrl-C
+    /// Exit as soon as the clusters match, without waiting for Ctrl-C
     #[arg(long)]
     once: bool,
 
@@ -61,7 +61,7 @@ pub(crate) struct ImportArgs {
 
 #[derive(Args, Debug)]
 struct SourceArgs {
-    /// Servers of the cluster to copy, separated by commas
+    /// Comma-separated endpoints of the source cluster
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
     from: Vec<String>,
 
@@ -81,11 +81,11 @@ struct SourceArgs {
     #[arg(long)]
     from_insecure_skip_tls_verify: bool,
 
-    /// User at the source; must be root to copy users and roles
+    /// User name for the source; must be root to copy users and roles
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
 
-    /// Password of --from-user
+    /// Password for --from-user
     #[arg(long, value_name = "PASSWORD", requires = "from_user")]
     from_password: Option<String>,
 }
@@ -125,7 +125,8 @@ pub(in crate::client) async fn import(
     let Done { header, compared, leases, users } = done?;
     let Compared { revision, keys, sums: [sum, _], .. } = compared;
     let mut words = format!(
-        "Both are equal: {keys} keys and {leases} leases at revision {revision} of the source\n\
+        "The clusters match: {keys} keys and {leases} leases at revision {revision} of the \
+         source\n\
          SHA-256 of keys, values and leases: {sum}"
     );
     words += &users.map(|users| what_users_need(&users)).unwrap_or_default();
@@ -146,16 +147,17 @@ fn what_users_need(users: &Users) -> String {
     let mut words = String::new();
     if !users.made.is_empty() {
         words += &format!(
-            "\nPasswords are not copied. Give one to each of these users, if you have not yet, by kontiki \
-             user passwd NAME: {}",
+            "\n\
+             Passwords are not copied. Run `kontiki user passwd NAME` for each of these users: {}",
             users.made.iter().map(|name| visible(name)).collect::<Vec<_>>().join(", ")
         );
     }
     if users.is_without_root {
-        words += "\nThe user root is not copied. Make it, with a password: kontiki user add root";
+        words += "\nThe root user is not copied. Create it with `kontiki user add root`.";
     }
     if users.needs_auth_enabled {
-        words += "\nThe source asks for users. To do so here, too, after that: kontiki auth enable";
+        words += "\n\
+             Authentication is enabled at the source. Run `kontiki auth enable` to enable it here.";
     }
     words
 }
@@ -204,8 +206,8 @@ impl Import {
             && is_alive(&to, id).await?
         {
             return Err(Failure::new(
-                "another import is at work in the destination: nothing was changed. Let it end, or \
-                 interrupt it and start this one again",
+                "another import into the destination is in progress, so nothing was changed; wait \
+                 for it to finish, or interrupt it and retry",
             ));
         }
         let heartbeat = Heartbeat::begin(&to).await?;
@@ -216,7 +218,7 @@ impl Import {
         if read(&from, &prefix, &fence).await?.fence.is_some_and(|there| there == value) {
             writer.remove_fence().await?;
             heartbeat.end().await;
-            return Err(Failure::usage("--from and --endpoints are of the same cluster"));
+            return Err(Failure::usage("--from and --endpoints refer to the same cluster"));
         }
         let scope = Scope { from: prefix.clone(), to: prefix };
         let copy = Copy { from, to, scope, writer, is_additive: false, progress };
@@ -262,7 +264,8 @@ impl Import {
         let Compared { revision, keys, different, surplus, .. } = copied;
         let deleted = if surplus == 0 { String::new() } else { format!(", {surplus} deleted") };
         self.copy.progress.say(&format!(
-            "{} of {keys} keys were copied{deleted}: all is as it was at revision {revision} of the source",
+            "{} of {keys} keys were copied{deleted}; the destination matches revision {revision} \
+             of the source",
             different - surplus
         ));
         Ok(revision)
@@ -273,18 +276,18 @@ impl Import {
         let mut follower = Follower::new(&self.copy, revision + 1, OPS_MAX);
         loop {
             if !self.args.once {
-                self.copy.progress.say(
-                    "Following the source. To change over, stop all writers, then press Ctrl-C.",
-                );
+                self.copy
+                    .progress
+                    .say("Following the source. To cut over, stop all writers, then press Ctrl-C.");
                 follower.follow(interrupts).await?;
             }
             let compared = self.compare(&mut follower);
             if let Some(compared) = unless_interrupted(interrupts, compared).await? {
                 return Ok(compared);
             }
-            self.copy.progress.say(
-                "Clients still write to the source: both were equal, but it has changed since.",
-            );
+            self.copy
+                .progress
+                .say("The source changed during verification. Clients are still writing to it.");
         }
     }
 
@@ -324,13 +327,13 @@ impl Import {
         let first = String::from_utf8_lossy(first.as_deref().unwrap_or_default()).into_owned();
         if MENDINGS_MAX < mendings {
             return Err(Failure::new(format!(
-                "{different} keys differ again after they were copied, {first} the first of them: \
-                 somebody else writes to the destination. Stop him, and start the import again"
+                "{different} keys still differ after repeated copies (first key: {first}); \
+                 another client is writing to the destination; stop it and rerun the import"
             )));
         }
         self.copy
             .progress
-            .say(&format!("{different} keys differ, {first} the first: copying again"));
+            .say(&format!("{different} keys differ (first key: {first}); copying again"));
         Ok(())
     }
 
@@ -341,9 +344,10 @@ impl Import {
         }
         let Some(users) = copy_users(&self.copy.from, &self.copy.to, self.is_continued).await?
         else {
-            self.copy
-                .progress
-                .say("Users and roles are not copied: only root may read them, see --from-user");
+            self.copy.progress.say(
+                "Skipping users and roles: reading them requires root. Pass --from-user root to \
+                 copy them.",
+            );
             return Ok(None);
         };
         made.extend(users.made);
@@ -359,7 +363,7 @@ async fn unless_interrupted<T>(
     tokio::select! {
         done = work => done,
         _ = interrupts.recv() => Err(Stop::Failed(Failure::new(
-            "interrupted: the destination is not like the source yet; the same command goes on",
+            "interrupted before the copy was complete; rerun the same command to resume",
         ))),
     }
 }
@@ -395,15 +399,15 @@ async fn read(side: &Side, prefix: &[u8], fence: &[u8]) -> Result<Found, Failure
 }
 
 fn which(prefix: &str) -> String {
-    if prefix.is_empty() { String::new() } else { format!(" below {prefix}") }
+    if prefix.is_empty() { String::new() } else { format!(" under {prefix}") }
 }
 
 /// Guards against a mistyped address, which would delete all keys.
 fn nothing_to_copy(found: &Found, prefix: &str) -> Failure {
     let (keys, which) = (found.keys, which(prefix));
     Failure::new(format!(
-        "the source has no keys{which}, and the destination has {keys}: nothing was changed. Does --from \
-         name the right servers? If so, and the destination is to have none either, delete them there first"
+        "the source has no keys{which} but the destination has {keys}, so nothing was changed; \
+         check --from, or delete the destination's keys first if it should be empty"
     ))
 }
 
@@ -411,12 +415,12 @@ fn occupied(found: &Found, prefix: &str) -> Failure {
     let Found { keys, fence } = found;
     let which = which(prefix);
     let whose = match fence {
-        Some(_) => ", of an import from another cluster that has not ended",
+        Some(_) => " from an unfinished import of another cluster",
         None => "",
     };
     Failure::new(format!(
-        "the destination has {keys} keys{which} already{whose}: nothing was changed. Import into an empty \
-         cluster, or only a --prefix that it has no keys of; --overwrite makes it like the source, and \
-         deletes what is not there"
+        "the destination already has {keys} keys{which}{whose}, so nothing was changed; use an \
+         empty cluster or an unused --prefix, or pass --overwrite to replace these keys and \
+         delete those that the source does not have"
     ))
 }

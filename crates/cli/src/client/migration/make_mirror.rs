@@ -17,9 +17,9 @@ use crate::{
 };
 
 pub(in crate::client) const EXAMPLES: &str = "\
-Copies the values of all keys to the destination, and then repeats every change, until Ctrl-C.
-Every 30 seconds it prints how many there were. Other keys of the destination stay, and leases
-are left out: `kontiki import` makes an equal cluster, of an etcd too.
+Copies all keys to the destination, then replicates every change until Ctrl-C. The number of changes
+is printed every 30 seconds. Other keys at the destination are kept, and leases are not copied. For
+an exact copy of a Kontiki or etcd cluster, use `kontiki import`.
 
 Examples:
   kontiki make-mirror 10.0.1.1:2379
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub(crate) struct MakeMirrorArgs {
-    /// A server of the cluster to write to
+    /// Endpoint of the destination cluster
     #[arg(value_name = "HOST[:PORT]")]
     destination: String,
 
@@ -39,15 +39,15 @@ pub(crate) struct MakeMirrorArgs {
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// Prefix that replaces PREFIX at the destination
+    /// Prefix that replaces --prefix at the destination
     #[arg(long, value_name = "PREFIX", conflicts_with = "no_dest_prefix")]
     dest_prefix: Option<String>,
 
-    /// Strip PREFIX at the destination
+    /// Remove --prefix from the keys at the destination
     #[arg(long)]
     no_dest_prefix: bool,
 
-    /// Copy only what is written from this revision on
+    /// Skip the initial copy, and replicate changes starting at this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     #[arg(value_parser = value_parser!(i64).range(0..))]
     rev: i64,
@@ -74,11 +74,11 @@ pub(crate) struct MakeMirrorArgs {
     #[arg(default_value_t = true, default_missing_value = "true", hide_default_value = true)]
     dest_insecure_transport: bool,
 
-    /// User at the destination
+    /// User name for the destination
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     dest_user: Option<String>,
 
-    /// Password of --dest-user
+    /// Password for --dest-user
     #[arg(long, value_name = "PASSWORD", requires = "dest_user")]
     dest_password: Option<String>,
 }
@@ -162,7 +162,9 @@ async fn refuse_itself(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), 
     let name = format!("kontiki-make-mirror-{:x}", fastrand::u64(..));
     let key = below(&scope.to, name.as_bytes());
     let writer = Writer::new(Rc::clone(to), None);
-    writer.put_fence(key.clone().into(), "looks whether both are the same cluster".into()).await?;
+    writer
+        .put_fence(key.clone().into(), "temporary key for detecting a mirror loop".into())
+        .await?;
     let found = from.range(pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() });
     let found = found.await;
     writer.remove_fence().await?;
@@ -170,8 +172,9 @@ async fn refuse_itself(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), 
         return Ok(());
     }
     Err(Failure::usage(
-        "the destination and --endpoints are of the same cluster: the mirror would repeat its own writes \
-         without end. Name another, or a --prefix and a --dest-prefix that does not begin with it",
+        "the destination and --endpoints refer to the same cluster, so the mirror would copy its \
+         own writes forever; choose another destination, or set --prefix and a --dest-prefix \
+         outside it",
     ))
 }
 
@@ -195,8 +198,8 @@ fn told(stop: Stop) -> Failure {
     match stop {
         Stop::Failed(failure) => failure,
         Stop::Behind => Failure::new(
-            "the source has compacted revisions that were not copied yet. Start again without --rev; keys \
-             that were deleted since stay at the destination, where `kontiki import` would delete them",
+            "the source has compacted revisions that were not copied yet; restart without --rev, \
+             or use `kontiki import` to also remove keys that were deleted in those revisions",
         ),
     }
 }

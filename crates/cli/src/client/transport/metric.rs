@@ -30,11 +30,12 @@ pub(in crate::client) async fn metric(
             page(stream, host).await
         }
     };
-    let failed = |why: &str| Failure::new(format!("cannot read {name} of {endpoint}: {why}"));
+    let failed =
+        |why: &str| Failure::new(format!("cannot read metric {name} from {endpoint}: {why}"));
     let text = time::timeout(client.command_timeout, read).await;
-    let text = text.map_err(|_| failed("no answer in time"))?;
+    let text = text.map_err(|_| failed("request timed out"))?;
     let text = text.map_err(|error| failed(&error.to_string()))?;
-    value(&text, name).ok_or_else(|| failed("its page /metrics does not have it"))
+    value(&text, name).ok_or_else(|| failed("not found at /metrics"))
 }
 
 /// HTTP/1.0 avoids chunked encoding: the body ends when the connection closes.

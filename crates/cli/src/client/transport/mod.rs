@@ -45,7 +45,7 @@ impl ClientArgs {
             let answer = server.status(pb::StatusRequest {});
             if time::timeout(self.dial_timeout, answer).await.is_err() {
                 let time = self.dial_timeout;
-                return Err(Failure::new(format!("{endpoint} does not answer within {time:?}")));
+                return Err(Failure::new(format!("{endpoint} did not respond within {time:?}")));
             }
         }
         Ok(server)
@@ -95,7 +95,8 @@ impl ClientArgs {
         &self,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Failure> {
-        self.answered(call, "it may or may not have been done, now or later; ").await
+        self.answered(call, "the request may have been applied, or may still be applied later; ")
+            .await
     }
 
     /// As [`with_timeout`](Self::with_timeout), for a call that changes nothing.
@@ -114,8 +115,8 @@ impl ClientArgs {
         match time::timeout(self.command_timeout, call).await {
             Ok(answer) => answer.map_err(|error| Failure::new(describe(&error))),
             Err(_) => Err(Failure::new(format!(
-                "no answer within {:?} (--command-timeout); {outcome}kontiki status --cluster says \
-                 whether there is a leader",
+                "request timed out after {:?} (--command-timeout); {outcome}run `kontiki status \
+                 --cluster` to check for a leader",
                 self.command_timeout
             ))),
         }
@@ -146,18 +147,18 @@ fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
         Some((scheme @ ("http" | "https"), address)) => (scheme, address),
         Some((scheme, _)) => {
             return Err(Failure::usage(format!(
-                "--endpoints {endpoint}: `{scheme}` is not supported, only http and https"
+                "--endpoints {endpoint}: `{scheme}` is not supported; use http or https"
             )));
         }
     };
     let bad = |error: &dyn std::fmt::Display| {
-        Failure::usage(format!("--endpoints {endpoint}: not HOST:PORT ({error})"))
+        Failure::usage(format!("--endpoints {endpoint}: expected HOST:PORT ({error})"))
     };
     let parse = |text: String| text.parse::<Uri>().map_err(|error| bad(&error));
     let uri = parse(format!("{scheme}://{address}"))?;
     let authority = uri.authority().map_or("", Authority::as_str);
     match uri.port() {
-        None if uri.host() != Some(authority) => Err(bad(&"that is no port")),
+        None if uri.host() != Some(authority) => Err(bad(&"invalid port")),
         None if !endpoint.contains("://") => {
             parse(format!("{scheme}://{authority}:{DEFAULT_PORT}"))
         }
@@ -201,7 +202,7 @@ pub(crate) fn describe(status: &Status) -> String {
     if status.source().is_some() {
         format!("{}: {}", status.message(), with_advice(root_cause(status)))
     } else if status.message().ends_with("user name is empty") {
-        format!("{}: the servers ask who you are, give --user NAME", status.message())
+        format!("{}: authentication is required; pass --user NAME", status.message())
     } else {
         status.message().to_owned()
     }
@@ -218,12 +219,12 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// Appends advice to certificate errors.
 fn with_advice(said: String) -> String {
-    let advice = if said.contains("wants to see a certificate") {
-        ": give --cert and --key"
-    } else if said.contains("refuses our certificate") {
-        "; give another one by --cert and --key"
-    } else if said.contains("no authority that this machine trusts") {
-        "; name the authority by --cacert"
+    let advice = if said.contains("requires a client certificate") {
+        "; pass --cert and --key"
+    } else if said.contains("rejected our certificate") {
+        "; pass a different certificate with --cert and --key"
+    } else if said.contains("not signed by a CA in the system trust store") {
+        "; specify the CA with --cacert"
     } else {
         ""
     };

@@ -24,11 +24,11 @@ use crate::failure::{Failure, with_causes};
 /// TLS options. Any of them makes `https` the default scheme of the endpoints.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct TlsArgs {
-    /// CA certificate for verifying the servers; by default the system roots
+    /// CA certificate for verifying the servers (default: the system trust store)
     #[arg(long, global = true, value_name = "FILE", env = "KONTIKI_CACERT", hide_env = true)]
     pub(crate) cacert: Option<PathBuf>,
 
-    /// Client certificate
+    /// Client certificate for TLS authentication
     #[arg(id = "client_cert", long = "cert", global = true, value_name = "FILE")]
     #[arg(env = "KONTIKI_CERT", hide_env = true)]
     pub(crate) cert: Option<PathBuf>,

@@ -80,7 +80,7 @@ async fn keep(to: &Side, id: i64) {
     let renew = async |mut server: Connection| {
         let (requests, queued) = mpsc::channel(1);
         let sent = requests.send(pb::LeaseKeepAliveRequest { id }).await;
-        sent.map_err(|_| Status::internal("nobody takes renewals"))?;
+        sent.map_err(|_| Status::internal("the lease keepalive stream is closed"))?;
         drop(requests);
         let answer = server.keep_leases_alive(queued).await?.message().await?;
         Ok(answer.is_some_and(|answer| 0 < answer.ttl))

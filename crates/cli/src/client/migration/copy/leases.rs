@@ -173,7 +173,7 @@ impl Leases {
             let (requests, queued) = mpsc::channel(ids.len());
             for &id in &ids {
                 let sent = requests.send(pb::LeaseKeepAliveRequest { id }).await;
-                sent.map_err(|_| Status::internal("nobody takes renewals"))?;
+                sent.map_err(|_| Status::internal("the lease keepalive stream is closed"))?;
             }
             drop(requests);
             let mut answers = server.keep_leases_alive(queued).await?;

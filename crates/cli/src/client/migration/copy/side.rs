@@ -78,7 +78,9 @@ impl Side {
         let time = self.client.command_timeout;
         let answer = time::timeout(time, call(self.server().0)).await;
         let answer = answer.unwrap_or_else(|_| {
-            Err(Status::unavailable(format!("no answer within {time:?} (--command-timeout)")))
+            Err(Status::unavailable(format!(
+                "request timed out after {time:?} (--command-timeout)"
+            )))
         });
         if answer.is_ok() {
             self.is_missed.set(false);
@@ -117,7 +119,7 @@ impl Side {
         }
         if !self.is_missed.replace(true) {
             let words = self.words(&status);
-            self.progress.say(&format!("{}: {words}; trying again", self.name));
+            self.progress.say(&format!("{}: {words}; retrying", self.name));
         }
         for attempt in generation + 1.. {
             if RETRY_TIMEOUT < began.elapsed() {

@@ -162,6 +162,6 @@ fn unless_there<T>(answer: Result<T, Status>) -> Result<(), Status> {
 fn unknown_password() -> Result<String, Status> {
     let mut bytes = [0; 24];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Status::internal("this machine gives no random numbers"))?;
+    filled.map_err(|_| Status::internal("failed to generate a random password"))?;
     Ok(URL_SAFE.encode(bytes))
 }

@@ -87,7 +87,7 @@ impl<'a> Follower<'a> {
             let (changes, last) = (self.changes, self.last);
             self.copy
                 .progress
-                .show(format!("following: {changes} changes, the last at revision {last}"));
+                .show(format!("following the source: {changes} changes, latest revision {last}"));
         }
     }
 
@@ -139,7 +139,7 @@ impl<'a> Follower<'a> {
                 self.missed = None;
                 return Ok(Some(answer));
             }
-            Ok(Ok(None)) => Status::unavailable("the server has ended the watch"),
+            Ok(Ok(None)) => Status::unavailable("the server closed the watch stream"),
             Ok(Err(status)) => status,
         };
         let generation = open.generation;

@@ -149,7 +149,8 @@ impl Writer {
         let key = part.first().map(|change| String::from_utf8_lossy(&change.key).into_owned());
         match key {
             Some(key) if is_too_large(status) => Failure::new(format!(
-                "{failure}: start its servers with a --max-request-bytes that takes the key {key}"
+                "{failure}; restart the destination servers with a --max-request-bytes large \
+                 enough for the key {key}"
             )),
             _ => failure,
         }
@@ -235,8 +236,8 @@ impl Writer {
                 Err(Status::new(
                     Code::Aborted,
                     format!(
-                        "somebody has changed the key {}: another import has begun to write here, and \
-                         this one ends",
+                        "aborting because another import has started writing to the destination: \
+                         the key {} was modified",
                         String::from_utf8_lossy(&key)
                     ),
                 ))
