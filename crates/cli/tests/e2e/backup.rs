@@ -51,7 +51,7 @@ fn restore(file: &str, dir: &Path, ports: &[u16], peers: &str) {
         let restored = kontiki(&args);
         assert!(restored.status.success(), "{restored:?}");
         let again = String::from_utf8(kontiki(&args).stderr).unwrap();
-        assert!(again.contains("has data already"), "{again}");
+        assert!(again.contains("already contains data"), "{again}");
     }
 }
 
@@ -95,7 +95,7 @@ fn one_command_restores_a_whole_cluster() {
         fs::create_dir_all(made.join("n2")).unwrap();
         fs::write(made.join("n2/mine"), "").unwrap();
         let refused = restore(&["--initial-cluster", &peers]);
-        assert!(refused.contains("n2 has data already"), "{refused}");
+        assert!(refused.contains("n2 already contains data"), "{refused}");
         fs::remove_file(made.join("n2/mine")).unwrap();
         let told = restore(&["--initial-cluster", &peers]);
         assert!(told.starts_with("Restored 1 keys at revision 1000000002 into "), "{told}");
@@ -145,7 +145,7 @@ fn a_cluster_begins_with_a_backup_of_another() {
         fs::write(&damaged, &bytes).unwrap();
         let told = kontiki(&["snapshot", "status", damaged.to_str().unwrap()]);
         let told = String::from_utf8(told.stderr).unwrap();
-        assert!(told.contains("is damaged or cut short"), "{told}");
+        assert!(told.contains("is corrupt or truncated"), "{told}");
 
         let (ports, peers, at) = plan();
         restore(shown, &new, &ports, &peers);

@@ -33,7 +33,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
         servers.start(victim);
         servers.start(other);
         until("a server that says that its log is damaged", async || {
-            servers.log(victim).contains("the log is damaged: this node").then_some(())
+            servers.log(victim).contains("log is corrupt; this node").then_some(())
         })
         .await;
         assert_damage_is_told(&servers.log(victim), &damaged, at);

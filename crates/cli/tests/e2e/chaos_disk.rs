@@ -93,4 +93,4 @@ fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
 }
 
 /// What a server says when its disk is full.
-const FULL: &str = "the disk is full";
+const FULL: &str = "disk is full";

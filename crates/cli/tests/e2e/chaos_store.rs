@@ -37,7 +37,7 @@ fn flipped_bytes_in_the_store_are_found_and_its_data_fetched_anew() {
 
         servers.start(victim);
         until("an alarm that all hear of", async || {
-            servers.log(victim).contains("moved aside").then_some(())
+            servers.log(victim).contains("quarantined the corrupt store").then_some(())
         })
         .await;
         servers.until_ready(victim).await;

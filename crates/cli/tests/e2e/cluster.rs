@@ -96,7 +96,7 @@ fn a_server_whose_disk_was_wiped_is_refused_and_told_what_to_do() {
         fs::remove_dir_all(servers.data_dir(follower)).unwrap();
         servers.start(follower);
         // It waits to be replaced, and serves nobody.
-        let advice = "has run with another data directory: bring that back, or replace";
+        let advice = "different data directory; start it with that directory, or replace";
         until("it says what to do", async || servers.log(follower).contains(advice).then_some(()))
             .await;
         assert!(servers.child(follower).try_wait().unwrap().is_none());

@@ -348,7 +348,7 @@ fn a_lost_quorum_is_shown_and_logged() {
             "the cluster has no leader: 1 of 3 voters responded, and a quorum requires 2";
         assert!(told.contains(expected), "{told}");
 
-        let begin = "there is no leader: a quorum is missing";
+        let begin = "no leader: a quorum is down";
         until("a warning", async || servers.log(0).contains(begin).then_some(())).await;
         servers.start(1);
         until("its end", async || servers.log(0).contains("a leader again").then_some(())).await;
@@ -375,7 +375,7 @@ fn a_removed_server_ends_as_it_was_asked_to() {
         assert_eq!(status.code(), Some(0));
         let log = servers.log(2);
         let last = log.lines().last().unwrap_or_default();
-        assert!(last.contains("this server was removed from its cluster"), "{log}");
+        assert!(last.contains("this member was removed from the cluster"), "{log}");
     });
 }
 
@@ -419,7 +419,7 @@ fn who_is_needed_is_not_replaced_unless_that_is_meant() {
             assert!(is_done, "{told}");
         }
         let (is_done, told) = replace(&["n3"]);
-        assert!(!is_done && told.contains("start that one, or remove it first"), "{told}");
+        assert!(!is_done && told.contains("is already being replaced by"), "{told}");
     });
 }
 

@@ -44,11 +44,11 @@ fn a_wrong_flag_is_named_with_the_reason() {
         (&["get", "a", "--endpoints", "ftp://h:1"], "`ftp` is not supported"),
         (&["bench", "put", "--key-size", "1"], "--key-size 1"),
         (&["bench", "put", "--clients", "0"], "--clients"),
-        (&["labs", "no_such_lab"], "there is no scenario no_such_lab"),
+        (&["labs", "no_such_lab"], "unknown scenario no_such_lab"),
         (&["members", "add", "n4"], "--peer-urls"),
         (&["members", "remove"], "<NAME|ID>"),
         (&["rebuild"], "--data-dir"),
-        (&["serve", "--initial-cluster-state", "existing"], "names no other server"),
+        (&["serve", "--initial-cluster-state", "existing"], "at least one other member"),
         (&["unknown"], "unknown"),
     ] {
         let text = refused(args, &[]);

@@ -62,7 +62,7 @@ fn full_servers_take_deletions_and_compaction() {
         let follower = servers.client((leader + 1) % 3).await.status().await.unwrap();
         let follower = follower.header().unwrap().member_id();
         let refused = servers.client(leader).await.move_leader(follower).await.unwrap_err();
-        assert!(refused.to_string().contains("has a full disk"), "{refused}");
+        assert!(refused.to_string().contains("is full; free space"), "{refused}");
 
         servers.set_flag("--disk-reserve-bytes=0");
         restart(&mut servers).await;

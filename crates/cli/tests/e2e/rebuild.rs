@@ -35,7 +35,7 @@ fn one_survivor_becomes_a_cluster_of_its_own() {
         assert_eq!(unasked.status.code(), Some(2));
         let nobody = kontiki(&["rebuild", "--data-dir", "/nowhere", "--i-accept-data-loss"]);
         let told = String::from_utf8(nobody.stderr).unwrap();
-        assert!(told.contains("/nowhere is not the data directory of a server"), "{told}");
+        assert!(told.contains("/nowhere is not a Kontiki data directory"), "{told}");
 
         let rebuilt = kontiki(&["rebuild", "--data-dir", dir, "--i-accept-data-loss"]);
         let told = String::from_utf8(rebuilt.stdout).unwrap();

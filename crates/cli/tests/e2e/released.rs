@@ -149,7 +149,7 @@ fn servers_are_upgraded_one_by_one_and_back_under_load() {
                 // The old server could not apply it.
                 let refused = servers.client(index).await.lease_grant(60, None).await;
                 let refused = refused.unwrap_err().to_string();
-                assert!(refused.contains("it needs feature level 3"), "{refused}");
+                assert!(refused.contains("feature level 3"), "{refused}");
             }
         }
         until_level(&servers, CURRENT_LEVEL).await;
@@ -219,7 +219,7 @@ fn the_feature_level_rises_with_the_last_server_and_there_is_no_way_back() {
         let ended = end_of(servers.child(0), "a server that the cluster has outgrown").await;
         assert_eq!(ended.code(), Some(1));
         let log = servers.log(0);
-        assert!(log.lines().last().unwrap().contains("there is no way back"), "{log}");
+        assert!(log.lines().last().unwrap().contains("cannot be lowered"), "{log}");
         set(&mut servers, 0, "2");
         servers.start(0);
         servers.until_ready(0).await;

@@ -47,10 +47,10 @@ fn commands_speak_tls_and_say_what_is_wrong_with_it() {
         assert_eq!(got.stdout, b"k\nv\n");
 
         let unknown = told(&["get", "k", "--endpoints", &url]);
-        assert!(unknown.contains("has signed its certificate"), "{unknown}");
+        assert!(unknown.contains("is not signed by a CA"), "{unknown}");
         let none = format!("https://127.0.0.1:{plain}");
         let none = told(&["get", "k", "--endpoints", &none, "--cacert", ca]);
-        assert!(none.contains("it speaks no TLS"), "{none}");
+        assert!(none.contains("is not using TLS"), "{none}");
         let without = told(&["get", "k", "--endpoints", &secure]);
         assert!(without.contains("https://"), "{without}");
         let missing = kontiki(&["get", "k", "--endpoints", &url, "--cacert", "/no/ca"]);
@@ -88,18 +88,14 @@ fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
         };
         until("it serves", async || get(ports[0], Some(&ours)).0.then_some(())).await;
         until("the other one does", async || {
-            get(ports[1], Some(&ours)).1.contains("refuses").then_some(())
+            get(ports[1], Some(&ours)).1.contains("rejected our").then_some(())
         })
         .await;
         let another = "; pass a different certificate with --cert and --key\n";
         for (port, shown, why) in [
-            (ports[0], Some(&theirs), [": no authority that it trusts has signed it", another]),
-            (ports[1], Some(&ours), [": only some names may be allowed there", another]),
-            (
-                ports[0],
-                None,
-                ["it wants to see a certificate of ours", "; pass --cert and --key\n"],
-            ),
+            (ports[0], Some(&theirs), [": it is not signed by a trusted CA", another]),
+            (ports[1], Some(&ours), [": its name may not be on the allowlist", another]),
+            (ports[0], None, ["requires a client certificate", "; pass --cert and --key\n"]),
         ] {
             let (_, told) = get(port, shown);
             assert!(told.starts_with("Error: cannot reach https://127.0.0.1"), "{told}");
@@ -213,13 +209,13 @@ fn users_are_made_and_asked_for() {
 #[test]
 fn a_server_names_what_is_wrong_with_its_certificates() {
     for (args, why) in [
-        (&["--listen-client-urls", "https://127.0.0.1:0"][..], "needs --cert-file and --key-file"),
-        (&["--listen-peer-urls", "https://127.0.0.1:0"], "needs --peer-cert-file"),
+        (&["--listen-client-urls", "https://127.0.0.1:0"][..], "set --cert-file and --key-file"),
+        (&["--listen-peer-urls", "https://127.0.0.1:0"], "set --peer-cert-file"),
         (&["--client-cert-auth"], "--client-cert-auth requires --trusted-ca-file"),
         (&["--tls-min-version", "TLS1.0"], "must be TLS1.2 or TLS1.3"),
         (
             &["--listen-client-urls", "https://127.0.0.1:0", "--cert-file", "/no/cert"],
-            "TLS for clients: cannot read /no/cert",
+            "client TLS: cannot read /no/cert",
         ),
     ] {
         let dir = directory();

@@ -38,7 +38,7 @@ fn a_part_of_the_labs_is_asked_for_in_either_case() {
 fn a_trace_shows_every_event_of_a_run() {
     let traced = printed(&["labs", "reelection_2a", "--seed", "7", "--trace"]);
     assert!(traced.starts_with("reelection_2a, 3 servers, seed 7\n"), "{traced}");
-    for told in ["--- n1 starts", "RequestVote", "leader", "is cut", "\npassed\n"] {
+    for told in ["--- n1 starts", "RequestVote", "leader", "is partitioned", "\npassed\n"] {
         assert!(traced.contains(told), "{told}: {traced}");
     }
     // A failure would show the last events only.
@@ -102,7 +102,7 @@ fn what_cannot_be_drawn_is_refused_before_anything_runs() {
         (&["labs", "2A", "--picture", "/nowhere/run.html"], "cannot write /nowhere/run.html"),
         (&["labs", "2A", "--report", "/nowhere/labs.html"], "cannot write /nowhere/labs.html"),
         (&["labs", "2A", "--jobs", "2", "--shiviz", "/nowhere/log"], "traced runs are sequential"),
-        (&["labs", "2Z", "--picture", "/nowhere/run.html"], "there is no scenario 2Z"),
+        (&["labs", "2Z", "--picture", "/nowhere/run.html"], "unknown scenario 2Z"),
     ] {
         let output = kontiki(args);
         let complaint = String::from_utf8_lossy(&output.stderr);

@@ -64,7 +64,7 @@ fn two_founders_serve_leases_and_accept_a_late_founder_of_the_previous_release()
         start(&mut servers, &[2]).await;
         until_level(&servers, CURRENT_LEVEL).await;
         let rejected = ask(&servers.endpoint(0), &["downgrade", "validate", "3.5"]);
-        assert!(rejected.contains("there is no way back"), "{rejected}");
+        assert!(rejected.contains("cannot downgrade"), "{rejected}");
     });
 }
 
@@ -91,7 +91,7 @@ fn a_cluster_founded_at_level_one_waits_for_all_members() {
             limit_level(&mut servers, 1, limit);
             start(&mut servers, &[1]).await;
             let rejected = servers.client(0).await.lease_grant(600, None).await.unwrap_err();
-            assert!(rejected.to_string().contains("the cluster has 1"), "{rejected}");
+            assert!(rejected.to_string().contains("stays at level 1"), "{rejected}");
             servers.stop(1).await;
         }
         start(&mut servers, &[1, 2]).await;
