@@ -11,7 +11,8 @@ use std::{
 use kontiki_raft::{Membership, NodeId, Session};
 
 use crate::{
-    AppliedHash, BoxFuture, Envelope, Inbox, Links, Local, PeerBacklog, SnapshotTransfer, Transport,
+    AppliedHash, BoxFuture, Envelope, Inbox, Links, Local, PeerBacklog, PeerTraffic,
+    SnapshotTransfer, Transport,
 };
 
 /// A switch that simulates a network partition. See
@@ -107,6 +108,10 @@ impl Links for Isolated {
 
     fn backlogs(&self) -> Vec<PeerBacklog> {
         self.links.backlogs()
+    }
+
+    fn traffic(&self) -> Vec<PeerTraffic> {
+        self.links.traffic()
     }
 
     fn close(self: Box<Self>) -> BoxFuture<'static, ()> {
