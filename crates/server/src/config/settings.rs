@@ -3,9 +3,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use kontiki::ReadMode;
+use kontiki_tls::TlsOptions;
 
 use super::{
-    ServerConfig,
+    ServerConfig, is_https,
     options::{ServerOptions, WebPage},
 };
 
@@ -54,6 +55,32 @@ pub(crate) struct Http {
     pub(crate) hosts: Vec<String>,
     pub(crate) has_no_gateway: bool,
     pub(crate) web_page: WebPage,
+    pub(crate) member_tls: MemberTls,
+}
+
+/// TLS settings for connections to the client ports of other members.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberTls {
+    /// Whether this member serves clients over TLS.
+    pub(crate) is_enabled: bool,
+    /// Whether it does so with a certificate from `--auto-tls`.
+    pub(crate) is_generated: bool,
+    pub(crate) client: TlsOptions,
+    pub(crate) peer_ca_file: Option<PathBuf>,
+}
+
+impl MemberTls {
+    fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
+        let mut urls = config.listen_client_urls.iter().chain(&options.listen_client_http_urls);
+        let is_enabled = urls.any(|url| is_https(url));
+        let has_certificate = options.client_tls.cert_file.is_some();
+        Self {
+            is_enabled,
+            is_generated: is_enabled && options.client_auto_tls && !has_certificate,
+            client: options.client_tls.clone(),
+            peer_ca_file: options.peer_tls.trusted_ca_file.clone(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +123,7 @@ impl Settings {
                 hosts: options.host_whitelist.clone(),
                 has_no_gateway: options.has_no_gateway,
                 web_page: options.web_page,
+                member_tls: MemberTls::new(config, options),
             },
             auth: Auth {
                 trusts_common_name,

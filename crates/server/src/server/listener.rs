@@ -233,7 +233,8 @@ async fn serve_connection(
     let request_share = Arc::clone(&share);
     let answer = service_fn(move |mut call: Request| {
         if call.version() < Version::HTTP_2 {
-            received.set_armed(gateway::may_wait_for_ever(call.uri().path()));
+            let path = call.uri().path();
+            received.set_armed(gateway::may_wait_for_ever(path) || http::page::is_stream(path));
         }
         if let Some(name) = &common_name {
             call.extensions_mut().insert(name.clone());

@@ -16,6 +16,7 @@ use crate::{
         connections::Connections,
         grpc,
         handshakes::Handshakes,
+        member_client::MemberClient,
     },
     proto::etcdserverpb as pb,
     shutdown::Shutdown,
@@ -61,6 +62,7 @@ pub(crate) struct Service {
     pub(crate) signals: Arc<Signals>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) handshakes: Handshakes,
+    pub(crate) member_client: MemberClient,
     pub(crate) budget: Arc<Budget>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
@@ -93,6 +95,7 @@ impl Service {
             // One CPU is left for everything else.
             bcrypt_slots: Arc::new(Semaphore::new(env.parallelism().saturating_sub(1).max(1))),
             telemetry: Arc::new(Telemetry::new(&settings.timing, applied, raft.clone())),
+            member_client: MemberClient::new(settings.http.member_tls.clone()),
             raft,
             store,
             registry,

@@ -4,6 +4,7 @@
 //! members. It accesses the store through the JSON gateway, like any other client.
 
 mod files;
+mod relay;
 mod status;
 
 use std::{fmt, sync::Arc};
@@ -27,13 +28,18 @@ pub(crate) async fn answer(service: &Arc<Service>, request: &Request) -> Option<
     if service.settings.http.web_page == WebPage::Off || !is_read {
         return None;
     }
-    let path = request.uri().path().strip_prefix('/')?;
-    if path == "page/status" {
+    let path = request.uri().path();
+    if is_stream(path) {
         return Some(status::answer(service, request).await);
     }
-    let file = page_file(path)?;
+    let file = page_file(path.strip_prefix('/')?)?;
     let policy = policy(&connect_sources(service));
     Some(respond(request.method(), request.headers(), file, &policy))
+}
+
+/// Whether `path` is the status stream, which lasts until the client disconnects.
+pub(crate) fn is_stream(path: &str) -> bool {
+    path == "/page/status"
 }
 
 /// The origins of all advertised client URLs, for `connect-src`.
@@ -63,7 +69,9 @@ fn origin_of(url: &str) -> Option<String> {
     })
 }
 
-/// The content policy of the page, with these sources that it may connect to.
+/// Returns the web UI's content security policy, which allows connections to the page's own origin
+/// and to `connect_to`.
+#[doc(alias = "csp", alias = "content_security_policy")]
 #[must_use]
 pub fn policy(connect_to: &[impl fmt::Display]) -> String {
     let mut policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -76,9 +84,9 @@ pub fn policy(connect_to: &[impl fmt::Display]) -> String {
     policy
 }
 
-/// The headers of a file: what a browser may do with it.
+/// Returns the response headers for a web UI asset, including its caching and security headers.
 ///
-/// `policy` is the [content policy](policy) of the page.
+/// `policy` is the [content security policy](policy).
 #[must_use]
 pub fn page_headers(file: &PageFile, policy: &str) -> HeaderMap {
     let text = |text: &str| HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""));

@@ -3,8 +3,12 @@
 //! seconds.
 //!
 //! The stream exposes data from `Maintenance.Status` and `/metrics`, and requires the same
-//! permission as the former. Other members' web UIs may read it cross-origin, so one UI can show
-//! the whole cluster without servers proxying requests for users.
+//! permission as the former. Other members' web UIs may read it cross-origin, so a UI keeps working
+//! after the member that served it has failed.
+//!
+//! With the query `?relay`, the stream also carries the other members' lines, as
+//! `{"relayed": ID, "status": LINE}` or `{"relayed": ID, "failure": {"kind", "message"}}`. They share
+//! the stream because browsers allow only six HTTP/1.1 connections per origin.
 
 use std::{pin::Pin, sync::Arc, task::Context, task::Poll, time::Duration};
 
@@ -21,11 +25,11 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{WebPage, connect_sources};
+use super::{WebPage, connect_sources, relay::Relay};
 use crate::{
     api::{
         access::{self, Caller},
-        http::gateway,
+        http::{Query, gateway},
     },
     net::grpc::{Body, Request, Response},
     proto::etcdserverpb::StatusRequest,
@@ -44,15 +48,16 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Response {
     let origin = request.headers().get(ORIGIN);
     if !is_origin_allowed(service, request) {
-        let text = "this page may not see what the server does: open that of a member, at the URL \
-                    that it advertises";
+        let text = "cross-origin status request rejected; open the web UI at a client URL that a \
+                    member advertises, or allow the origin with --cors";
         return error_response(StatusCode::FORBIDDEN, text);
     }
     let caller = Caller::of(request.headers(), None, false);
     let mut response = match access::admit(service, &caller, &StatusRequest {}).await {
         Ok(_) => {
             let (lines, receiver) = mpsc::channel(1);
-            tokio::spawn(stream_status(Arc::clone(service), caller, lines));
+            let relays = Query(request.uri().query().unwrap_or_default()).has("relay");
+            tokio::spawn(stream_status(Arc::clone(service), caller, relays, lines));
             http::Response::new(Body::Stream(tonic::body::Body::new(Lines(receiver))))
         }
         Err(Failure(status)) => {
@@ -86,7 +91,14 @@ fn error_response(status: StatusCode, why: &str) -> Response {
 }
 
 /// Sends lines until the client disconnects or loses permission, or the server stops.
-async fn stream_status(service: Arc<Service>, caller: Caller, lines: mpsc::Sender<String>) {
+async fn stream_status(
+    service: Arc<Service>,
+    caller: Caller,
+    relays: bool,
+    lines: mpsc::Sender<String>,
+) {
+    let (sender, mut relayed) = mpsc::channel(1);
+    let mut relay = relays.then(|| Relay::new(Arc::clone(&service), caller.token.clone(), sender));
     let mut soft_state = service.watch_soft_state();
     let mut ticks = time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -98,7 +110,16 @@ async fn stream_status(service: Arc<Service>, caller: Caller, lines: mpsc::Sende
             () = lines.closed() => return,
             Ok(()) = soft_state.changed() => true,
             _ = ticks.tick() => false,
+            Some(line) = relayed.recv() => {
+                if send_authorized(&service, &caller, &line, &lines).await {
+                    continue;
+                }
+                return;
+            }
         };
+        if let Some(relay) = &mut relay {
+            relay.update();
+        }
         let status = match service.raft.status().await {
             Ok(status) => status,
             Err(error) => {
@@ -112,15 +133,26 @@ async fn stream_status(service: Arc<Service>, caller: Caller, lines: mpsc::Sende
         if !has_changed && !is_due {
             continue;
         }
-        if let Err(Failure(status)) = access::admit(&service, &caller, &StatusRequest {}).await {
-            drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
-            return;
-        }
         last_sent = Some((Instant::now(), indexes));
-        if lines.send(format!("{}\n", line(&service, &status))).await.is_err() {
+        if !send_authorized(&service, &caller, &line(&service, &status), &lines).await {
             return;
         }
     }
+}
+
+/// Sends `line` if the caller is still authorized, and an error otherwise. Returns whether the
+/// stream continues.
+async fn send_authorized(
+    service: &Service,
+    caller: &Caller,
+    line: &Value,
+    lines: &mpsc::Sender<String>,
+) -> bool {
+    if let Err(Failure(status)) = access::admit(service, caller, &StatusRequest {}).await {
+        drop(lines.send(format!("{}\n", json!({ "error": status.message() }))).await);
+        return false;
+    }
+    lines.send(format!("{line}\n")).await.is_ok()
 }
 
 fn log_indexes(status: &Status) -> [u64; 5] {
@@ -220,7 +252,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// This server's active faults. Each corresponds to a runbook section.
+/// This server's active faults. The web UI shows an alert for each.
 fn faults(service: &Service, status: &Status) -> Vec<&'static str> {
     let alarms = service.registry.own_alarms();
     let is_stalled = status.oldest_write.is_some_and(|at| Duration::from_secs(1) < status.now - at);
