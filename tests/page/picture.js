@@ -11,17 +11,20 @@ const wait = (milliseconds) => new Promise((wake) => { setTimeout(wake, millisec
 const world = await World.start();
 const page = await world.open(world.address, { width: 1200, height: 860 });
 await page.waitForFunction(() => /^Term.*3 voters are up/.test(document.querySelector('.summary')?.textContent ?? ''));
-const leader = (await page.$eval('h1', (it) => it.textContent ?? '')).split(' ')[0] ?? '';
+const leader = (await page.$eval('h1', (it) => it.textContent ?? '')).split(' ')[1] ?? '';
 const others = [1, 2, 3].filter((number) => `n${number}` !== leader);
 const endpoints = others.map((number) => new URL(world.member(number)).host).join(',');
 const work = ['bench', 'mixed', '--clients', '3', '--conns', '3', '--duration', '5m', '--endpoints', endpoints];
-const clients = spawn(KONTIKI, work, { stdio: 'ignore' });
+const startLoad = () => spawn(KONTIKI, work, { stdio: ['ignore', 'ignore', 'inherit'] });
+let clients = startLoad();
 await wait(45_000);
 await page.locator(`button[aria-label="Kill ${leader}"]`).click();
 await page.waitForFunction((name) => {
   const text = document.querySelector('h1')?.textContent ?? '';
-  return /leads/.test(text) && !text.startsWith(name);
+  return text.startsWith('Leader: ') && !text.endsWith(name);
 }, {}, leader);
+clients.kill(); // the benchmark may have exited on a request that failed during the election
+clients = startLoad();
 await wait(6000);
 await page.mouse.move(0, 0);
 await page.screenshot({ path: /** @type {`${string}.png`} */ (OUT) });

@@ -5,9 +5,20 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { connect, createServer } from 'node:net';
+import { resolve } from 'node:path';
+import { pathToFileURL } from 'node:url';
 import puppeteer from 'puppeteer-core';
 
 const { KONTIKI = 'kontiki', CHROMIUM = 'chromium', PORT = '2379', WORK = '.' } = process.env;
+
+const BROWSER_FLAGS = [
+  '--disable-background-networking', '--disable-component-update', '--disable-sync', '--disable-quic',
+  ...(process.getuid?.() === 0 ? ['--no-sandbox'] : []),
+];
+
+/** @param {string} text */
+const toBase64 = (text) => Buffer.from(text).toString('base64');
 
 export class World {
   /**
@@ -37,7 +48,7 @@ export class World {
       });
     });
     assert.ok(address, said);
-    const browser = await puppeteer.launch({ executablePath: CHROMIUM, args: ['--no-sandbox'] });
+    const browser = await puppeteer.launch({ executablePath: CHROMIUM, args: BROWSER_FLAGS });
     return new World(dev, address, browser);
   }
 
@@ -85,6 +96,66 @@ export class World {
   }
 
   /**
+   * Forwards a local port to a member, as an SSH tunnel does.
+   * @param {number} number
+   */
+  async tunnel(number) {
+    const server = createServer((near) => {
+      const far = connect(Number(new URL(this.member(number)).port), '127.0.0.1');
+      near.pipe(far).pipe(near);
+      near.on('error', () => far.destroy());
+      far.on('error', () => near.destroy());
+    }).listen(0, '127.0.0.1').unref();
+    await once(server, 'listening');
+    return `http://localhost:${/** @type {import('node:net').AddressInfo} */ (server.address()).port}/`;
+  }
+
+  /**
+   * Sends a request to the JSON gateway, and retries it during elections.
+   * @param {string} path
+   * @param {unknown} body
+   * @returns {Promise<any>}
+   */
+  async call(path, body, token = '') {
+    const request = { method: 'POST', body: JSON.stringify(body), headers: token ? { authorization: token } : {} };
+    for (const end = Date.now() + 20_000; ;) {
+      const response = await fetch(`${this.member(1)}v3/${path}`, request);
+      const text = await response.text();
+      if (response.status === 503 && Date.now() < end) continue;
+      assert.equal(response.status, 200, text);
+      return JSON.parse(text);
+    }
+  }
+
+  /** @param {string} key @param {string} value */
+  put(key, value) {
+    return this.call('kv/put', { key: toBase64(key), value: toBase64(value) });
+  }
+
+  /** @param {string} key */
+  async get(key) {
+    const { kvs } = await this.call('kv/range', { key: toBase64(key) });
+    return Buffer.from(kvs[0].value ?? '', 'base64').toString();
+  }
+
+  /** @param {string} key */
+  delete(key) {
+    return this.call('kv/deleterange', { key: toBase64(key) });
+  }
+
+  /**
+   * Runs a lab of the simulator, and returns the URL of its trace viewer.
+   * @param {string} lab
+   * @param {number} seed
+   */
+  async trace(lab, seed) {
+    const path = resolve(WORK, 'trace.html');
+    const [code] = await once(spawn(KONTIKI, ['labs', lab, '--seed', String(seed), '--picture', path], { stdio: 'ignore' }), 'exit');
+    assert.equal(code, 0, lab);
+    return pathToFileURL(path).href;
+  }
+
+  /**
    * Writes `count` keys that begin with `prefix`.
    * @param {string} prefix
    * @param {number} count
@@ -94,13 +165,7 @@ export class World {
       const success = Array.from({ length: 100 }, (_, more) => ({
         request_put: { key: btoa(prefix + String(at + more).padStart(6, '0')), value: 'eA==' },
       }));
-      const request = { method: 'POST', body: JSON.stringify({ success }) };
-      let answer = await fetch(`${this.member(1)}v3/kv/txn`, request);
-      // Nothing is taken while a leader is elected, and on a busy machine that may be at any time.
-      for (const end = Date.now() + 20_000; answer.status === 503 && Date.now() < end;) {
-        answer = await fetch(`${this.member(1)}v3/kv/txn`, request);
-      }
-      assert.equal(answer.status, 200, await answer.text());
+      await this.call('kv/txn', { success });
     }
   }
 }

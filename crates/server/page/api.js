@@ -17,6 +17,14 @@ export class ApiError extends Error {
   }
 }
 
+/** The server could not be reached, or the connection was lost. */
+export class ConnectionError extends ApiError {
+  /** @param {string} message */
+  constructor(message) {
+    super(message, 0);
+  }
+}
+
 /** Who is logged in, for as long as this page is open, and nowhere else. */
 export const session = {
   user: '',
@@ -47,7 +55,7 @@ async function send(url, body, signal) {
     answer = await fetch(url, request);
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new ApiError('the server does not answer', 0);
+    throw new ConnectionError('the server is unreachable');
   }
   if (answer.ok) return answer;
   const text = await answer.text();
@@ -93,7 +101,7 @@ export async function follow(url, body, signal, take) {
       piece = await reader.read();
     } catch (error) {
       if (signal.aborted) throw error;
-      throw new ApiError('the connection was lost', 0);
+      throw new ConnectionError('the connection was lost');
     }
     if (piece.done) return;
     const lines = (rest + piece.value).split('\n');

@@ -36,19 +36,37 @@ export function fromText(text) {
   return bytes;
 }
 
-/** What a reader would not see, or what changes the order of what he reads. */
-const HIDDEN = /[\p{Cc}\p{Cf}\p{Co}\p{Cn}\u2028\u2029]/gu;
+/**
+ * Returns at most `max` bytes, without splitting a UTF-8 sequence.
+ * @param {string} bytes
+ * @param {number} max
+ */
+export function truncate(bytes, max) {
+  let end = max;
+  while (max - 3 < end && (bytes.charCodeAt(end) & 0xc0) === 0x80) end -= 1;
+  return bytes.slice(0, end);
+}
+
+/** Characters that are not drawn, look like a space without being one, or reorder the text. */
+export const INVISIBLE = /(?! )[\p{Cc}\p{Cf}\p{Co}\p{Cn}\p{Z}\p{Default_Ignorable_Code_Point}\u2800]/gu;
+
+/** Leading, trailing and repeated spaces. */
+const AMBIGUOUS_SPACES = /^ +| {2,}| $/g;
+
+/** @param {string} bytes */
+const escapeBytes = (bytes) => [...bytes].map((it) => `\\x${it.charCodeAt(0).toString(16).padStart(2, '0')}`).join('');
 
 /**
- * A key as it is shown and can be typed: bytes that are no text are written `\x00`.
+ * Formats a key so that `readKey` can parse it. Bytes that would be invisible or ambiguous are
+ * written as `\x00`.
  * @param {string} bytes
  */
 export function showKey(bytes) {
   const text = asText(bytes);
-  /** @param {string} of */
-  const escaped = (of) => [...of].map((it) => `\\x${it.charCodeAt(0).toString(16).padStart(2, '0')}`).join('');
-  if (text === null) return bytes.replace(/[^\x20-\x5b\x5d-\x7e]/g, escaped);
-  return text.replace(/\\/g, '\\\\').replace(HIDDEN, (it) => escaped(fromText(it)));
+  if (text === null) return bytes.replace(/[^\x20-\x5b\x5d-\x7e]/g, escapeBytes).replace(AMBIGUOUS_SPACES, escapeBytes);
+  // Text that is not normalized looks the same as its normalized form.
+  const hidden = text === text.normalize() ? INVISIBLE : /[^\x20-\x7e]/gu;
+  return text.replace(/\\/g, '\\\\').replace(hidden, (it) => escapeBytes(fromText(it))).replace(AMBIGUOUS_SPACES, escapeBytes);
 }
 
 /**

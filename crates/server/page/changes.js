@@ -1,6 +1,8 @@
 // What changes, as it happens, or what has changed between two revisions.
 
-import { asText, readKey, showKey } from './bytes.js';
+import { ConnectionError } from './api.js';
+import { asText, readKey, showKey, truncate } from './bytes.js';
+import { markInvisible } from './code.js';
 import { el } from './dom.js';
 import { count, things } from './figures.js';
 
@@ -19,9 +21,9 @@ export class Changes {
     this.ended = new AbortController();
     this.prefix = el('input', { id: 'watch-prefix', type: 'search', autocomplete: 'off', spellcheck: 'false', placeholder: 'all keys' });
     this.from = el('input', { id: 'watch-from', inputmode: 'numeric', pattern: '[0-9]*', placeholder: 'now', autocomplete: 'off' });
-    this.to = el('input', { id: 'watch-to', inputmode: 'numeric', pattern: '[0-9]*', placeholder: 'go on', autocomplete: 'off' });
+    this.to = el('input', { id: 'watch-to', inputmode: 'numeric', pattern: '[0-9]*', placeholder: 'no limit', autocomplete: 'off' });
     this.status = el('p', { class: 'note', role: 'status' });
-    this.events = el('ol', { class: 'events', 'aria-label': 'Changes, the newest first' });
+    this.events = el('ol', { class: 'events', 'aria-label': 'Changes, newest first' });
     this.toggle = el('button', { class: 'main' }, 'Watch');
     this.seen = 0;
     this.isOn = false;
@@ -34,7 +36,7 @@ export class Changes {
           else this.start();
         },
       },
-      el('div', {}, el('label', { for: 'watch-prefix' }, 'Keys that begin with'), this.prefix),
+      el('div', {}, el('label', { for: 'watch-prefix' }, 'Key prefix'), this.prefix),
       el('div', { class: 'short' }, el('label', { for: 'watch-from' }, 'From revision'), this.from),
       el('div', { class: 'short' }, el('label', { for: 'watch-to' }, 'To revision'), this.to),
       this.toggle),
@@ -47,7 +49,7 @@ export class Changes {
     const { signal } = this.ended = new AbortController();
     const [from, to] = [Number(this.from.value), Number(this.to.value)];
     if (to && to < (from || 1)) {
-      this.tell('The second revision is before the first: nothing lies between them.', true);
+      this.tell('The end revision must not be lower than the start revision.', true);
       return;
     }
     this.isOn = true;
@@ -68,8 +70,8 @@ export class Changes {
       } catch (error) {
         if (signal.aborted) return;
         const text = error instanceof Error ? error.message : String(error);
-        const isLost = /does not answer|was lost/.test(text);
-        this.tell(isLost ? 'The server does not answer. The watch goes on where it was as soon as one does.' : `The watch has ended: ${text}.`, true);
+        const isLost = error instanceof ConnectionError;
+        this.tell(isLost ? 'Connection lost. The watch will resume from its last revision after reconnecting.' : `The watch failed: ${text}.`, true);
         if (!isLost) {
           this.stop();
           return;
@@ -96,14 +98,14 @@ export class Changes {
     this.toggle.textContent = this.isOn ? 'Stop' : 'Watch';
     this.status.dataset.fault = String(isFault);
     this.status.textContent = text
-      ?? (this.isOn ? `Watching. ${things(this.seen, 'change')} so far.` : 'Nothing is watched. Leave both revisions empty to see what happens from now on.');
+      ?? (this.isOn ? `Watching. ${things(this.seen, 'change')} so far.` : 'No active watch. Leave both revisions empty to watch for new changes.');
   }
 
   /** @param {Event[]} events */
   add(events) {
     this.seen += events.length;
     const rows = events.slice(-EVENTS_MAX).reverse().map(({ isPut, entry, before }) => {
-      const kind = !isPut ? 'deleted' : before ? 'changed' : 'created';
+      const kind = !isPut ? 'deleted' : before ? 'updated' : 'created';
       return el('li', { 'data-kind': kind },
         el('span', { class: 'revision' }, count(entry.changed)), el('span', { class: 'kind' }, kind),
         el('a', { class: 'mono key-name', href: `#/keys?key=${encodeURIComponent(showKey(entry.key))}` }, showKey(entry.key) || '(empty)'),
@@ -114,11 +116,9 @@ export class Changes {
   }
 }
 
-/** @param {string} value */
+/** The start of a value on one line. @param {string} value */
 function preview(value) {
-  const part = value.slice(0, PREVIEW);
-  const whole = asText(part) === null ? part.replace(/[\x80-\xff]{1,4}$/, '') : part;
-  const text = showKey(whole.replace(/\s+/g, ' '));
-  return part.length < value.length ? `${text} …` : text;
+  const part = truncate(value, PREVIEW);
+  const shown = asText(part)?.replace(/\r?\n[ \t]*/g, ' ↵ ') ?? showKey(part);
+  return markInvisible(part.length < value.length ? `${shown} …` : shown);
 }
-

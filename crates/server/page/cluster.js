@@ -1,4 +1,5 @@
 // What all members say of themselves, as it comes: one stream from each that this browser can reach.
+// The member that served the page relays the status of the others if the browser cannot reach them.
 
 import { ApiError, follow, session } from './api.js';
 
@@ -53,6 +54,14 @@ import { ApiError, follow, session } from './api.js';
  * @property {boolean} needs_snapshot
  */
 
+/**
+ * A line of `/page/status?relay` that describes another member.
+ * @typedef {object} Relayed
+ * @property {string} relayed the member ID
+ * @property {Line} [status]
+ * @property {{kind: 'unreachable' | 'timeout' | 'unauthorized' | 'unavailable', message: string}} [failure]
+ */
+
 /** How much of the past the plots show. */
 const POINTS = 60;
 
@@ -60,6 +69,9 @@ const POINTS = 60;
 const SILENCE_MS = 3500;
 
 const RETRY_MS = 700;
+
+/** How long direct connections get to deliver a status before the relay is enabled. */
+const DIRECT_TIMEOUT_MS = 1500;
 
 /** One server that this page listens to. */
 export class Source {
@@ -72,6 +84,8 @@ export class Source {
     this.heardAt = 0;
     /** Why nothing comes. */
     this.error = '';
+    /** Why the relay cannot obtain the status of a member that may be healthy. */
+    this.obstacle = '';
     this.needsLogin = false;
     this.isOpen = false;
     /** @type {{at: number, requests: number, latency: number | null}[]} */
@@ -93,6 +107,7 @@ export class Source {
     this.line = line;
     this.heardAt = now;
     this.error = '';
+    this.obstacle = '';
     this.needsLogin = false;
     const elapsed = now - this.countedAt;
     if (this.counted && elapsed < 950) return;
@@ -129,16 +144,21 @@ export class Cluster extends EventTarget {
     /** Members as the newest term knows them. @type {Listed[]} */
     this.members = [];
     this.isListening = false;
-    /** Whether this page may not ask a member: its policy names those that there were when it was opened. */
-    this.isBlocked = false;
-    document.addEventListener('securitypolicyviolation', ({ effectiveDirective }) => {
-      this.isBlocked ||= effectiveDirective === 'connect-src';
+    this.startedAt = 0;
+    /** Relayed members by ID. @type {Map<string, Source>} */
+    this.relayed = new Map();
+    this.usesRelay = false;
+    // The content security policy lists the members that existed when the page was loaded.
+    document.addEventListener('securitypolicyviolation', ({ effectiveDirective, blockedURI }) => {
+      if (effectiveDirective !== 'connect-src') return;
+      for (const [base, source] of this.sources) if (`${blockedURI}/`.startsWith(base)) source.ended.abort();
     });
   }
 
   /** Listens to its server, and from then on to all that this one names. */
   start() {
     this.isListening = true;
+    this.startedAt = performance.now();
     if (this.isMember && !this.sources.has(this.home)) this.sources.set(this.home, new Source(this.home));
     for (const source of this.sources.values()) this.listen(source);
   }
@@ -146,6 +166,7 @@ export class Cluster extends EventTarget {
   /** Costs no server anything from now on. */
   stop() {
     this.isListening = false;
+    this.relayed.clear();
     for (const source of this.sources.values()) {
       source.ended.abort();
       source.line = null; // what happens meanwhile is not seen, and not told
@@ -173,24 +194,68 @@ export class Cluster extends EventTarget {
     while (!signal.aborted) {
       try {
         const token = session.token;
-        await follow(`${source.base}page/status`, undefined, signal, (line) => {
-          source.isOpen = true;
-          this.take(source, line);
+        const query = this.usesRelay && source.base === this.home ? '?relay' : '';
+        await follow(`${source.base}page/status${query}`, undefined, signal, (line) => {
+          if (line.relayed) this.takeRelayed(line);
+          else this.take(source, line);
         });
         if (token !== session.token) continue;
-        source.error = 'the connection has ended';
+        source.error = 'the connection was closed';
       } catch (error) {
         if (signal.aborted) break;
         source.error = error instanceof Error ? error.message : String(error);
         source.needsLogin = error instanceof ApiError && error.needsLogin;
       }
       source.isOpen = false;
+      if (source.base === this.home) this.relayed.clear();
       this.dispatchEvent(new Event('change'));
       await new Promise((wake) => {
         setTimeout(wake, source.needsLogin ? 5 * RETRY_MS : RETRY_MS);
       });
     }
-    source.isOpen = false;
+  }
+
+  /** @param {Relayed} line */
+  takeRelayed({ relayed: id, status, failure }) {
+    const source = this.relayed.get(id) ?? new Source(this.home);
+    this.relayed.set(id, source);
+    if (status) {
+      this.take(source, status);
+    } else if (failure) {
+      const isDown = failure.kind === 'unreachable' || failure.kind === 'timeout';
+      source.isOpen = false;
+      source.error = failure.kind === 'unreachable' ? failure.message : '';
+      source.obstacle = isDown ? '' : failure.kind === 'unauthorized' ? `${failure.message}; log in again` : failure.message;
+      if (!isDown) source.line = null;
+      this.dispatchEvent(new Event('change'));
+    }
+  }
+
+  /** Whether the page was opened at an address that no member advertises, such as a tunnel. */
+  get isTunneled() {
+    const urls = this.members.flatMap((member) => member.urls ?? []);
+    return this.isMember && !urls.some((url) => new URL(url).origin === location.origin);
+  }
+
+  /** Enables the relay once a member turns out to be unreachable from this browser. */
+  enableRelay() {
+    const own = this.sources.get(this.home);
+    if (this.usesRelay || !own?.isUp) return;
+    if (!this.isTunneled && performance.now() - this.startedAt < DIRECT_TIMEOUT_MS) return;
+    if (this.members.every(({ node }) => this.sourceOf(node)?.isUp)) return;
+    this.usesRelay = true;
+    own.ended.abort();
+    this.listen(own);
+  }
+
+  /** The current status of each member that reports one. */
+  lines() {
+    /** @type {Map<number, Line>} */
+    const lines = new Map();
+    for (const { line, isUp } of [...this.relayed.values(), ...this.sources.values()]) {
+      if (line && isUp) lines.set(line.node, line);
+    }
+    return [...lines.values()];
   }
 
   /**
@@ -199,13 +264,16 @@ export class Cluster extends EventTarget {
    */
   take(source, line) {
     const before = source.line;
+    source.isOpen = true;
     source.take(line);
     const newest = this.newest();
     if (newest) {
       this.members = newest.members;
       for (const member of newest.members) this.find(member);
     }
-    this.dispatchEvent(new CustomEvent('line', { detail: { before, line } }));
+    this.enableRelay();
+    // A member may report both directly and through the relay.
+    if (this.sourceOf(line.node) === source) this.dispatchEvent(new CustomEvent('line', { detail: { before, line } }));
     this.dispatchEvent(new Event('change'));
   }
 
@@ -213,8 +281,7 @@ export class Cluster extends EventTarget {
   newest() {
     /** @type {Line | null} */
     let best = null;
-    for (const { line, isUp } of this.sources.values()) {
-      if (!line || !isUp) continue;
+    for (const line of this.lines()) {
       /** @param {Line} it */
       const rank = (it) => it.term * 2 + (it.role === 'leader' ? 1 : 0);
       if (!best || rank(best) < rank(line)) best = line;
@@ -224,15 +291,25 @@ export class Cluster extends EventTarget {
 
   /** Listens to a member that is not listened to yet. @param {Listed} member */
   find(member) {
-    if (this.sourceOf(member.node) || !member.urls?.length) return;
+    if (this.directSourceOf(member.node) || !member.urls?.length) return;
+    // From a tunnel, direct connections only work with --cors, so they are the last resort.
+    if (this.isTunneled && !this.relayed.get(member.id ?? '')?.obstacle) return;
     const bases = member.urls.map((url) => new URL('/', url).href);
     if (bases.some((base) => this.sources.has(base))) return;
     const base = bases.find((it) => it.startsWith(location.protocol)) ?? bases[0];
     if (base) this.add(base);
   }
 
-  /** @param {number} node */
+  /** The best source of a member's status. @param {number} node */
   sourceOf(node) {
+    const direct = this.directSourceOf(node);
+    const relayed = this.relayed.get(this.members.find((member) => member.node === node)?.id ?? '');
+    if (direct?.isUp || !relayed) return direct;
+    return direct?.line && !relayed.isUp ? direct : relayed;
+  }
+
+  /** @param {number} node */
+  directSourceOf(node) {
     for (const source of this.sources.values()) if (source.line?.node === node) return source;
     const urls = this.members.find((member) => member.node === node)?.urls ?? [];
     for (const url of urls) {

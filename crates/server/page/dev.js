@@ -1,6 +1,6 @@
 // What only the page of `kontiki dev` has: the servers as processes, and buttons that give them trouble.
 
-import { ask } from './api.js';
+import { ConnectionError, ask } from './api.js';
 import { el, fill } from './dom.js';
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
@@ -17,12 +17,13 @@ import { el, fill } from './dom.js';
 
 const LOOK_MS = 1000;
 
-/** @type {[order: string, name: string, what: string][]} */
-const TROUBLES = [
-  ['kill', 'Kill', 'Ends the process at once, as kill -9 does'],
-  ['pause', 'Pause', 'The process stands still, as on a machine that is suspended'],
-  ['cut-off', 'Cut off', 'The others and this server do not hear each other; clients still reach it'],
-  ['fill-disk', 'Fill disk', 'The server takes its disk for full; nothing is written for it'],
+/** @type {[order: string, label: string, tooltip: string, fault: string][]} */
+const ACTIONS = [
+  ['kill', 'Kill', 'Terminate the process with SIGKILL', ''],
+  ['pause', 'Pause', 'Suspend the process', 'paused'],
+  ['cut-off', 'Partition', 'Block traffic between this member and its peers; clients can still connect', 'cut-off'],
+  ['fill-disk', 'Fill disk', 'Simulate a full disk without using disk space', 'disk-full'],
+  ['start', 'Recover', 'Restart the member, or clear its injected faults', ''],
 ];
 
 export class Dev {
@@ -55,7 +56,7 @@ export class Dev {
       }
     } catch (error) {
       const text = error instanceof Error ? error.message : String(error);
-      this.error = text === 'the server does not answer' ? 'kontiki dev has ended, and its servers with it.' : text;
+      this.error = error instanceof ConnectionError ? 'kontiki dev has exited, and the cluster has stopped.' : text;
     }
     this.changed();
   }
@@ -79,19 +80,16 @@ export class Dev {
       fill(place);
       return;
     }
-    /** @param {string} order @param {string} name @param {string} what @param {string} kind */
-    const button = (order, name, what, kind) => el('button', {
-      type: 'button', class: kind, title: what, 'aria-label': `${name} ${seat.name}`, 'data-order': order,
-      onclick: () => this.send(`orders/${order}/${seat.name}`, null),
-    }, name);
-    const isTroubled = !seat.is_running || 0 < seat.troubles.length;
+    const isFaulty = !seat.is_running || 0 < seat.troubles.length;
     const hadFocus = place.contains(document.activeElement);
-    const has = { pause: 'paused', 'cut-off': 'cut-off', 'fill-disk': 'disk-full', kill: '' };
-    fill(place,
-      isTroubled && button('start', 'Bring back', 'Starts the server, or takes its troubles away', 'main'),
-      ...(seat.is_running ? TROUBLES.filter(([order]) =>
-        !seat.troubles.some((trouble) => trouble === has[/** @type {'kill'} */ (order)]))
-        .map(([order, name, what]) => button(order, name, what, '')) : []));
-    if (hadFocus) place.querySelector('button')?.focus();
+    // Actions that do not apply are disabled rather than removed, so that no button moves.
+    fill(place, ...ACTIONS.map(([order, label, tooltip, fault]) => el('button', {
+      type: 'button', class: order === 'start' && isFaulty && 'main', title: tooltip,
+      'aria-label': `${label} ${seat.name}`, 'data-order': order,
+      disabled: order === 'start' ? !isFaulty : !seat.is_running || seat.troubles.some((it) => it === fault),
+      onclick: () => this.send(`orders/${order}/${seat.name}`, null),
+    }, label)));
+    const target = place.querySelector('.main') ?? place.firstElementChild;
+    if (hadFocus && target instanceof HTMLElement) target.focus({ preventScroll: true });
   }
 }

@@ -1,5 +1,6 @@
 // The cluster at a glance: who leads, what is wrong, and each member.
 
+import { Alerts } from './alerts.js';
 import { dress, el, fill } from './dom.js';
 import { bytes, count, duration, list, things, time } from './figures.js';
 import { judge } from './judge.js';
@@ -26,19 +27,21 @@ export class Glance {
     this.rows = new Map();
     this.headline = el('h1');
     this.summary = el('p', { class: 'summary' });
-    this.troubles = el('ul', { class: 'troubles', 'aria-label': 'What is wrong' });
-    this.notice = el('p', { class: 'notice', hidden: true });
+    this.alerts = new Alerts();
+    this.badge = el('button', { type: 'button', class: 'badge', hidden: true, onclick: () => this.alerts.element.scrollIntoView() });
+    this.notice = el('p', { class: 'notice', role: 'status', hidden: true });
     this.range = el('span', { class: 'range' });
     this.members = el('ul', { class: 'members' });
     const legend = PLACES.map(([place, name]) =>
       el('span', { class: 'key' }, el('i', { class: `bar-${place}` }), name));
     this.element = el('div', { class: 'glance' },
-      el('section', { class: 'headline', 'aria-live': 'polite' }, this.headline, this.summary, this.troubles, this.notice),
+      el('section', { class: 'headline', 'aria-live': 'polite' }, this.headline, this.badge, this.summary),
       el('section', { 'aria-labelledby': 'members' },
         el('div', { class: 'heading' }, el('h2', { id: 'members' }, 'Members'),
           el('p', { class: 'legend' }, this.range, ...legend)),
         this.members),
-      this.story.element);
+      // Content of varying height comes last, so that it never moves the members' buttons.
+      this.notice, el('div', { class: 'activity' }, this.alerts.element, this.story.element));
     cluster.addEventListener('line', (event) => {
       const { before, line } = /** @type {CustomEvent} */ (event).detail;
       this.story.hear(before, line);
@@ -49,19 +52,13 @@ export class Glance {
 
   /** @param {Verdict} verdict */
   show(verdict) {
-    const { members, leader, troubles } = verdict;
+    const { members, leader } = verdict;
     this.story.look(verdict);
     fill(this.headline, headline(verdict, this.cluster));
     fill(this.summary, summary(verdict));
-    const key = troubles.map((it) => it.what + it.todo).join('\n');
-    if (this.troubles.dataset.key !== key) {
-      this.troubles.dataset.key = key;
-      this.troubles.replaceChildren(...troubles.map(({ what, todo, section }) => el('li', {},
-        shape('damaged'),
-        el('div', {}, el('strong', {}, what), el('p', {}, todo, ' ',
-          el('a', { href: `#/runbook/${section}` }, 'Runbook'))))));
-    }
-    this.troubles.hidden = !troubles.length;
+    this.alerts.show(verdict);
+    fill(this.badge, things(this.alerts.shown.size, 'alert'));
+    this.badge.hidden = !this.alerts.shown.size;
     this.tellBlind(members);
 
     const logs = members.flatMap(({ line, source, peer }) => {
@@ -90,10 +87,7 @@ export class Glance {
   tellBlind(members) {
     const { cluster } = this;
     const dev = this.dev();
-    const own = cluster.isMember ? cluster.sources.get(cluster.home)?.line : null;
-    const advertised = members.find(({ listed }) => listed.node === own?.node)?.listed.urls ?? [];
-    const isElsewhere = own && advertised.length && !advertised.some((url) => new URL(url).origin === location.origin);
-    const isWanted = members.some(({ listed, line }) => !line && listed.node !== own?.node);
+    const missing = members.filter(({ line, source }) => !line && source?.obstacle);
     const strange = [...cluster.sources.values()].find((it) => !it.line && it.base.startsWith('https:') && it.error);
     /** @param {string} url */
     const link = (url) => el('a', { href: url }, url);
@@ -101,12 +95,11 @@ export class Glance {
     let said = [];
     if (dev?.error) {
       said = [dev.error];
-    } else if (isElsewhere && isWanted && advertised[0]) {
-      said = ['The other members tell their figures only to pages at addresses that are advertised: open ', link(advertised[0]), '.'];
-    } else if (cluster.isBlocked && isWanted) {
-      said = ['A member has come since this page was opened. Load the page again to see all of it.'];
+    } else if (missing.length) {
+      said = missing.map(({ listed, source }) => `Cannot get the status of ${listed.name}: ${source?.obstacle}. `);
+      said.push(el('a', { href: '#/runbook/operations/web-ui/tunnels-and-port-forwarding' }, 'Open the runbook'));
     } else if (dev && strange && !members.length) {
-      said = ['If this browser does not know the certificate of the servers, open ', link(strange.base), ' once and accept it.'];
+      said = ["If this browser does not trust the cluster's certificate, open ", link(strange.base), ' and accept it.'];
     }
     const key = said.map((it) => (it instanceof Node ? it.textContent : it)).join('');
     if (this.notice.textContent !== key) fill(this.notice, ...said);
@@ -120,23 +113,22 @@ export class Glance {
  */
 function headline({ members, leader, term, isBlind }, cluster) {
   const hasFailed = [...cluster.sources.values()].some((source) => source.error);
-  if (isBlind) return hasFailed ? 'No server answers' : 'Looking for the cluster';
-  if (leader) return `${leader.listed.name} leads`;
-  const asking = members.filter((member) => member.state === 'candidate').map((it) => it.listed.name);
-  if (asking.length) return `${list(asking)} ${asking.length === 1 ? 'asks' : 'ask'} for votes in term ${count(term)}`;
-  return 'Nobody leads';
+  if (isBlind) return hasFailed ? 'Cluster unreachable' : 'Connecting';
+  if (leader) return `Leader: ${leader.listed.name}`;
+  if (members.some((member) => member.state === 'candidate')) return `Election in term ${count(term)}`;
+  return 'No leader';
 }
 
 /** @param {Verdict} verdict */
 function summary({ members, leader, term, voters, up, unknown, isBlind }) {
-  if (isBlind) return members.length ? 'What is below was so when one answered last. They are asked again until one does.' : 'One moment.';
+  if (isBlind) return members.length ? 'Showing the last known state while reconnecting.' : 'Waiting for a member to respond.';
   const since = leader?.line?.leader_for_ms ?? null;
-  const lead = leader ? `Term ${count(term)}${since === null ? '' : `, for ${duration(since)}`}. ` : '';
-  if (unknown.length && leader) return `${lead}How ${list(unknown)} ${unknown.length === 1 ? 'does' : 'do'} is not known here.`;
+  const lead = leader ? `Term ${count(term)}${since === null ? '' : `, elected ${duration(since)} ago`}. ` : '';
+  if (unknown.length && leader) return `${lead}The status of ${list(unknown)} is unknown.`;
   const spare = up - Math.floor(voters / 2) - 1;
   const all = voters === 1 ? 'The only voter is up' : voters === 2 ? 'Both voters are up' : `All ${things(voters, 'voter')} are up`;
-  const verdict = spare < 0 ? 'too few to write' : spare === 0 ? `${voters === 1 ? 'it' : 'none of them'} may ${voters === 1 ? 'not ' : ''}fail` : `${spare} of them may fail`;
-  return `${lead}${up === voters ? all : `${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} up`}: ${verdict}.`;
+  const tolerance = spare < 0 ? 'Writes are unavailable' : `The cluster ${spare ? `can tolerate ${things(spare, 'failure')}` : 'cannot tolerate a failure'}`;
+  return `${lead}${up === voters ? all : `${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} up`}. ${tolerance}.`;
 }
 
 /** One member. */
@@ -148,19 +140,19 @@ class Row {
     this.word = el('span', { class: 'word' });
     this.address = el('span', { class: 'address' });
     this.strip = new Strip();
-    this.lag = figure('Lag');
+    this.lag = figure('Entry lag');
     this.trip = figure('Round trip');
-    this.disk = figure('Store');
+    this.disk = figure('Store size');
     this.free = figure('Disk free');
     this.memory = figure('Memory');
     this.revision = figure('Revision');
-    this.requests = new Plot('Requests a second', (value) => count(Math.round(value)));
+    this.requests = new Plot('Requests/s', (value) => count(Math.round(value)));
     this.latency = new Plot('Latency', time);
     this.orders = el('div', { class: 'orders' });
     this.element = el('li', { class: 'member' },
-      el('div', { class: 'who' }, this.mark, el('div', {}, this.name, this.word, this.address, this.orders)),
+      el('div', { class: 'who' }, this.mark, el('div', {}, el('div', { class: 'title' }, this.name, this.word), this.address, this.orders)),
       this.strip.element,
-      this.figures = el('dl', { class: 'figures' }, ...[this.lag, this.trip, this.revision, this.disk, this.free, this.memory].map((it) => it.element),
+      el('dl', { class: 'figures' }, ...[this.lag, this.trip, this.revision, this.disk, this.free, this.memory].map((it) => it.element),
         this.requests.element, this.latency.element));
   }
 
@@ -181,8 +173,7 @@ class Row {
     this.address.textContent = listed.urls?.[0]?.replace(/^https?:\/\//, '') ?? '';
     this.strip.show(line?.log ?? source?.line?.log ?? null, scale,
       { name: listed.name, match: peer?.match ?? null, isNow: line !== null, lag });
-    this.figures.hidden = !line;
-    this.lag.value(lag === null ? null : things(lag, 'entry', 'entries'));
+    this.lag.value(lag === null ? null : count(lag));
     this.trip.value(isLeader ? null : peer?.round_trip_us == null ? null : time(peer.round_trip_us));
     this.revision.value(line && count(line.store.revision));
     this.disk.value(line && bytes(line.store.bytes));

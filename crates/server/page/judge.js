@@ -1,4 +1,4 @@
-// What the figures mean: the state of each member in a word, and what is wrong with the cluster.
+// What the figures mean: the state of each member in a word.
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
 /** @typedef {import('./cluster.js').Line} Line */
@@ -25,19 +25,10 @@
  */
 
 /**
- * Something that is wrong, and what to do.
- * @typedef {object} Trouble
- * @property {string} what
- * @property {string} todo
- * @property {string} section of the runbook
- */
-
-/**
  * @typedef {object} Verdict
  * @property {Member[]} members
  * @property {Member | null} leader
  * @property {number} term
- * @property {Trouble[]} troubles
  * @property {number} voters
  * @property {number} up voters that take part
  * @property {string[]} unknown voters that neither this page nor the leader hears
@@ -46,18 +37,18 @@
 
 /** @type {Record<State, string>} */
 const WORDS = {
-  leader: 'leads',
-  follower: 'follows',
-  candidate: 'asks for votes',
+  leader: 'leader',
+  follower: 'follower',
+  candidate: 'candidate',
   learner: 'learner',
   leaving: 'leaving',
-  seen: 'follows',
+  seen: 'follower',
   starting: 'starting',
-  unknown: 'not known',
+  unknown: 'unknown',
   down: 'down',
-  silent: 'does not answer',
-  'cut-off': 'cut off',
-  damaged: 'damaged',
+  silent: 'unresponsive',
+  'cut-off': 'partitioned',
+  damaged: 'repairing',
   full: 'disk full',
   'no-leader': 'no leader',
 };
@@ -72,7 +63,7 @@ const WELL = new Set(['leader', 'follower', 'learner', 'leaving', 'seen', 'candi
  * @returns {Verdict}
  */
 export function judge(cluster) {
-  const lines = [...cluster.sources.values()].flatMap((it) => (it.isUp && it.line ? [it.line] : []));
+  const lines = cluster.lines();
   const term = lines.reduce((most, line) => Math.max(most, line.term), 0);
   const leading = lines.find((line) => line.role === 'leader' && line.term === term)
     ?? lines.filter((line) => line.role === 'leader').sort((a, b) => b.term - a.term)[0] ?? null;
@@ -99,8 +90,7 @@ export function judge(cluster) {
   const leader = members.find((member) => member.listed.node === leaderNode && !isAway(member.state)) ?? null;
   const unknown = voters.filter((member) => member.state === 'unknown').map((it) => it.listed.name);
   const isBlind = !lines.length;
-  const verdict = { members, leader, term, troubles: [], voters: voters.length, up: up.length, unknown, isBlind };
-  return { ...verdict, troubles: isBlind ? [] : troubles(verdict) };
+  return { members, leader, term, voters: voters.length, up: up.length, unknown, isBlind };
 }
 
 /**
@@ -128,82 +118,4 @@ function stateOf(listed, { line, peer, isHeard, isSilent, source, leaderNode }) 
   if (line.role === 'candidate' || line.role === 'pre-candidate') return 'candidate';
   if (listed.role === 'learner') return 'learner';
   return line.leader === null ? 'no-leader' : 'follower';
-}
-
-/**
- * @param {Verdict} verdict
- * @returns {Trouble[]}
- */
-function troubles({ members, leader, voters, up }) {
-  /** @type {Trouble[]} */
-  const found = [];
-  /** @param {State} state */
-  const names = (state) => members.filter((it) => it.state === state).map((it) => it.listed.name);
-  const majority = Math.floor(voters / 2) + 1;
-  if (up < majority && !leader) {
-    const away = members.filter((it) => it.listed.role === 'voter' && !it.isWell).map((it) => it.listed.name);
-    found.push({
-      what: `Only ${up} of ${voters} voters ${up === 1 ? 'answers' : 'answer'}, and ${majority} are needed: nothing can be written.`,
-      todo: `Start ${away.join(' or ')} again. Only if more than half are gone for good, go on with one survivor.`,
-      section: 'a-quorum-is-lost',
-    });
-  }
-  for (const name of names('down')) {
-    found.push({
-      what: `${name} is down, or cannot be reached.`,
-      todo: `Start it again with its data directory. If its disk is lost, replace it: kontiki members replace ${name}`,
-      section: 'a-server-lost-its-disk-or-moves',
-    });
-  }
-  for (const name of names('silent')) {
-    found.push({
-      what: `${name} does not answer, and does not refuse to either.`,
-      todo: 'Its process or its machine hangs, or the network to it is cut. If it runs, look at its disk; else start it again.',
-      section: 'a-failing-or-stalled-disk',
-    });
-  }
-  for (const name of names('cut-off')) {
-    found.push({
-      what: `${name} runs, and the leader hears nothing of it.`,
-      todo: 'Check the network between the servers: the port for peers, and whether large packets are lost.',
-      section: 'large-packets-are-lost',
-    });
-  }
-  /** @type {[string, (name: string) => Trouble][]} */
-  const faults = [
-    ['full', (name) => ({
-      what: `The disk of ${name} is full.`,
-      todo: 'Delete what is not needed, and compact: only history that is compacted gives space back.',
-      section: 'a-full-disk',
-    })],
-    ['damaged-log', (name) => ({
-      what: `The log of ${name} is damaged. It does not vote until a leader has refilled it.`,
-      todo: 'That happens by itself. Damage is a sign of a dying disk: replace the disk.',
-      section: 'a-damaged-log',
-    })],
-    ['damaged-store', (name) => ({
-      what: `${name} fetches its store anew, and serves no reads until it has it.`,
-      todo: 'Nothing is to be done for it. If its store was damaged, replace the disk.',
-      section: 'a-damaged-store',
-    })],
-    ['conflict', (name) => ({
-      what: `The store of ${name} differs from others, and no quorum agrees.`,
-      todo: 'First bring up the servers that are down: with a quorum the rest is done by itself.',
-      section: 'a-store-that-differs',
-    })],
-    ['stalled-disk', (name) => ({
-      what: `The disk of ${name} does not write.`,
-      todo: 'Look at that disk. After five seconds it costs a leader its leadership, and nothing else.',
-      section: 'a-failing-or-stalled-disk',
-    })],
-  ];
-  for (const { line, peer, listed } of members) {
-    const has = line?.faults ?? [
-      peer?.is_full && 'full',
-      peer?.is_damaged && 'damaged-log',
-      peer?.needs_snapshot && 'damaged-store',
-    ];
-    for (const [fault, tell] of faults) if (has.includes(fault)) found.push(tell(listed.name));
-  }
-  return found;
 }

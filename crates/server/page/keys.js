@@ -14,9 +14,9 @@ export class Keys {
    */
   constructor(store, canWrite) {
     this.tree = new Tree(store, (key) => this.value.show(key));
-    this.value = new Value(store, canWrite, {
-      written: (key) => this.tree.insert(key),
-      deleted: (key) => this.tree.remove(key),
+    this.value = new Value(store, canWrite, (key) => {
+      this.tree.chosen = key;
+      this.tree.refresh(Infinity);
     });
     this.prefix = el('input', {
       id: 'prefix', type: 'search', autocomplete: 'off', spellcheck: 'false', placeholder: 'all keys',
@@ -33,9 +33,9 @@ export class Keys {
     this.element = el('div', { class: 'keys' },
       el('section', { class: 'side', 'aria-label': 'Keys' },
         el('form', { class: 'find', onsubmit: (/** @type {Event} */ event) => event.preventDefault() },
-          el('label', { for: 'prefix' }, 'Keys that begin with'), this.prefix,
+          el('label', { for: 'prefix' }, 'Key prefix'), this.prefix,
           el('div', { class: 'buttons' }, this.add,
-            el('button', { type: 'button', onclick: () => this.search() }, 'Read again'))),
+            el('button', { type: 'button', onclick: () => this.search() }, 'Refresh'))),
         this.tree.element),
       this.value.element);
   }
@@ -54,7 +54,9 @@ export class Keys {
     if (key !== null) this.value.show(readKey(key));
   }
 
-  update() {
+  /** @param {number} revision the latest known revision of the store */
+  update(revision) {
+    if (this.element.isConnected) this.tree.follow(revision);
     this.add.hidden = !this.canWrite();
     this.value.update();
   }

@@ -23,7 +23,7 @@ export function loginForm(base, done) {
       password.value = '';
       done();
     } catch (error) {
-      note.textContent = `Not logged in: ${error instanceof Error ? error.message : error}`;
+      note.textContent = `Login failed: ${error instanceof Error ? error.message : error}`;
       note.hidden = false;
       password.select();
     }
@@ -31,10 +31,10 @@ export function loginForm(base, done) {
   };
   return el('form', { class: 'login', onsubmit: submit },
     el('h1', {}, 'Log in'),
-    el('p', { class: 'summary' }, 'This cluster has users. You see what your user may see.'),
-    el('label', { for: 'user' }, 'User'), name,
+    el('p', { class: 'summary' }, 'This cluster requires authentication.'),
+    el('label', { for: 'user' }, 'Username'), name,
     el('label', { for: 'password' }, 'Password'), password,
-    note, el('div', { class: 'buttons' }, enter));
+    el('div', { class: 'buttons' }, enter), note);
 }
 
 export function logOut() {

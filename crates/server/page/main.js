@@ -65,7 +65,7 @@ const isLocked = () => [...cluster.sources.values()].some((source) => source.nee
 /** Shows the view that the address names. */
 function show() {
   const [path = '', query = ''] = location.hash.replace(/^#\/?/, '').split('?');
-  const [name = '', rest = ''] = path.split('/');
+  const [name = '', ...rest] = path.split('/');
   const view = views.find((it) => it.path === name) ?? views[0];
   if (!view) return;
   views.forEach((it, at) => dress(links[at] ?? nav, { 'aria-current': it === view ? 'page' : null }));
@@ -75,19 +75,7 @@ function show() {
     return;
   }
   fill(main, view.element);
-  view.enter?.(rest, new URLSearchParams(query));
-}
-
-/**
- * The policy of this page names the members that it may ask, as they were when it was loaded. If others have
- * come since, it is loaded again, once for them; not if that would take somebody's work or login away.
- */
-function meetNewcomers() {
-  const known = cluster.members.map((member) => member.node).sort().join();
-  if (!cluster.isBlocked || session.token || main.firstChild !== glance.element) return;
-  if (sessionStorage.getItem('members') === known) return;
-  sessionStorage.setItem('members', known);
-  location.reload();
+  view.enter?.(rest.join('/'), new URLSearchParams(query));
 }
 
 /** Many changes come at once, and one picture shows them all. */
@@ -98,13 +86,12 @@ function plan() {
   isPlanned = true;
   requestAnimationFrame(() => {
     isPlanned = false;
-    meetNewcomers();
     glance.update();
-    keys.update();
     const source = own();
+    keys.update(source?.line?.store.revision ?? 0);
     const isUp = source?.isUp && source.line;
     fill(connection, ...(isUp ? [`${source.line?.name}${session.user ? ` as ${session.user}` : ''}`]
-      : [isLocked() ? 'Not logged in' : source?.error ? 'No answer from this server' : 'Connecting']),
+      : [isLocked() ? 'Not logged in' : source?.error ? 'Disconnected' : 'Connecting']),
     session.token && leave);
     connection.dataset.lost = String(!isUp && !isLocked() && Boolean(source?.error));
     if (isLocked() !== wasLocked) {

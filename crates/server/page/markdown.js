@@ -1,6 +1,12 @@
-// The runbook as elements: as much of Markdown as it uses.
+// Renders the subset of Markdown that the runbook uses.
 
+import { codeBlock } from './code.js';
 import { el } from './dom.js';
+
+/** @typedef {(href: string) => string | null} Resolver returns a link's route, or null to show plain text */
+
+const ITEM = /^(?:[-*]|(\d+)\.) +/;
+const BLOCK_START = /^(#{1,6} |```|\||>|<!--|[-*] |\d+\. )/;
 
 /** @param {string} heading */
 export const anchorOf = (heading) =>
@@ -8,7 +14,8 @@ export const anchorOf = (heading) =>
 
 /**
  * @param {string} text
- * @param {(href: string) => string} link where a link leads, as this page writes it
+ * @param {Resolver} link
+ * @returns {HTMLElement[]}
  */
 export function elements(text, link) {
   /** @type {HTMLElement[]} */
@@ -23,36 +30,47 @@ export function elements(text, link) {
   };
   while (at < lines.length) {
     const line = lines[at] ?? '';
-    const heading = /^(#{1,3}) (.*)/.exec(line);
+    const heading = /^(#{1,6}) (.*)/.exec(line);
+    const item = ITEM.exec(line);
     if (!line.trim()) {
       at += 1;
     } else if (heading) {
       const [, marks = '', title = ''] = heading;
       made.push(el(marks.length === 1 ? 'h1' : marks.length === 2 ? 'h2' : 'h3', { id: anchorOf(title) }, ...inline(title, link)));
       at += 1;
+    } else if (line.startsWith('<!--')) {
+      take((it) => !it.includes('-->'));
+      at += 1;
     } else if (line.startsWith('```')) {
       at += 1;
-      const code = take((it) => !it.startsWith('```'));
+      made.push(codeBlock(take((it) => !it.startsWith('```')).join('\n')));
       at += 1;
-      made.push(el('pre', { tabindex: 0 }, code.join('\n')));
     } else if (line.startsWith('|')) {
       made.push(table(take((it) => it.startsWith('|')), link));
-    } else if (/^(- |\d+\. )/.test(line)) {
-      const isBullet = line.startsWith('- ');
-      const items = take((it) => it.trim() !== '' && !/^(#|```|\|)/.test(it)).join('\n').split(/\n(?=- |\d+\. )/);
-      made.push(el(isBullet ? 'ul' : 'ol', {},
-        ...items.map((item) => el('li', {}, ...inline(item.replace(/^(- |\d+\. )/, ''), link)))));
+    } else if (line.startsWith('>')) {
+      const quoted = take((it) => it.startsWith('>')).map((it) => it.replace(/^> ?/, ''));
+      made.push(el('blockquote', {}, ...elements(quoted.join('\n'), link)));
+    } else if (item) {
+      const [{ length: width }, number] = item;
+      at += 1;
+      const indent = new RegExp(`^ {1,${width}}`);
+      const rest = take((it) => !it.trim() || it.startsWith(' ')).map((it) => it.replace(indent, ''));
+      const tag = number ? 'ol' : 'ul';
+      if (made.at(-1)?.localName !== tag) made.push(el(tag, { start: number }));
+      made.at(-1)?.append(el('li', {}, ...elements([line.slice(width), ...rest].join('\n'), link)));
     } else {
-      const paragraph = take((it) => it.trim() !== '' && !/^(#{1,3} |```|\||- |\d+\. )/.test(it));
-      made.push(el('p', {}, ...inline(paragraph.join('\n'), link)));
+      at += 1;
+      const rest = take((it) => it.trim() !== '' && !BLOCK_START.test(it));
+      made.push(el('p', {}, ...inline([line, ...rest].join('\n'), link)));
     }
   }
   return made;
 }
 
-/** @param {string[]} rows @param {(href: string) => string} link */
+/** @param {string[]} rows @param {Resolver} link */
 function table(rows, link) {
-  const cells = rows.map((row) => row.replace(/^\||\|$/g, '').split('|').map((cell) => cell.trim()));
+  const cells = rows.map((row) =>
+    row.replace(/^\||\|$/g, '').split(/(?<!\\)\|/).map((cell) => cell.trim().replaceAll('\\|', '|')));
   const [head = [], , ...body] = cells;
   return el('div', { class: 'wide-table', tabindex: 0, role: 'region', 'aria-label': 'Table' }, el('table', {},
     el('thead', {}, el('tr', {}, ...head.map((cell) => el('th', { scope: 'col' }, ...inline(cell, link))))),
@@ -60,18 +78,22 @@ function table(rows, link) {
 }
 
 /**
- * Code, links, strong and stressed words.
+ * Renders code spans, links, and strong and emphasized text.
  * @param {string} text
- * @param {(href: string) => string} link
+ * @param {Resolver} link
  * @returns {(Node | string)[]}
  */
 function inline(text, link) {
-  return text.split(/(`[^`]+`|\*\*[^*]+\*\*|\*[^*\s][^*]*\*|\[[^\]]+\]\([^)]+\))/).filter(Boolean).map((part) => {
+  return text.split(/(``.+?``|`[^`]+`|\*\*[^*]+\*\*|\*[^*\s][^*]*\*|\[[^\]]+\]\([^)]+\))/).filter(Boolean).map((part) => {
     const linked = /^\[([^\]]+)\]\(([^)]+)\)$/.exec(part);
-    if (linked) return el('a', { href: link(linked[2] ?? '') }, ...inline(linked[1] ?? '', link));
-    if (/^`.+`$/.test(part)) return el('code', {}, part.slice(1, -1));
-    if (/^\*\*.+\*\*$/.test(part)) return el('strong', {}, ...inline(part.slice(2, -2), link));
-    if (/^\*.+\*$/.test(part)) return el('em', {}, part.slice(1, -1));
+    if (linked) {
+      const href = link(linked[2] ?? '');
+      return el(href ? 'a' : 'span', { href }, ...inline(linked[1] ?? '', link));
+    }
+    if (/^``.+``$/.test(part)) return el('code', {}, part.slice(2, -2).trim());
+    if (/^`.+`$/s.test(part)) return el('code', {}, part.slice(1, -1));
+    if (/^\*\*.+\*\*$/s.test(part)) return el('strong', {}, ...inline(part.slice(2, -2), link));
+    if (/^\*.+\*$/s.test(part)) return el('em', {}, part.slice(1, -1));
     return part;
   });
 }

@@ -1,51 +1,80 @@
-// The runbook of this very version: docs/operations.md, which is part of the program.
+// The operations and troubleshooting pages of the manual, which are embedded in the server.
 
 import { el, fill } from './dom.js';
 import { elements } from './markdown.js';
 
+/** Lists the embedded pages. */
+const INDEX = 'operations.md';
+
 export class Runbook {
   /** @param {string} home */
   constructor(home) {
-    this.home = home;
-    this.contents = el('nav', { class: 'contents', 'aria-label': 'Sections' });
+    this.base = new URL('page/', home);
+    this.contents = el('nav', { class: 'contents', 'aria-label': 'Runbook pages' });
     this.text = el('article', { class: 'prose' });
     this.element = el('div', { class: 'runbook' }, this.contents, this.text);
-    this.isRead = false;
+    /** Markdown by path, kept in case the server goes down. @type {Map<string, string>} */
+    this.files = new Map();
+    /** The paths that the index lists. @type {string[]} */
+    this.pages = [];
+    this.route = '';
   }
 
-  /** @param {string} section */
-  async enter(section) {
-    if (!this.isRead) {
-      try {
-        const answer = await fetch(`${this.home}page/operations.md`);
-        if (!answer.ok) throw new Error(answer.statusText);
-        this.draw(await answer.text());
-      } catch {
-        fill(this.text, el('p', { class: 'empty' }, 'This server does not answer. The runbook is also docs/operations.md in the source.'));
-        return;
-      }
+  /** @param {string} route `SECTION/PAGE`, optionally followed by `/HEADING` */
+  async enter(route) {
+    this.route = route;
+    const [section, page, anchor] = route.split('/');
+    let path = `manual/${section}/${page}.md`;
+    let markdown;
+    try {
+      if (!this.pages.length) this.drawContents(await this.load(INDEX));
+      if (!this.pages.includes(path)) path = INDEX;
+      markdown = await this.load(path);
+    } catch {
+      if (route === this.route) fill(this.text, el('p', { class: 'empty' }, 'Cannot load the runbook from this server. The same pages are in the docs directory of the source code.'));
+      return;
     }
-    const heading = section && document.getElementById(section);
-    if (heading && this.text.contains(heading)) {
-      heading.tabIndex = -1;
-      heading.focus({ preventScroll: true });
-      heading.scrollIntoView();
-    } else {
-      window.scrollTo(0, 0);
+    if (route !== this.route) return;
+    fill(this.text, ...elements(markdown, (href) => this.resolve(href, path)));
+    for (const link of this.contents.querySelectorAll('a')) {
+      link.ariaCurrent = link.hash === `#/runbook/${section}/${page}` ? 'page' : null;
     }
+    const heading = [...this.text.querySelectorAll('[id]')].find((it) => it.id === anchor) ?? this.text.firstElementChild;
+    if (!(heading instanceof HTMLElement)) return;
+    heading.tabIndex = -1;
+    heading.focus({ preventScroll: true });
+    if (heading.id === anchor || window.innerHeight < heading.getBoundingClientRect().top + window.scrollY + 200) heading.scrollIntoView();
+    else window.scrollTo(0, 0);
   }
 
-  /** @param {string} text */
-  draw(text) {
-    // Other pages of the manual are not part of the program.
-    const made = elements(text, (href) => (href.startsWith('#') ? `#/runbook/${href.slice(1)}` : href));
-    for (const link of made.flatMap((it) => [...it.querySelectorAll('a')])) {
-      if (!link.getAttribute('href')?.startsWith('#')) link.replaceWith(...link.childNodes);
-    }
-    const sections = made.filter((it) => it.tagName === 'H2');
-    fill(this.contents, el('ul', {}, ...sections.map((it) =>
-      el('li', {}, el('a', { href: `#/runbook/${it.id}` }, it.textContent)))));
-    fill(this.text, ...made);
-    this.isRead = true;
+  /** @param {string} path */
+  async load(path) {
+    const known = this.files.get(path);
+    if (known !== undefined) return known;
+    const response = await fetch(new URL(path, this.base));
+    if (!response.ok) throw new Error(response.statusText);
+    const text = await response.text();
+    this.files.set(path, text);
+    return text;
+  }
+
+  /** @param {string} index */
+  drawContents(index) {
+    this.pages = index.match(/manual\/[\w/-]+\.md/g) ?? [];
+    const sections = elements(index.slice(index.indexOf('## ')), (href) => this.resolve(href, INDEX));
+    for (const section of sections) section.removeAttribute('id');
+    fill(this.contents, ...sections);
+  }
+
+  /**
+   * Returns the route for a link in the page `from`, or null if its target is not embedded.
+   * @param {string} href
+   * @param {string} from
+   */
+  resolve(href, from) {
+    if (href.includes(':')) return null;
+    const { pathname, hash } = new URL(href, new URL(from, this.base));
+    const path = this.pages.find((it) => this.base.pathname + it === pathname);
+    return path ? `#/runbook/${path.slice('manual/'.length, -'.md'.length)}${hash.replace('#', '/')}` : null;
   }
 }

@@ -59,7 +59,7 @@ export class Store {
     });
     /** @type {string[]} */
     const keys = (answer.kvs ?? []).map((/** @type {{key: string}} */ kv) => fromBase64(kv.key));
-    return { keys, isMore: answer.more === true };
+    return { keys, isMore: answer.more === true, revision: Number(answer.header?.revision ?? 0) };
   }
 
   /**
@@ -125,8 +125,8 @@ export class Store {
       if (result.canceled) {
         const compacted = Number(result.compact_revision ?? 0);
         throw new ApiError(compacted
-          ? `the history before revision ${compacted} is compacted: begin there`
-          : result.cancel_reason ?? 'the server has ended this watch', 0);
+          ? `revisions before ${compacted} have been compacted; start at revision ${compacted} or later`
+          : result.cancel_reason ?? 'the server canceled the watch', 0);
       }
       take((result.events ?? []).map((/** @type {any} */ event) => ({
         isPut: event.type !== 'DELETE',
@@ -148,7 +148,8 @@ export function firstOf(rest) {
 
 /**
  * A folder of the tree: what the keys below `prefix` have up to their next slash.
- * @typedef {{name: string, path: string, folder: Folder | null}} Child
+ * @typedef {{name: string, path: string, folder: Folder | null, revision: number}} Child `revision` is when the
+ *   range between the previous child and this one was read
  */
 export class Folder {
   /**
@@ -162,6 +163,8 @@ export class Folder {
     this.children = [];
     this.isOpen = false;
     this.isDone = false;
+    /** When the range after the last child was read. */
+    this.revision = 0;
     this.error = '';
     /** Where the next page begins. */
     this.next = prefix;
@@ -185,19 +188,66 @@ export class Folder {
       this.error = '';
     } catch (error) {
       const why = error instanceof Error ? error.message : String(error);
-      this.error = /permission denied/.test(why) ? 'You may not read all of these: type more of the key.' : `${why}; press to try again`;
+      this.error = /permission denied/.test(why) ? 'Permission denied; enter a longer key prefix' : `${why}; click to retry`;
       return;
     }
-    const { keys, isMore } = page;
+    this.merge(this.next, page);
+  }
+
+  /**
+   * Reads a range of children again, including the gaps around them.
+   * @param {number} first the index of the first child
+   * @param {number} last the index of the last child
+   */
+  refresh(first, last) {
+    const [previous, final] = [this.children[first - 1], this.children[last]];
+    const until = final && (last < this.children.length - 1 || !this.isDone) ? final.path : null;
+    const read = async () => {
+      /** @type {string | null} */
+      let from = previous ? after(previous) : this.prefix;
+      // Each request yields at least one child, which is enough to fill the range again.
+      for (let left = last - first + 2; from !== null && 0 < left; left -= 1) {
+        from = this.merge(from, await this.store.keys(this.prefix, from));
+        if (from !== null && (until === null ? this.next <= from : until < from)) return;
+      }
+    };
+    // After a failure the children remain outdated, so the tree tries again.
+    this.loading ??= read().catch(() => {}).finally(() => {
+      this.loading = null;
+    });
+    return this.loading;
+  }
+
+  /**
+   * Replaces the children in the range that a page covers. Returns where the next page begins, or
+   * null after the last one.
+   * @param {string} from
+   * @param {{keys: string[], isMore: boolean, revision: number}} page
+   */
+  merge(from, { keys, isMore, revision }) {
+    const old = new Map(this.children.filter(({ path }) => from <= path).map((child) => [child.path, child]));
+    /** @type {Child[]} */
+    const found = [];
     for (const key of keys) {
       const name = firstOf(key.slice(this.prefix.length));
       const path = this.prefix + name;
+      if (found.at(-1)?.path === path) continue;
       const isKey = path === key && !/.\/$/s.test(name);
-      const last = this.children[this.children.length - 1];
-      if (isKey) this.children.push({ name, path, folder: null });
-      else if (last?.path !== path) this.children.push({ name, path, folder: new Folder(this.store, path) });
-      this.next = isKey ? `${key}\0` : endOf(path);
+      const child = old.get(path) ?? { name, path, folder: isKey ? null : new Folder(this.store, path) };
+      found.push(Object.assign(child, { revision }));
     }
-    this.isDone = !isMore;
+    const last = found.at(-1);
+    const next = isMore && last ? after(last) : null;
+    const rest = next === null ? [] : [...old.values()].filter(({ path }) => next <= path);
+    this.children = this.children.filter(({ path }) => path < from).concat(found, rest);
+    if (!rest.length) {
+      this.isDone = next === null;
+      this.next = last ? after(last) : from;
+      this.revision = revision;
+    }
+    return next;
   }
 }
+
+/** The first key after a child and everything below it. @param {Child} child */
+const after = ({ path, folder }) => (folder ? endOf(path) : `${path}\0`);

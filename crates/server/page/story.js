@@ -21,9 +21,9 @@ export class Story {
     /** @type {Map<number, {state: State, role: string, isBehind: boolean, name: string}>} */
     this.known = new Map();
     this.events = el('ol', { role: 'log', 'aria-labelledby': 'story' });
-    this.empty = el('p', { class: 'empty' }, 'Nothing since this page was opened. Elections, votes and servers that go or come back are told here.');
+    this.empty = el('p', { class: 'empty' }, 'No events since this page was opened. Elections, failures and membership changes appear here.');
     this.element = el('section', { class: 'story', 'aria-labelledby': 'story' },
-      el('h2', { id: 'story' }, 'What happens'), this.empty, this.events);
+      el('h2', { id: 'story' }, 'Events'), this.empty, this.events);
   }
 
   /** @param {string} text */
@@ -45,21 +45,21 @@ export class Story {
     const named = (node) => line.members.find((member) => member.node === node)?.name ?? `node ${node}`;
     const isNewTerm = before.term < term;
     if (role !== before.role || isNewTerm) {
-      if (role === 'pre-candidate') this.tell(`${name} hears no leader, and asks the others whether they do.`);
-      if (role === 'candidate') this.tell(`${name} stands for election in term ${count(term)}, and votes for itself.`);
+      if (role === 'pre-candidate') this.tell(`${name} started a pre-vote because it has no leader.`);
+      if (role === 'candidate') this.tell(`${name} started an election for term ${count(term)}.`);
     }
     if (line.vote && line.vote !== line.node && (isNewTerm || line.vote !== before.vote)) {
-      this.tell(`${name} votes for ${named(line.vote)} in term ${count(term)}.`);
+      this.tell(`${name} voted for ${named(line.vote)} in term ${count(term)}.`);
     }
     if (role === 'leader' && (before.role !== 'leader' || isNewTerm)) {
-      this.tell(`${name} leads in term ${count(term)}.`, true);
+      this.tell(`${name} became leader in term ${count(term)}.`, true);
     }
     const cut = line.log.cut ?? null;
     if (cut && String(cut) !== String(before.log.cut)) {
       const gone = cut[1] - cut[0] + 1;
-      this.tell(`${name} cuts ${things(gone, 'entry', 'entries')} from the end of its log, from ${count(cut[0])} on: they were never committed, and the leader has others there.`);
+      this.tell(`${name} truncated ${things(gone, 'conflicting uncommitted entry', 'conflicting uncommitted entries')} from index ${count(cut[0])}.`);
     }
-    if (before.log.end < line.log.start - 1) this.tell(`${name} has its state from a snapshot, up to entry ${count(line.log.start - 1)}.`);
+    if (before.log.end < line.log.start - 1) this.tell(`${name} installed a snapshot at index ${count(line.log.start - 1)}.`);
   }
 
   /** What is new about the members. @param {Verdict} verdict */
@@ -70,24 +70,24 @@ export class Story {
       const { node, name, role } = listed;
       const before = this.known.get(node);
       if (!before) {
-        if (!isFirst) this.tell(`${name} is a member now, as a ${role}.`);
+        if (!isFirst) this.tell(`${name} joined the cluster as a ${role}.`);
         this.known.set(node, { state, role, isBehind: false, name });
         continue;
       }
-      if (before.role === 'learner' && role === 'voter') this.tell(`${name} has caught up, and votes from now on.`, true);
+      if (before.role === 'learner' && role === 'voter') this.tell(`${name} was promoted to voter.`, true);
       if (AWAY.has(state) && !AWAY.has(before.state)) {
-        this.tell(isAway(state) ? `${name} does not answer any more.` : `${name} is cut off from the others.`, true);
+        this.tell(isAway(state) ? `${name} stopped responding.` : `${name} is partitioned from the leader.`, true);
       }
       const isBack = AWAY.has(before.state) && !AWAY.has(state) && state !== 'unknown';
-      if (isBack) this.tell(`${name} is back${lag ? `, and lacks ${things(lag, 'entry', 'entries')}` : ''}.`, true);
+      if (isBack) this.tell(`${name} reconnected${lag ? ` and is ${things(lag, 'entry', 'entries')} behind` : ''}.`, true);
       const isBehind = lag === null ? before.isBehind : before.isBehind ? 0 < lag : LAG_MIN < lag;
-      if (leader && before.isBehind && !isBehind && !AWAY.has(state)) this.tell(`${name} has caught up.`);
+      if (leader && before.isBehind && !isBehind && !AWAY.has(state)) this.tell(`${name} caught up.`);
       Object.assign(before, { state, role, isBehind, name });
     }
     for (const [node, { name }] of this.known) {
       if (members.length && !members.some(({ listed }) => listed.node === node)) {
         this.known.delete(node);
-        this.tell(`${name} is a member no more.`, true);
+        this.tell(`${name} was removed from the cluster.`, true);
       }
     }
   }

@@ -37,10 +37,10 @@ export class Scale {
 
 /** The places of a log, as the legend and the strip call them. */
 export const PLACES = [
-  ['end', 'in the log'],
+  ['end', 'appended'],
   ['committed', 'committed'],
   ['applied', 'applied'],
-  ['durable', 'on disk'],
+  ['durable', 'persisted'],
 ];
 
 export class Strip {
@@ -68,18 +68,18 @@ export class Strip {
       bar.style.left = `${from}%`;
       bar.style.width = `${Math.max(0, to - from)}%`;
     }
-    let text = 'log not known';
-    const lacks = lag ? `, lacks ${things(lag, 'entry', 'entries')}` : '';
+    let text = 'log position unknown';
+    const lacks = lag ? `, ${things(lag, 'entry', 'entries')} behind` : '';
     if (log && !isNow) {
-      text = `ended at ${count(log.end)} when it was heard last${lacks}`;
+      text = `last seen at index ${count(log.end)}${lacks}`;
     } else if (log) {
-      text = `${count(log.start)} to ${count(log.end)}`;
-      if (log.durable < log.end) text += `, on disk ${count(log.durable)}`;
+      text = `entries ${count(log.start)} to ${count(log.end)}`;
+      if (log.durable < log.end) text += `, persisted ${count(log.durable)}`;
       if (log.committed < log.end) text += `, committed ${count(log.committed)}`;
       if (log.applied < log.committed) text += `, applied ${count(log.applied)}`;
       if (log.applied === log.end) text += ', all applied';
     } else if (match !== null) {
-      text = `to ${count(match)}, as the leader knows${lacks}`;
+      text = `replicated to index ${count(match)} according to the leader${lacks}`;
     }
     dress(this.track, { 'aria-label': `Log of ${name}: ${text}` });
     this.text.textContent = text;

@@ -2,7 +2,7 @@
 
 import { showKey } from './bytes.js';
 import { dress, el, fill } from './dom.js';
-import { Folder, firstOf } from './store.js';
+import { Folder } from './store.js';
 
 /** @typedef {import('./store.js').Store} Store */
 /** @typedef {import('./store.js').Child} Child */
@@ -12,6 +12,9 @@ const ROW_HEIGHT = 28;
 
 /** Rows beyond the edge that are there already. */
 const MARGIN = 12;
+
+/** The minimum interval between refreshes. */
+const REFRESH_MS = 500;
 
 export class Tree {
   /**
@@ -27,6 +30,8 @@ export class Tree {
     /** The row that the keyboard is at. */
     this.at = 0;
     this.chosen = '';
+    /** The earliest time for the next refresh. */
+    this.refreshAt = 0;
     this.space = el('div', { class: 'space', role: 'none' });
     this.element = el('div', {
       class: 'tree', role: 'tree', tabindex: 0, 'aria-label': 'Keys',
@@ -46,6 +51,7 @@ export class Tree {
   async show(prefix) {
     this.root = new Folder(this.store, prefix);
     this.root.isOpen = true;
+    this.rows = [];
     this.at = 0;
     this.element.scrollTop = 0;
     this.lay();
@@ -53,38 +59,44 @@ export class Tree {
     this.lay();
   }
 
-  /** A key was written: it is shown if what is around it was read. @param {string} key */
-  insert(key) {
-    this.chosen = key;
-    let folder = this.root;
-    while (key.startsWith(folder.prefix) && (folder.isDone || key < folder.next)) {
-      const name = firstOf(key.slice(folder.prefix.length));
-      const path = folder.prefix + name;
-      const at = folder.children.findIndex((child) => path <= child.path);
-      const found = folder.children[at];
-      if (found?.path !== path) {
-        const isFolder = path !== key || /.\/$/s.test(name);
-        const child = { name, path, folder: isFolder ? new Folder(this.store, path) : null };
-        folder.children.splice(at < 0 ? folder.children.length : at, 0, child);
-        break;
-      }
-      if (!found.folder) break;
-      folder = found.folder;
-    }
-    this.lay();
+  /**
+   * Refreshes the tree if it is older than `revision`, at a limited rate. Unlike a watch, this costs
+   * the same at any write rate and transfers no values.
+   * @param {number} revision
+   */
+  async follow(revision) {
+    const start = performance.now();
+    if (start < this.refreshAt) return;
+    this.refreshAt = Infinity;
+    const hasRead = await this.refresh(revision);
+    const end = performance.now();
+    this.refreshAt = hasRead ? end + Math.max(REFRESH_MS, end - start) : 0;
   }
 
-  /** A key was deleted. @param {string} key */
-  remove(key) {
-    /** @param {Folder} folder */
-    const from = (folder) => {
-      folder.children = folder.children.filter((child) => child.folder || child.path !== key);
-      for (const child of folder.children) {
-        if (child.folder && key.startsWith(child.path)) from(child.folder);
-      }
-    };
-    from(this.root);
-    this.lay();
+  /**
+   * Reads the visible rows again if they are older than `revision`. Returns whether any were.
+   * @param {number} revision
+   */
+  async refresh(revision) {
+    const { first, last } = this.visible();
+    /** The visible children of each folder. @type {Map<Folder, Child[]>} */
+    const folders = new Map(this.root.children.length ? [] : [[this.root, []]]);
+    for (const { parent, child } of this.rows.slice(first, last)) {
+      if (!child) continue;
+      folders.set(parent, [...folders.get(parent) ?? [], child]);
+      if (child.folder?.isOpen && !child.folder.children.length) folders.set(child.folder, []);
+    }
+    let hasRead = false;
+    for (const [folder, children] of folders) {
+      await folder.loading;
+      const indexes = children.map((child) => folder.children.indexOf(child)).filter((at) => 0 <= at);
+      const showsEnd = folder.isDone && folder.children.at(-1) === children.at(-1);
+      if (!children.some((child) => child.revision < revision) && !(showsEnd && folder.revision < revision)) continue;
+      await folder.refresh(indexes[0] ?? 0, indexes.at(-1) ?? 0);
+      hasRead = true;
+    }
+    if (hasRead) this.lay();
+    return hasRead;
   }
 
   /** Computes the rows anew. */
@@ -100,16 +112,33 @@ export class Tree {
       if (!folder.isDone) rows.push({ depth, parent: folder, child: null });
     };
     add(this.root, 0);
+    // The cursor and the top of the viewport stay on their keys when rows above them change.
+    /** @param {number} at */
+    const moved = (at) => {
+      const child = this.rows[at]?.child;
+      const found = child ? rows.findIndex((row) => row.child === child) : -1;
+      return found < 0 ? at : found;
+    };
+    const { scrollTop } = this.element;
+    const top = Math.floor(scrollTop / ROW_HEIGHT);
+    const shift = scrollTop ? moved(top) - top : 0;
+    this.at = Math.min(moved(this.at), Math.max(0, rows.length - 1));
     this.rows = rows;
-    this.at = Math.min(this.at, Math.max(0, rows.length - 1));
     this.space.style.height = `${rows.length * ROW_HEIGHT}px`;
+    if (shift) this.element.scrollTop = scrollTop + shift * ROW_HEIGHT;
     this.draw();
   }
 
-  draw() {
+  /** The range of rows in or near the viewport. */
+  visible() {
     const { scrollTop, clientHeight } = this.element;
     const first = Math.max(0, Math.floor(scrollTop / ROW_HEIGHT) - MARGIN);
     const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_HEIGHT) + MARGIN);
+    return { first, last };
+  }
+
+  draw() {
+    const { first, last } = this.visible();
     const shown = [];
     for (let at = first; at < last; at += 1) {
       const row = this.rows[at];
@@ -117,7 +146,7 @@ export class Tree {
       if (!row.child && !row.parent.error) this.fetch(row.parent);
       shown.push(this.drawn(row, at));
     }
-    if (!this.rows.length) shown.push(el('p', { class: 'empty none' }, this.root.prefix ? 'No key begins so.' : 'There are no keys yet.'));
+    if (!this.rows.length) shown.push(el('p', { class: 'empty none' }, this.root.prefix ? 'No keys match this prefix.' : 'The store is empty.'));
     // One that is the same stays: it may be where a button of the mouse was pressed.
     fill(this.space, ...shown);
     const isThere = first <= this.at && this.at < last;
@@ -140,13 +169,13 @@ export class Tree {
   /** @param {Row} row @param {number} at */
   made({ depth, parent, child }, at) {
     const folder = child?.folder ?? null;
-    const text = child ? showKey(child.name) || '(the prefix itself)' : parent.error || 'Reading …';
+    const text = child ? showKey(child.name) || '(exact match)' : parent.error || 'Loading…';
     const made = el('div', {
       class: 'row', id: `row-${at}`, role: 'treeitem', 'aria-level': depth + 1,
       'aria-expanded': folder ? String(folder.isOpen) : null,
       'aria-selected': String(child !== null && !folder && child.path === this.chosen),
       'data-at': at === this.at, 'data-kind': folder ? 'folder' : child ? 'key' : parent.error ? 'error' : 'reading',
-      title: child ? showKey(child.path) : null,
+      'data-unnamed': child?.name === '', title: child ? showKey(child.path) : null,
     }, text);
     made.style.top = `${at * ROW_HEIGHT}px`;
     made.style.paddingLeft = `${depth * 16 + 24}px`;

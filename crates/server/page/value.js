@@ -1,10 +1,13 @@
 // One key: its value as text, JSON or hex, what it was before, and how to change it.
 
 import { ApiError } from './api.js';
-import { asHex, asText, fromText, readKey, showKey } from './bytes.js';
+import { asHex, asText, fromText, readKey, showKey, truncate } from './bytes.js';
+import { markInvisible } from './code.js';
 import { diff } from './diff.js';
 import { el, fill } from './dom.js';
+import { editText } from './editor.js';
 import { bytes, count, duration, things } from './figures.js';
+import { formatJson } from './json.js';
 
 /** @typedef {import('./store.js').Store} Store */
 /** @typedef {import('./store.js').Entry} Entry */
@@ -20,12 +23,12 @@ export class Value {
   /**
    * @param {Store} store
    * @param {() => boolean} canWrite
-   * @param {{written: (key: string) => void, deleted: (key: string) => void}} told
+   * @param {(key: string) => void} onChange called after a key was written or deleted
    */
-  constructor(store, canWrite, told) {
+  constructor(store, canWrite, onChange) {
     this.store = store;
     this.canWrite = canWrite;
-    this.told = told;
+    this.onChange = onChange;
     /** @type {Entry | null} */
     this.entry = null;
     /** @type {Form | null} what was chosen by hand */
@@ -36,12 +39,12 @@ export class Value {
     this.asked = 0;
     this.body = el('div', { class: 'value-body' });
     this.note = el('p', { class: 'note', role: 'status', hidden: true });
-    this.element = el('section', { class: 'value', 'aria-label': 'Value' }, this.note, this.body);
+    this.element = el('section', { class: 'value', 'aria-label': 'Value' }, this.body, this.note);
     this.empty();
   }
 
   empty() {
-    fill(this.body, el('p', { class: 'empty' }, 'Choose a key to see its value.'));
+    fill(this.body, el('p', { class: 'empty' }, 'Select a key to view its value.'));
   }
 
   /** @param {string} key */
@@ -53,14 +56,14 @@ export class Value {
     try {
       entry = await this.store.get(key);
     } catch (error) {
-      if (asked === this.asked) this.say(`This key cannot be read: ${why(error)}`, true);
+      if (asked === this.asked) this.say(`Cannot read the key: ${why(error)}`, true);
       return;
     }
     if (asked !== this.asked) return;
     this.entry = entry;
     this.earlier = [];
     if (entry) this.draw(entry);
-    else fill(this.body, el('h2', { class: 'mono' }, showKey(key)), el('p', { class: 'empty' }, 'There is no such key now.'));
+    else fill(this.body, el('h2', { class: 'mono' }, showKey(key)), el('p', { class: 'empty' }, 'This key does not exist.'));
   }
 
   update() {
@@ -74,7 +77,7 @@ export class Value {
     const form = this.form ?? natural(entry.value);
     const lease = el('dd');
     const facts = el('dl', { class: 'facts' },
-      fact('Revision', count(entry.changed)), fact('Created at', count(entry.created)),
+      fact('Mod revision', count(entry.changed)), fact('Create revision', count(entry.created)),
       fact('Version', count(entry.version)), fact('Size', bytes(entry.value.length)),
       el('div', {}, el('dt', {}, 'Lease'), lease));
     lease.textContent = entry.lease ? `${BigInt(entry.lease).toString(16)}` : 'none';
@@ -95,7 +98,7 @@ export class Value {
       el('h2', { class: 'mono' }, showKey(entry.key)), facts,
       el('div', { class: 'tools' }, forms,
         el('div', { class: 'buttons writes' },
-          el('button', { type: 'button', onclick: () => this.edit(entry) }, 'Change'),
+          el('button', { type: 'button', onclick: () => this.edit(entry) }, 'Edit'),
           el('button', { type: 'button', class: 'danger', onclick: () => this.askToDelete(entry) }, 'Delete'))),
       content(entry.value, form), history);
     this.drawHistory(entry, history);
@@ -106,7 +109,7 @@ export class Value {
   async tellLease(id, place) {
     try {
       const { left, granted } = await this.store.timeLeft(id);
-      place.textContent += left < 0 ? ', ended' : `, ${duration(left * 1000)} left of ${duration(granted * 1000)}`;
+      place.textContent += left < 0 ? ', expired' : `, ${duration(left * 1000)} remaining of ${duration(granted * 1000)}`;
     } catch {
       // Who may read the key may not read the lease: its id is all there is to show.
     }
@@ -121,12 +124,12 @@ export class Value {
         const details = /** @type {HTMLDetailsElement} */ (event.currentTarget);
         if (details.open && details.childElementCount === 1) details.append(difference(it, entry));
       },
-    }, el('summary', {}, `From revision ${count(it.changed)} (version ${count(it.version)}) to now`)));
-    fill(place, el('h3', {}, 'What has changed'),
+    }, el('summary', {}, `Compare with version ${count(it.version)} (revision ${count(it.changed)})`)));
+    fill(place, el('h3', {}, 'History'),
       entry.version < 2 && el('p', { class: 'empty' }, 'This is the first version of the key.'),
       ...list,
       isMore && el('button', { type: 'button', onclick: () => this.readEarlier(entry, place) },
-        this.earlier.length ? 'Earlier versions' : things(entry.version - 1, 'earlier version')));
+        this.earlier.length ? 'Load more versions' : `Load history (${things(entry.version - 1, 'earlier version')})`));
   }
 
   /** @param {Entry} entry @param {HTMLElement} place */
@@ -141,7 +144,7 @@ export class Value {
         if (before) this.earlier.push(before);
       }
     } catch (error) {
-      if (asked === this.asked) this.say(`What was before is not to be had: ${why(error)}`, true);
+      if (asked === this.asked) this.say(`Cannot load earlier versions: ${why(error)}`, true);
     }
     if (asked === this.asked) this.drawHistory(entry, place);
   }
@@ -159,7 +162,7 @@ export class Value {
   edit(entry) {
     const text = asText(entry.value);
     if (text === null) {
-      this.say('This value is no text, and cannot be changed here: kontiki put takes any bytes.', true);
+      this.say('Cannot edit this value because it is not valid UTF-8. Use kontiki put to write binary values.', true);
       return;
     }
     this.say('');
@@ -175,15 +178,15 @@ export class Value {
    */
   compose(head, last, key, text) {
     const value = el('textarea', { id: 'new-value', class: 'mono', rows: 14, spellcheck: 'false' });
-    value.value = text;
+    const edited = editText(value, text);
     fill(this.body, el('form', {
       class: 'compose',
       onsubmit: (/** @type {Event} */ event) => {
         event.preventDefault();
-        this.write(readKey(key()), fromText(value.value), last);
+        this.write(readKey(key()), fromText(edited()), last);
       },
     }, head, el('label', { for: 'new-value' }, 'Value'), value,
-    el('div', { class: 'buttons' }, el('button', { class: 'main' }, 'Write'),
+    el('div', { class: 'buttons' }, el('button', { class: 'main' }, 'Save'),
       el('button', { type: 'button', onclick: () => (last ? this.show(last.key) : this.empty()) }, 'Cancel'))));
   }
 
@@ -191,16 +194,16 @@ export class Value {
   async write(key, value, last) {
     try {
       if (await this.store.put(key, value, last)) {
-        this.told.written(key);
+        this.onChange(key);
         await this.show(key);
-        this.say('Written.');
+        this.say('Saved.');
       } else {
         this.say(last
-          ? 'Somebody else has changed this key meanwhile. Nothing was written: copy your text, cancel, and look at it.'
-          : 'There is such a key already. Nothing was written: choose it on the left to change it.', true);
+          ? 'Not saved: another client modified this key. Copy your changes, then select Cancel to load the current value.'
+          : 'Not saved: this key already exists. Select it in the tree to edit it.', true);
       }
     } catch (error) {
-      this.say(outcome('written', error), true);
+      this.say(outcome('saved', error), true);
     }
   }
 
@@ -209,13 +212,13 @@ export class Value {
     const dialog = el('dialog', { 'aria-labelledby': 'delete-title', onclose: () => dialog.remove() },
       el('h2', { id: 'delete-title' }, 'Delete this key?'),
       el('p', { class: 'mono' }, showKey(entry.key)),
-      el('p', {}, 'Earlier revisions keep it until they are compacted.'),
+      el('p', {}, 'Its earlier revisions remain readable until they are compacted.'),
       el('div', { class: 'buttons' },
         el('button', { type: 'button', class: 'danger', onclick: () => {
           dialog.close();
           this.delete(entry);
         } }, 'Delete'),
-        el('button', { type: 'button', autofocus: true, onclick: () => dialog.close() }, 'Keep it')));
+        el('button', { type: 'button', autofocus: true, onclick: () => dialog.close() }, 'Cancel')));
     this.element.append(dialog);
     dialog.showModal();
   }
@@ -224,12 +227,12 @@ export class Value {
   async delete(entry) {
     try {
       if (await this.store.delete(entry)) {
-        this.told.deleted(entry.key);
+        this.onChange(entry.key);
         await this.show(entry.key);
         this.say('Deleted.');
       } else {
         await this.show(entry.key);
-        this.say('Somebody else has changed this key meanwhile, and it was not deleted. This is what it is now.', true);
+        this.say('Not deleted: another client modified this key. Its current value is shown.', true);
       }
     } catch (error) {
       this.say(outcome('deleted', error), true);
@@ -255,7 +258,7 @@ const why = (error) => (error instanceof Error ? error.message : String(error));
 function outcome(done, error) {
   const isRefused = error instanceof ApiError && 400 <= error.status && error.status < 500;
   return isRefused ? `Not ${done}: ${why(error)}`
-    : `Nobody knows whether this was ${done}: ${why(error)}. Look at the key before you try again.`;
+    : `The key may or may not have been ${done}: ${why(error)}. Check its current value before retrying.`;
 }
 
 /** @param {string} name @param {string} value */
@@ -264,12 +267,7 @@ const fact = (name, value) => el('div', {}, el('dt', {}, name), el('dd', {}, val
 /** @param {string} value */
 function asJson(value) {
   const text = asText(value);
-  if (text === null) return null;
-  try {
-    return JSON.stringify(JSON.parse(text), null, 2);
-  } catch {
-    return null;
-  }
+  return text === null ? null : formatJson(text);
 }
 
 /**
@@ -284,32 +282,49 @@ function natural(value) {
 
 /** @param {string} value @param {Form} form */
 function content(value, form) {
-  const part = value.slice(0, SHOWN_MAX);
+  const part = form === 'Hex' ? value.slice(0, SHOWN_MAX) : truncate(value, SHOWN_MAX);
   const isWhole = part.length === value.length;
   /** @type {string | null} */
   let text = null;
   if (form === 'Hex') text = asHex(part);
   else if (form === 'JSON') text = asJson(value);
-  else text = asText(isWhole ? value : part.replace(/[\x80-\xff]{1,4}$/, ''));
+  else text = asText(value) === null ? null : asText(part);
   if (text === null) {
-    return el('p', { class: 'empty' }, form === 'JSON' ? 'This value is no JSON.' : 'This value is no text. Hex shows its bytes.');
+    return el('p', { class: 'empty' }, form === 'JSON' ? 'This value is not valid JSON.' : 'This value is not valid UTF-8. Select Hex to view its bytes.');
   }
-  const shown = el('pre', { class: 'content', tabindex: 0, 'aria-label': 'Value' }, text || '(empty)');
+  const shown = el('pre', { class: 'content', tabindex: 0, 'aria-label': 'Value' }, text ? markInvisible(text) : el('i', { class: 'empty' }, '(empty)'));
   if (isWhole || form === 'JSON') return shown;
   const more = el('button', { type: 'button', onclick: () => {
-    shown.textContent = form === 'Hex' ? asHex(value) : asText(value);
+    fill(shown, form === 'Hex' ? asHex(value) : markInvisible(asText(value) ?? ''));
     more.remove();
   } }, `Show all ${bytes(value.length)}`);
   return el('div', {}, shown, more);
 }
 
+/**
+ * Renders two different values in the most readable form that both have and that shows a difference.
+ * @param {string} before
+ * @param {string} after
+ * @returns {[string, string]}
+ */
+function comparable(before, after) {
+  for (const render of [asJson, asText]) {
+    const [left, right] = [render(before), render(after)];
+    if (left !== null && right !== null && left !== right) return [left, right];
+  }
+  return [asHex(before), asHex(after)];
+}
+
 /** @param {Entry} before @param {Entry} after */
 function difference(before, after) {
-  const forms = [before, after].map((it) => asJson(it.value) ?? asText(it.value) ?? asHex(it.value));
-  const lines = diff(forms[0] ?? '', forms[1] ?? '');
-  if (lines.every((line) => line.kind === 'same')) return el('p', { class: 'empty' }, 'The value is the same.');
+  if (before.value === after.value) return el('p', { class: 'empty' }, 'The values are identical.');
   const tags = { same: 'span', gone: 'del', new: 'ins' };
-  return el('pre', { class: 'content diff', tabindex: 0, 'aria-label': 'Differences' },
-    ...lines.map(({ kind, text }) => el(/** @type {'span'} */ (tags[kind]), {},
-      `${kind === 'same' ? ' ' : kind === 'new' ? '+' : '−'} ${text}\n`)));
+  const lines = diff(...comparable(before.value, after.value)).map(({ kind, text }) => {
+    const body = kind === 'same' ? text : text.trimEnd();
+    return el(/** @type {'span'} */ (tags[kind]), {}, `${kind === 'same' ? ' ' : kind === 'new' ? '+' : '−'} `,
+      markInvisible(body), body !== text && el('span', { class: 'trailing' }, markInvisible(text.slice(body.length))), '\n');
+  });
+  const view = el('pre', { class: 'content diff', tabindex: 0, 'aria-label': 'Diff' });
+  for (const line of lines) view.append(line);
+  return view;
 }

@@ -97,7 +97,7 @@ async fn answer(
     let path = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
     let path = path.filter(|(token, _)| *token == address.token).map(|(_, path)| path);
     let (Some(path), true) = (path, is_for(address, request.headers())) else {
-        let text = "open the whole address that `kontiki dev` has printed\n";
+        let text = "not found; open the full URL that `kontiki dev` printed, including its token\n";
         return text_of(StatusCode::NOT_FOUND, text);
     };
     if *request.method() == Method::GET {
@@ -112,11 +112,11 @@ async fn answer(
     }
     let order = path.strip_prefix("orders/").filter(|_| *request.method() == Method::POST);
     let Some(order) = order.and_then(order_of) else {
-        return text_of(StatusCode::NOT_FOUND, "there is nothing here\n");
+        return text_of(StatusCode::NOT_FOUND, "404 page not found\n");
     };
     let origin = request.headers().get(ORIGIN).map(HeaderValue::as_bytes);
     if origin != Some(address.origin().as_bytes()) {
-        let text = "only the page of `kontiki dev` itself may order this\n";
+        let text = "request rejected: only the web UI of `kontiki dev` may inject faults\n";
         return text_of(StatusCode::FORBIDDEN, text);
     }
     seats(data_dir, &order).await

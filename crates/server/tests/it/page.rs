@@ -4,13 +4,19 @@ use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
+    path::Path,
     time::Instant,
 };
 
-use kontiki_server::{Server, ServerOptions, page::WebPage};
+use kontiki_server::{
+    Server, ServerConfig, ServerOptions,
+    page::{WebPage, page_file},
+    tls::make_certificates,
+};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::harness::{Cluster, PATIENCE, runtime};
+use crate::harness::{Cluster, PATIENCE, free_ports, runtime};
 
 /// The head of an answer: its status and its headers in lower case.
 struct Head(u16, BTreeMap<String, String>);
@@ -229,4 +235,296 @@ fn a_server_that_stops_ends_the_stream() {
         listener.await.unwrap();
         assert!(began.elapsed() < std::time::Duration::from_millis(1500), "{:?}", began.elapsed());
     });
+}
+
+/// Returns the first relayed line for each of `count` members that `is_wanted` accepts.
+async fn relayed(
+    to: SocketAddr,
+    headers: &str,
+    count: usize,
+    is_wanted: fn(&Value) -> bool,
+) -> Vec<Value> {
+    let headers = headers.to_owned();
+    let reader = tokio::task::spawn_blocking(move || {
+        let (head, body) = begin(to, "GET /page/status?relay", &headers, "");
+        assert_eq!(head.0, 200);
+        let (started, mut found) = (Instant::now(), BTreeMap::new());
+        for line in objects(body) {
+            assert!(started.elapsed() < PATIENCE, "last line: {line}");
+            if let Some(member) = line["relayed"].as_str().filter(|_| is_wanted(&line)) {
+                found.entry(member.to_owned()).or_insert_with(|| line.clone());
+            }
+            if found.len() == count {
+                return found.into_values().collect();
+            }
+        }
+        panic!("the stream ended");
+    });
+    reader.await.unwrap()
+}
+
+fn objects(body: BufReader<TcpStream>) -> impl Iterator<Item = Value> {
+    let lines = body.lines().map(Result::unwrap).filter(|line| line.starts_with('{'));
+    lines.map(|line| serde_json::from_str(&line).unwrap())
+}
+
+fn is_status(line: &Value) -> bool {
+    line.get("status").is_some()
+}
+
+fn is_failure(line: &Value) -> bool {
+    line.get("failure").is_some()
+}
+
+/// Starts two members, after `change` has adjusted the settings of each.
+async fn start_pair(
+    cluster: &mut Cluster,
+    change: impl Fn(usize, &mut ServerConfig, &mut ServerOptions),
+) -> SocketAddr {
+    for at in 0..2 {
+        let (mut config, mut options) = (cluster.config(at), ServerOptions::default());
+        change(at, &mut config, &mut options);
+        cluster.servers[at] = Some(Server::start_with(config, options).await.unwrap());
+    }
+    cluster.ready(0).await;
+    cluster.ready(1).await;
+    cluster.server(0).client_addresses()[0] // plaintext listeners come first
+}
+
+/// Adds a TLS listener and advertises only that one.
+fn serve_tls(config: &mut ServerConfig) {
+    let url = format!("https://127.0.0.1:{}", free_ports(1)[0]);
+    config.listen_client_urls.push(url.clone());
+    config.advertise_client_urls = vec![url];
+}
+
+/// Enables authentication, and returns the header with a token for `root`.
+async fn enable_auth(to: SocketAddr) -> String {
+    let root = json!({"name": "root", "password": "secret"});
+    let mut response = String::new();
+    for (path, body) in [
+        ("user/add", root.clone()),
+        ("role/add", json!({"name": "root"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("enable", json!({})),
+        ("authenticate", root),
+    ] {
+        let head;
+        (head, response) = ask(to, &format!("POST /v3/auth/{path}"), "", &body.to_string()).await;
+        assert_eq!(head.0, 200, "{path}: {response}");
+    }
+    let response: Value = serde_json::from_str(&response).unwrap();
+    format!("Authorization: {}\r\n", response["token"].as_str().unwrap())
+}
+
+#[test]
+fn a_member_relays_the_status_of_the_others() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::start(3).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let lines = relayed(to, "", 2, is_status).await;
+        let mut names: Vec<_> = lines.iter().map(|line| line["status"]["name"].as_str()).collect();
+        names.sort_unstable();
+        assert_eq!(names, [Some("n2"), Some("n3")]);
+        assert!(lines.iter().all(|line| line["relayed"] == line["status"]["member"]));
+
+        let foreign = "Origin: http://evil.example\r\n";
+        assert_eq!(ask(to, "GET /page/status?relay", foreign, "").await.0.0, 403);
+
+        cluster.stop(2).await;
+        assert_eq!(relayed(to, "", 1, is_failure).await[0]["failure"]["kind"], "unreachable");
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn the_relay_works_with_client_certificates_and_ends_with_the_token() {
+    runtime().block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let made = make_certificates(dir.path(), vec!["127.0.0.1".to_owned()]).unwrap();
+        let mut cluster = Cluster::configured(2, |_| {});
+        let to = start_pair(&mut cluster, |_, config, options| {
+            serve_tls(config);
+            options.client_tls.cert_file = Some(made.cert_file.clone());
+            options.client_tls.key_file = Some(made.key_file.clone());
+            options.client_tls.trusted_ca_file = Some(made.ca_file.clone());
+            options.bcrypt_cost = Some(4);
+        })
+        .await;
+        assert_eq!(relayed(to, "", 1, is_status).await[0]["status"]["name"], "n2");
+
+        let token = enable_auth(to).await;
+        // The common name of the members' certificate is a user, which must not matter.
+        let user = json!({"name": "kontiki", "password": "secret"}).to_string();
+        assert_eq!(ask(to, "POST /v3/auth/user/add", &token, &user).await.0.0, 200);
+        for headers in ["", "Authorization: forged\r\n"] {
+            let (head, body) = ask(to, "GET /page/status?relay", headers, "").await;
+            assert!(400 <= head.0 && !body.contains("relayed"), "{body}");
+        }
+        assert_eq!(relayed(to, &token, 1, is_status).await[0]["status"]["has_users"], true);
+
+        let headers = token.clone();
+        let open = move || begin(to, "GET /page/status?relay", &headers, "").1;
+        let body = tokio::task::spawn_blocking(open).await.unwrap();
+        let change = json!({"name": "root", "password": "changed"}).to_string();
+        assert_eq!(ask(to, "POST /v3/auth/user/changepw", &token, &change).await.0.0, 200);
+        let last = tokio::task::spawn_blocking(|| objects(body).last()).await.unwrap().unwrap();
+        assert!(last["error"].as_str().unwrap().contains("invalid auth token"), "{last}");
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn the_relay_verifies_certificates() {
+    runtime().block_on(async {
+        for appends_ca in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let made = ["n1", "n2"].map(|name| {
+                make_certificates(&dir.path().join(name), vec!["127.0.0.1".to_owned()]).unwrap()
+            });
+            if appends_ca {
+                let files = [&made[0].cert_file, &made[1].ca_file];
+                let chain = files.map(|file| std::fs::read(file).unwrap()).concat();
+                std::fs::write(&made[0].cert_file, chain).unwrap();
+            }
+            let mut cluster = Cluster::configured(2, |_| {});
+            let to = start_pair(&mut cluster, |at, config, options| {
+                serve_tls(config);
+                options.client_tls.cert_file = Some(made[at].cert_file.clone());
+                options.client_tls.key_file = Some(made[at].key_file.clone());
+            })
+            .await;
+            let line = &relayed(to, "", 1, |_| true).await[0];
+            assert_eq!(is_status(line), appends_ca, "{line}");
+            assert_eq!(line.to_string().contains("TLS handshake failed"), !appends_ca, "{line}");
+            cluster.stop_all().await;
+        }
+    });
+}
+
+#[test]
+fn the_relay_does_not_forward_a_token_over_an_insecure_connection() {
+    runtime().block_on(async {
+        for is_plaintext in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let made = make_certificates(dir.path(), vec!["127.0.0.1".to_owned()]).unwrap();
+            let mut cluster = Cluster::configured(2, |_| {});
+            let to = start_pair(&mut cluster, |at, config, options| {
+                options.bcrypt_cost = Some(4);
+                if !is_plaintext {
+                    serve_tls(config);
+                    options.client_auto_tls = true;
+                } else if at == 0 {
+                    serve_tls(config);
+                    options.client_tls.cert_file = Some(made.cert_file.clone());
+                    options.client_tls.key_file = Some(made.key_file.clone());
+                }
+            })
+            .await;
+            relayed(to, "", 1, is_status).await;
+            let token = enable_auth(to).await;
+            let line = &relayed(to, &token, 1, |_| true).await[0];
+            assert!(line.to_string().contains("token is not forwarded"), "{line}");
+            cluster.stop_all().await;
+        }
+    });
+}
+
+#[test]
+fn the_relay_passes_on_nothing_but_the_status_of_the_member() {
+    let ok = "HTTP/1.1 200 OK\r\n\r\n";
+    let cases = [
+        (format!("{ok}private\n"), "not a status stream"),
+        (format!("{ok}{{\"member\":\"1\",\"private\":1}}\n"), "a different server"),
+        (format!("{ok}{}", "private".repeat(10_000)), "size limit"),
+        ("HTTP/1.1 404 Not Found\r\n\r\nprivate".to_owned(), "web UI is disabled"),
+        ("HTTP/1.1 401 Unauthorized\r\n\r\nprivate".to_owned(), "unauthorized"),
+        ("HTTP/1.1 302 Found\r\nLocation: /private\r\n\r\n".to_owned(), "HTTP 302"),
+        (ok.to_owned(), "timeout"),
+    ];
+    runtime().block_on(async {
+        let mock = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut cluster = Cluster::configured(2, |_| {});
+        let to = start_pair(&mut cluster, |at, config, _| {
+            if at == 1 {
+                config.advertise_client_urls =
+                    vec![format!("http://{}", mock.local_addr().unwrap())];
+            }
+        })
+        .await;
+        for (response, expected) in cases {
+            let serve = async {
+                let (mut socket, _) = mock.accept().await.unwrap();
+                let mut request = [0; 1024];
+                let length = socket.read(&mut request).await.unwrap();
+                assert!(request[..length].starts_with(b"GET /page/status HTTP/1.1\r\n"));
+                socket.write_all(response.as_bytes()).await.unwrap();
+                socket // stays open until the relay has reported
+            };
+            let (_socket, lines) = tokio::join!(serve, relayed(to, "", 1, |_| true));
+            let line = lines[0].to_string();
+            assert!(line.contains(expected) && !line.contains("private"), "{line}");
+        }
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn relays_are_limited_and_end_when_their_clients_disconnect() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::start(2).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let open = move || {
+            let mut lines = objects(begin(to, "GET /page/status?relay", "", "").1);
+            lines.find(is_status).unwrap();
+            lines
+        };
+        let open_all = move || std::iter::repeat_with(open).take(32).collect::<Vec<_>>();
+        let streams = tokio::task::spawn_blocking(open_all).await.unwrap();
+        let line = &relayed(to, "", 1, |_| true).await[0];
+        assert!(line.to_string().contains("too many"), "{line}");
+        drop(streams);
+        relayed(to, "", 1, is_status).await;
+        cluster.stop_all().await;
+    });
+}
+
+/// A file that is not embedded would otherwise only fail in the browser.
+#[test]
+fn every_file_is_served_and_every_manual_page_is_listed() {
+    let index = page_file("page/operations.md").unwrap().text;
+    for dir in ["page", "page/manual/operations", "page/manual/troubleshooting"] {
+        for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(dir)).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let path = format!("{dir}/{name}");
+            let is_served = !["index.html", "manual"].contains(&name.as_str());
+            assert_eq!(page_file(&path).is_some(), is_served, "{path}: update files.rs");
+            if dir != "page" {
+                let title = page_file(&path).unwrap().text.lines().next().unwrap();
+                let link = format!("[{}]({})", &title["# ".len()..], &path["page/".len()..]);
+                assert!(index.contains(&link), "page/operations.md lacks {link}");
+            }
+        }
+    }
+}
+
+#[test]
+fn every_alert_links_to_a_heading_of_the_runbook() {
+    let anchor = |heading: &str| -> String {
+        let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        text.chars().filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).collect()
+    };
+    let alerts = page_file("page/alerts.js").unwrap().text;
+    let glance = page_file("page/glance.js").unwrap().text;
+    let links: Vec<&str> = (alerts.split("runbook: '").skip(1))
+        .chain(glance.split("'#/runbook/").skip(1))
+        .filter_map(|rest| rest.split('\'').next())
+        .collect();
+    assert_eq!(links.len(), alerts.matches("title: `").count() + 1);
+    for link in links {
+        let (page, heading) = link.rsplit_once('/').unwrap();
+        let page = page_file(&format!("page/manual/{page}.md")).expect(link).text;
+        let mut headings = page.lines().filter(|line| line.starts_with("##"));
+        assert!(headings.any(|line| anchor(line) == heading), "{link}");
+    }
 }
