@@ -3,10 +3,9 @@
 use std::{
     io::{Read as _, Write as _},
     net::TcpStream,
-    process::Command,
 };
 
-use crate::servers::{Running, Servers, binary, run, shared, until};
+use crate::servers::{Servers, run, shared, until};
 
 const RULES: &str = include_str!("../../../../packaging/prometheus/alerts.yml");
 
@@ -41,14 +40,7 @@ fn the_rules_use_exported_metrics_and_detect_a_dead_member_in_an_idle_cluster() 
     assert!(names.contains(&ACTIVE_PEERS), "{names:?}");
     let _shared = shared();
     run(async {
-        let servers = Servers::unstarted();
-        // Start the servers as in production: `--stop-with-stdin` also wraps the transport for
-        // fault injection.
-        let start = |index| {
-            let flags = servers.flags(index).into_iter().filter(|flag| flag != "--stop-with-stdin");
-            Running::start(Command::new(binary()).args(flags))
-        };
-        let mut processes: Vec<Running> = (0..3).map(start).collect();
+        let mut servers = Servers::three().await;
         let leader = servers.leader().await;
         let endpoint = servers.endpoint(leader);
         // Gauges are first set up to a second after startup.
@@ -66,7 +58,7 @@ fn the_rules_use_exported_metrics_and_detect_a_dead_member_in_an_idle_cluster() 
             .await;
         };
         active_peers(["1", "1"]).await;
-        drop(processes.remove((leader + 1) % 3));
+        servers.kill((leader + 1) % 3);
         active_peers(["0", "1"]).await;
     });
 }

@@ -75,6 +75,7 @@ struct Isolated {
     inbox: Inbox,
 }
 
+#[warn(clippy::missing_trait_methods)] // a default method would hide that of the wrapped links
 impl Links for Isolated {
     fn send(&mut self, envelope: Envelope) {
         if self.isolation.is_on() {
