@@ -1,9 +1,6 @@
 //! Keys that leave a snapshot for a backup, and snapshots that are made of one.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Seek, SeekFrom, Write},
-};
+use std::io::{self, Seek, SeekFrom, Write};
 
 use bytes::Bytes;
 
@@ -12,7 +9,7 @@ use crate::{
     history::StoredEvent,
     leases::Lease,
     metadata::with_prefix,
-    record::{Event, Revision, Version, decode},
+    record::{Event, Revision, Version},
     segment::SegmentHeader,
     snapshot::{END, HEADER_BYTES, SEGMENT, StoreSnapshot, encode_header},
     tables::Tables,
@@ -42,25 +39,9 @@ impl StoreSnapshot {
         &self,
         each: &mut dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut newest: BTreeMap<Bytes, Revision> = BTreeMap::new();
-        self.events(&mut |event| {
-            if event.version.is_tombstone() {
-                newest.remove(event.key);
-            } else if let Some(at) = newest.get_mut(event.key) {
-                *at = event.version.at;
-            } else {
-                newest.insert(Bytes::copy_from_slice(event.key), event.version.at);
-            }
-            Ok(())
-        })?;
-        self.events(&mut |event| {
-            let Version { at, create_revision, version, lease } = event.version;
-            if newest.get(event.key) != Some(&at) {
-                return Ok(());
-            }
-            let (key, value, mod_revision) = (event.key, event.value, at.main);
-            each(StoredEvent { key, value, mod_revision, create_revision, version, lease }, at.sub)
-        })
+        let mut keys = self.live_keys(&|| true)?;
+        while keys.next_batch(each)? {}
+        Ok(())
     }
 
     /// Returns all leases.
@@ -93,24 +74,6 @@ impl StoreSnapshot {
             flaw.map_or(Ok(()), |flaw| Err(io::Error::other(flaw)))?;
         }
         Ok(tables)
-    }
-
-    fn events(&self, each: &mut dyn FnMut(&Event<'_>) -> io::Result<()>) -> io::Result<()> {
-        for part in &self.history.parts {
-            let mut ended = Ok(());
-            let read = part.frames(&mut |header, frame| {
-                for item in header.records(frame) {
-                    let event = item.and_then(|(_, record)| decode(record));
-                    if ended.is_ok() {
-                        ended = event.map_err(io::Error::other).and_then(|event| each(&event));
-                    }
-                }
-                Ok(())
-            });
-            read.map_err(io::Error::other)?;
-            ended?;
-        }
-        Ok(())
     }
 }
 

@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// Frozen when it is made, in microseconds: a reference for each segment and each chunk.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) position: Position,
     pub(crate) parts: Vec<Part>,
 }
 
 /// A segment, or what there is of it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) header: SegmentHeader,
     /// The file, and how far it is durable.

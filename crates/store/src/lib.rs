@@ -42,7 +42,7 @@
 //! | `tables` | persistence of leases and metadata |
 //! | `watch` | event delivery to watchers |
 //! | `snapshot`, `restore` | writing and restoring snapshots |
-//! | `export` | exporting keys to backups and building snapshots from them |
+//! | `export`, `live_keys` | exporting keys to backups and building snapshots from them |
 //! | `beside` | running work on helper threads |
 
 mod beside;
@@ -60,6 +60,7 @@ mod index;
 mod key;
 mod late;
 mod leases;
+mod live_keys;
 mod measure;
 mod metadata;
 mod open;
@@ -93,6 +94,7 @@ pub use hash::QuickHash;
 pub use history::StoredEvent;
 pub use late::Unread;
 pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
+pub use live_keys::LiveKeys;
 pub use metadata::MetadataCommand;
 pub use request::{
     CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
