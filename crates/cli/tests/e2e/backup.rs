@@ -1,5 +1,7 @@
 //! A backup of a cluster, and new clusters that begin with it.
 
+mod recovery;
+
 use std::{
     fs,
     os::unix::fs::{FileTypeExt as _, symlink},

@@ -1,20 +1,25 @@
 //! `Maintenance.Snapshot`: streams a backup file to the client.
 
-use std::{fs::File, os::unix::fs::FileExt as _, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use ring::digest::{Context, SHA256};
 
 use crate::{
     api::access::{self, Caller},
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
-    state::{backup::write, service::Service},
-    status::Failure,
+    state::{backup::Backup, service::Service},
+    status::{self, Failure},
 };
 
 /// The size of each message's blob, as in etcd.
 const CHUNK_BYTES: usize = 32 << 10;
+
+/// How many election timeouts a backup waits for a quorum before it uses the local state.
+const QUORUM_TIMEOUTS: u32 = 2;
+
+/// A backup keeps compacted segments on disk, so a client that stops reading loses it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Serves `Maintenance.Snapshot`.
 pub(crate) async fn snapshot(
@@ -25,15 +30,24 @@ pub(crate) async fn snapshot(
 ) {
     let sent = async {
         let request = requests.next().await?.unwrap_or_default();
+        let wait = QUORUM_TIMEOUTS * service.settings.timing.election_timeout;
+        let barrier = service.env.timeout(wait, service.read_barrier()).await;
         let permit = access::admit(&service, &caller, &request).await?;
-        let written = service.run_blocking(|service, _| {
-            let taken = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            let dir = &service.settings.data_dir;
-            write(&taken, dir).map_err(|error| crate::status::no_backup(&error).into())
+        if !matches!(barrier, Some(Ok(()))) {
+            tracing::warn!(
+                "cannot reach a quorum; backing up the local state, which may lack recent writes"
+            );
+        }
+        let slot = Arc::clone(&service.backup_slot).acquire_owned().await;
+        let prepared = service.run_blocking(move |service, is_wanted| {
+            let _slot = slot; // held even if the client cancels
+            service.readiness.check()?;
+            let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
+            Backup::prepare(&snapshot, is_wanted).map_err(|error| failed(&error))
         });
-        let (file, length) = written.await?;
+        let backup = prepared.await?;
         permit.recheck(&service)?;
-        send(&service, file, length, &responses).await
+        send(&service, backup, &responses).await
     };
     if let Err(Failure(status)) = sent.await {
         // This fails only if the client has disconnected.
@@ -41,42 +55,38 @@ pub(crate) async fn snapshot(
     }
 }
 
-/// Sends a file and its checksum. Each chunk is read while the previous one is in flight.
-async fn send(
-    service: &Arc<Service>,
-    file: File,
-    length: u64,
-    responses: &ResponseSender,
-) -> Result<(), Failure> {
-    let file = Arc::new(file);
-    let mut checksum = Context::new(&SHA256);
-    let mut at = 0;
-    while at < length {
-        let read_from = Arc::clone(&file);
-        let chunk = service.run_blocking(move |_, _| {
-            let left = usize::try_from(length - at).unwrap_or(usize::MAX);
-            let mut chunk = vec![0; left.min(CHUNK_BYTES)];
-            let read = read_from.read_exact_at(&mut chunk, at);
-            read.map(|()| chunk).map_err(|error| crate::status::no_backup(&error).into())
-        });
-        let chunk = chunk.await?;
-        checksum.update(&chunk);
-        at += chunk.len() as u64;
-        if !send_chunk(chunk.into(), length - at, responses).await? {
-            return Ok(());
-        }
-    }
-    let checksum = Bytes::copy_from_slice(checksum.finish().as_ref());
-    send_chunk(checksum, 0, responses).await.map(drop)
+fn failed(error: &io::Error) -> Failure {
+    status::no_backup(error).into()
 }
 
-/// Returns false if the client has disconnected. As in etcd, messages have no header, and
-/// `remaining_bytes` excludes the checksum.
+/// Sends the file and its checksum.
+async fn send(
+    service: &Arc<Service>,
+    mut backup: Backup,
+    responses: &ResponseSender,
+) -> Result<(), Failure> {
+    while 0 < backup.remaining() {
+        let read = service.run_blocking(move |_, _| {
+            let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(&error))?;
+            Ok((backup, bytes))
+        });
+        let mut bytes;
+        (backup, bytes) = read.await?;
+        while !bytes.is_empty() {
+            let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));
+            send_chunk(service, chunk, backup.remaining() + bytes.len() as u64, responses).await?;
+        }
+    }
+    send_chunk(service, backup.checksum(), 0, responses).await
+}
+
+/// As in etcd, messages have no header, and `remaining_bytes` excludes the checksum.
 async fn send_chunk(
+    service: &Service,
     blob: Bytes,
     remaining_bytes: u64,
     responses: &ResponseSender,
-) -> Result<bool, Failure> {
+) -> Result<(), Failure> {
     let version = API_VERSION.to_owned();
     let frame = grpc::encode_answer(&pb::SnapshotResponse {
         header: None,
@@ -84,5 +94,8 @@ async fn send_chunk(
         blob,
         version,
     })?;
-    Ok(responses.send(Ok(frame)).await.is_ok())
+    match service.env.timeout(STALL_TIMEOUT, responses.send(Ok(frame))).await {
+        Some(Ok(())) => Ok(()),
+        Some(Err(_)) | None => Err(failed(&io::Error::other("the client stopped reading"))),
+    }
 }

@@ -24,7 +24,6 @@ pub(crate) struct Settings {
     pub(crate) auth: Auth,
     /// How linearizable reads confirm leadership.
     pub(crate) read_mode: ReadMode,
-    pub(crate) data_dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +133,6 @@ impl Settings {
                 0 => ReadMode::ReadIndex,
                 _ => ReadMode::Lease,
             },
-            data_dir: config.data_dir.clone(),
         }
     }
 }

@@ -21,7 +21,10 @@ use kontiki_store::{OpenError, Store, StoreOptions};
 use crate::{
     config::host_and_port,
     state::members,
-    storage::data_dir::{log_dir, store_dir},
+    storage::{
+        data_dir::{log_dir, store_dir},
+        ownership::Owner,
+    },
 };
 
 /// Forces a new single-member cluster from one member's data after permanent quorum loss.
@@ -71,6 +74,18 @@ pub enum RebuildError {
     /// The log cannot be rewritten, usually because the server is still running.
     #[error("cannot rebuild the log")]
     Log(#[source] LogError),
+    /// The rebuild succeeded, but some files still belong to root.
+    #[error(
+        "the cluster was rebuilt, but the files in {} cannot be returned to their owner; run chown \
+         before starting the server",
+        dir.display()
+    )]
+    Ownership {
+        /// The directory.
+        dir: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
 }
 
 /// The identity of the member that owns a data directory.
@@ -121,6 +136,17 @@ impl Rebuild {
     /// and [`accept_damage`](Self::accept_damage) is not set.
     pub fn run(&self) -> Result<Rebuilt, RebuildError> {
         self.survivor()?;
+        let rebuilt = self.force_single_member();
+        // Even a failed rebuild may have created files.
+        let adopted = [self.log_dir(), store_dir(&self.data_dir)].map(|dir| {
+            let adopted = Owner::of(&dir).map_or(Ok(()), |owner| owner.adopt(&dir));
+            adopted.map_err(|source| RebuildError::Ownership { dir, source })
+        });
+        let rebuilt = rebuilt?;
+        adopted.into_iter().collect::<Result<(), _>>().map(|()| rebuilt)
+    }
+
+    fn force_single_member(&self) -> Result<Rebuilt, RebuildError> {
         let address = match &self.peer_url {
             None => None,
             Some(url) => {

@@ -28,6 +28,7 @@ use crate::{
     storage::{
         bolt::BoltReader,
         data_dir::{self, Restoring, log_dir, store_dir},
+        ownership::Owner,
     },
 };
 
@@ -114,7 +115,21 @@ impl BackupSummary {
     ///
     /// Fails if the file cannot be read, or its checksum is missing or wrong.
     pub fn of(path: &Path) -> Result<Self, BackupError> {
-        let (reader, total_size) = open(path, true)?;
+        Self::read(path, true)
+    }
+
+    /// Like [`of`](Self::of), but also accepts a file without a checksum, such as one copied from
+    /// an etcd data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, or has a wrong checksum.
+    pub fn allowing_no_checksum(path: &Path) -> Result<Self, BackupError> {
+        Self::read(path, false)
+    }
+
+    fn read(path: &Path, needs_sum: bool) -> Result<Self, BackupError> {
+        let (reader, total_size) = open(path, needs_sum)?;
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let mut buckets = Vec::new();
         let listed = reader.buckets(&mut |name, place| {
@@ -204,6 +219,8 @@ pub struct Restore {
     pub bump_revision: i64,
     /// Whether to accept a file without a checksum, such as one copied from an etcd data directory.
     pub skip_hash_check: bool,
+    /// A separate directory for the Raft log, as in [`ServerOptions`](crate::ServerOptions).
+    pub wal_dir: Option<PathBuf>,
 }
 
 /// The result of a restore.
@@ -229,7 +246,7 @@ impl Restore {
     /// Creates a request to restore the backup at `path` for a server with `config`.
     #[must_use]
     pub fn new(path: PathBuf, config: ServerConfig) -> Self {
-        Self { path, config, bump_revision: 1_000_000_000, skip_hash_check: false }
+        Self { path, config, bump_revision: 1_000_000_000, skip_hash_check: false, wal_dir: None }
     }
 
     /// Verifies the backup, then creates the data directory. Performs blocking I/O.
@@ -254,6 +271,9 @@ impl Restore {
         servers: &[ServerConfig],
         tell: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, BackupError> {
+        if self.wal_dir.is_some() && 1 < servers.len() {
+            return Err(ConfigError::new("wal-dir", "cannot be shared by several members").into());
+        }
         let mut founders = Vec::new();
         for config in servers {
             let Birth::Founder { me, voters } = config.check(false)?.birth else {
@@ -275,11 +295,23 @@ impl Restore {
             one.make(&reader, length, &found, (*me, voters), &mut meter)?;
         }
         for (restoring, (one, ..)) in begun.into_iter().zip(&founders) {
+            one.preserve_ownership().map_err(|source| one.in_data_dir(source))?;
             restoring.finish().map_err(|source| one.in_data_dir(source))?;
         }
         meter.reach(all);
         let keys = found.newest.len() as u64;
         Ok(Restored { revision: found.revision + self.bump_revision, keys })
+    }
+
+    /// Gives the new files to the owner of the data directory, if it existed before the restore.
+    fn preserve_ownership(&self) -> io::Result<()> {
+        let data_dir = &self.config.data_dir;
+        for dir in self.wal_dir.iter().chain([data_dir]) {
+            if let Some(owner) = Owner::of(data_dir).or_else(|| Owner::of(dir)) {
+                owner.adopt(dir)?;
+            }
+        }
+        Ok(())
     }
 
     fn in_data_dir(&self, source: io::Error) -> BackupError {
@@ -306,7 +338,7 @@ impl Restore {
         meter: &mut Meter<'_>,
     ) -> Result<(), BackupError> {
         let data_dir = &self.config.data_dir;
-        data_dir::prepare(data_dir, None)?;
+        data_dir::prepare(data_dir, self.wal_dir.as_deref())?;
         let begin = self.fill_store(reader, found, meter)?;
         let voters: Vec<(NodeId, &str)> =
             voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())).collect();
@@ -404,7 +436,9 @@ fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
         Ok(())
     })?;
     reader.bucket("meta", &mut |key, value| {
-        if key == b"finishedCompactRev" || key == b"scheduledCompactRev" {
+        // After `compact 0`, etcd records revision 0, which no key can have.
+        let is_compaction = key == b"finishedCompactRev" || key == b"scheduledCompactRev";
+        if is_compaction && !value.starts_with(&[0; 8]) {
             found.revision = found.revision.max(revision(value)?.0);
         }
         Ok(())
@@ -432,7 +466,7 @@ fn write_snapshot(
 ) -> io::Result<(File, (u64, u64))> {
     let revision = found.revision.saturating_add(bump_revision);
     let mut snapshot = SnapshotBuilder::new(file, revision, found.leases.iter().copied())?;
-    let is_there = |lease: i64| found.leases.iter().any(|(id, _)| *id == lease);
+    let leases: HashSet<i64> = found.leases.iter().map(|(id, _)| *id).collect();
     let mut last = (0, 0);
     reader.bucket("key", &mut |key, value| {
         meter.add(key.len() + value.len());
@@ -444,7 +478,7 @@ fn write_snapshot(
         last = (main, place);
         let event = StoredEvent::new(&kv.key, &kv.value, main)
             .with_history(kv.create_revision, kv.version)
-            .with_lease(if is_there(kv.lease) { kv.lease } else { 0 });
+            .with_lease(if leases.contains(&kv.lease) { kv.lease } else { 0 });
         snapshot.put(event, place)
     })?;
     if found.saved != AuthTable::default() {
@@ -453,4 +487,29 @@ fn write_snapshot(
         snapshot.put(StoredEvent::new(&[], &value, main).with_history(main, 1), place)?;
     }
     snapshot.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::bolt::BoltWriter;
+
+    #[test]
+    fn a_snapshot_that_was_compacted_at_revision_zero_is_restored() {
+        let mut writer = BoltWriter::default();
+        let zero = [&[0; 8][..], b"_", &[0; 8]].concat();
+        writer.put(b"finishedCompactRev".to_vec(), zero.clone()).unwrap();
+        writer.put(b"scheduledCompactRev".to_vec(), zero).unwrap();
+        writer.end_bucket("meta").unwrap();
+        let mut pages = Vec::new();
+        let layout = writer.finish(&mut pages).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("db");
+        fs::write(&path, [layout.first_pages(), pages].concat()).unwrap();
+
+        let data_dir = dir.path().join("data");
+        let config = ServerConfig { data_dir, log_segment_bytes: 1 << 20, ..Default::default() };
+        let restore = Restore { skip_hash_check: true, ..Restore::new(path, config) };
+        assert_eq!(restore.run().unwrap(), Restored { revision: 1_000_000_001, keys: 0 });
+    }
 }

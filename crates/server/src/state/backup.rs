@@ -1,23 +1,26 @@
-//! Writes the state as a backup file in the format of `etcdctl snapshot save`.
+//! Generates a backup file in the format of `etcdctl snapshot save`, without using the disk.
 //!
 //! A backup contains the keys at one revision, without earlier history, and all leases, users and
 //! roles. The SHA-256 of the pages follows them.
+//!
+//! The file starts with its length and root page, which are known only at the end. The pages are
+//! therefore generated twice: once to compute the layout, and once for the client.
 
 use std::{
-    fs::{self, File},
+    collections::BTreeMap,
+    fs::File,
     io::{self, Read as _},
-    path::Path,
 };
 
 use bytes::Bytes;
-use kontiki_store::{StoreSnapshot, StoredEvent};
+use kontiki_store::{LiveKeys, StoreSnapshot, StoredEvent};
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use crate::{
     proto::{API_VERSION, mvccpb},
     state::auth::AuthTable,
-    storage::bolt::BoltWriter,
+    storage::bolt::{BoltWriter, Layout},
 };
 
 /// Length of the checksum at the end.
@@ -34,53 +37,142 @@ pub(crate) struct KeptLease {
     pub(crate) remaining_ttl: i64,
 }
 
-/// Writes a snapshot in etcd's backend format to an unlinked temporary file.
-pub(crate) fn write(taken: &StoreSnapshot, dir: &Path) -> io::Result<(File, u64)> {
-    let path = dir.join("backup.tmp");
-    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-    fs::remove_file(&path)?;
-    let mut out = BoltWriter::new(file)?;
-    let revision = taken.revision();
-    let mut table = AuthTable::default();
-    taken.keys(&mut |event, place| {
-        if event.key.is_empty() {
-            table = AuthTable::decode(event.value).map_err(io::Error::other)?;
-            return Ok(());
-        }
-        out.put(revision_key(event.mod_revision, place), kept(&event).encode_to_vec())
-    })?;
-    out.end_bucket("key")?;
-    if let Some((current, _)) = AuthTable::from_records(taken.metadata()?)? {
-        table = current;
-    }
-    for lease in taken.leases()? {
-        let kept = KeptLease { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };
-        out.put(lease.id.to_be_bytes().to_vec(), kept.encode_to_vec())?;
-    }
-    out.end_bucket("lease")?;
-    let (index, term) = taken.applied();
-    let compacted = revision_key(revision, 0);
-    for (key, value) in [
-        ("consistent_index", index.to_be_bytes().to_vec()),
-        ("finishedCompactRev", compacted.clone()),
-        ("scheduledCompactRev", compacted),
-        ("storageVersion", API_VERSION.as_bytes().to_vec()),
-        ("term", term.to_be_bytes().to_vec()),
-    ] {
-        out.put(key.into(), value)?;
-    }
-    out.end_bucket("meta")?;
-    table.write(&mut |key, value| out.put(key, value), "auth")?;
-    out.end_bucket("auth")?;
-    table.write(&mut |key, value| out.put(key, value), "authUsers")?;
-    out.end_bucket("authUsers")?;
-    table.write(&mut |key, value| out.put(key, value), "authRoles")?;
-    out.end_bucket("authRoles")?;
-    for empty in ["alarm", "cluster", "members", "members_removed"] {
-        out.end_bucket(empty)?;
-    }
-    out.finish()
+/// A backup file that is generated while it is read.
+pub(crate) struct Backup {
+    pages: Pages,
+    layout: Layout,
+    checksum: Context,
+    /// Generated, but not yet returned.
+    pending: Vec<u8>,
+    remaining: u64,
 }
+
+impl Backup {
+    /// Computes the layout. Reads the whole snapshot, unless `is_wanted` returns `false`.
+    pub(crate) fn prepare(
+        snapshot: &StoreSnapshot,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> io::Result<Self> {
+        let mut pages = Pages {
+            keys: snapshot.live_keys(is_wanted)?,
+            revision: snapshot.revision(),
+            applied: snapshot.applied(),
+            legacy_auth: AuthTable::default(),
+            writer: BoltWriter::default(),
+        };
+        let mut discarded = Vec::new();
+        let layout = loop {
+            if let Some(layout) = pages.generate(&mut discarded)? {
+                break layout;
+            }
+            discarded.clear();
+            if !is_wanted() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+        };
+        pages.keys.rewind();
+        let (pending, remaining) = (layout.first_pages(), layout.file_bytes());
+        Ok(Self { pages, layout, checksum: Context::new(&SHA256), pending, remaining })
+    }
+
+    /// The number of unread bytes, excluding the checksum.
+    pub(crate) fn remaining(&self) -> u64 {
+        self.remaining
+    }
+
+    /// Returns a multiple of `chunk_bytes`, or the rest of the file. Blocks.
+    pub(crate) fn read(&mut self, chunk_bytes: usize) -> io::Result<Bytes> {
+        let length = loop {
+            if let Some(layout) = self.pages.generate(&mut self.pending)? {
+                assert_eq!(layout, self.layout, "a snapshot always yields the same pages");
+                break self.pending.len();
+            }
+            // Hold back the last chunk: only the call that ends the file may return its last byte.
+            if chunk_bytes < self.pending.len() {
+                break (self.pending.len() - 1) / chunk_bytes * chunk_bytes;
+            }
+        };
+        let rest = self.pending.split_off(length);
+        let bytes = std::mem::replace(&mut self.pending, rest);
+        self.checksum.update(&bytes);
+        self.remaining -= length as u64;
+        Ok(bytes.into())
+    }
+
+    /// Returns the checksum of all bytes that were read.
+    pub(crate) fn checksum(self) -> Bytes {
+        Bytes::copy_from_slice(self.checksum.finish().as_ref())
+    }
+}
+
+/// Encodes a snapshot as the buckets of etcd's backend.
+struct Pages {
+    keys: LiveKeys,
+    revision: i64,
+    applied: (u64, u64),
+    /// Below feature level 4, users and roles are the value of the empty key.
+    legacy_auth: AuthTable,
+    writer: BoltWriter,
+}
+
+impl Pages {
+    /// Appends the next pages to `out`. Returns the layout with the last of them.
+    fn generate(&mut self, out: &mut Vec<u8>) -> io::Result<Option<Layout>> {
+        let has_more = self.keys.next_batch(&mut |event, place| {
+            if event.key.is_empty() {
+                self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
+                return Ok(());
+            }
+            self.writer.put(revision_key(event.mod_revision, place), kept(&event).encode_to_vec())
+        })?;
+        if has_more {
+            self.writer.drain_into(out);
+            return Ok(None);
+        }
+        self.writer.end_bucket("key")?;
+        for (name, pairs) in self.small_buckets()? {
+            pairs.into_iter().try_for_each(|(key, value)| self.writer.put(key, value))?;
+            self.writer.end_bucket(name)?;
+        }
+        std::mem::take(&mut self.writer).finish(out).map(Some)
+    }
+
+    /// All buckets except `key`.
+    fn small_buckets(&self) -> io::Result<Vec<(&'static str, Bucket)>> {
+        let leases = self.keys.leases().into_iter().map(|lease| {
+            let kept = KeptLease { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };
+            (lease.id.to_be_bytes().to_vec(), kept.encode_to_vec())
+        });
+        let (index, term) = self.applied;
+        let compacted = revision_key(self.revision, 0);
+        let meta = [
+            ("consistent_index", index.to_be_bytes().to_vec()),
+            ("finishedCompactRev", compacted.clone()),
+            ("scheduledCompactRev", compacted),
+            ("storageVersion", API_VERSION.as_bytes().to_vec()),
+            ("term", term.to_be_bytes().to_vec()),
+        ];
+        let meta = meta.map(|(key, value)| (key.into(), value));
+        let mut buckets = vec![("lease", leases.collect()), ("meta", meta.into())];
+        let current = AuthTable::from_records(self.keys.metadata())?;
+        let auth = current.as_ref().map_or(&self.legacy_auth, |(table, _)| table);
+        for name in ["auth", "authUsers", "authRoles"] {
+            let mut bucket = Bucket::new();
+            let mut insert = |key, value| {
+                bucket.insert(key, value);
+                Ok(())
+            };
+            auth.write(&mut insert, name)?;
+            buckets.push((name, bucket));
+        }
+        let empty = ["alarm", "cluster", "members", "members_removed"];
+        buckets.extend(empty.map(|name| (name, Bucket::new())));
+        Ok(buckets)
+    }
+}
+
+/// Sorted by encoded key, as bbolt requires. Negative lease IDs, for example, come last.
+type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Encodes a main and sub revision as a key of etcd's `key` bucket.
 fn revision_key(main: i64, place: u32) -> Vec<u8> {

@@ -72,6 +72,8 @@ pub(crate) struct Service {
     /// Limits blocking reads. A queued read does not occupy a thread.
     large_reads: Arc<Semaphore>,
     bcrypt_slots: Arc<Semaphore>,
+    /// Backups are prepared one at a time, which bounds their memory.
+    pub(crate) backup_slot: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Service {
@@ -111,6 +113,7 @@ impl Service {
             renewals: Renewals::default(),
             wakeups: Arc::default(),
             in_flight: InFlightBytes::default(),
+            backup_slot: Arc::new(Semaphore::new(1)),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
         }
     }

@@ -7,11 +7,7 @@
 //! A page header holds the page ID, type, element count and overflow page count. All integers are
 //! little-endian. Input is untrusted, so every offset is bounds-checked.
 
-use std::{
-    fs::File,
-    io::{self, BufWriter, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::FileExt as _,
-};
+use std::{fs::File, io, os::unix::fs::FileExt as _};
 
 const PAGE_SIZE: u32 = 4096;
 const PAGE_BYTES: usize = PAGE_SIZE as usize;
@@ -35,36 +31,50 @@ const FIRST_PAGE: u64 = 3;
 /// Bounds recursion. With a fan-out of at least two, no valid tree is deeper.
 const DEPTH_MAX: usize = 40;
 
-/// Writes a bbolt file in a single pass.
-#[derive(Debug)]
+/// The root page and size of a finished file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+impl Layout {
+    /// The pages that precede the output of the [`BoltWriter`].
+    pub(crate) fn first_pages(self) -> Vec<u8> {
+        let meta = |number| meta(number, self.root, self.pages);
+        [meta(0), meta(1), page(2, FREE_LIST, 0, &[])].concat()
+    }
+
+    pub(crate) fn file_bytes(self) -> u64 {
+        self.pages * PAGE_BYTES as u64
+    }
+}
+
+/// The first key and the ID of a page.
+type Child = (Vec<u8>, u64);
+
+/// Generates the data pages of a bbolt file in order. Holds one page per tree level in memory.
+#[derive(Debug, Default)]
 pub(crate) struct BoltWriter {
-    out: BufWriter<File>,
-    next_page: u64,
+    /// Pages that were not drained yet.
+    out: Vec<u8>,
+    pages: u64,
     /// The name and root page of each finished bucket.
-    buckets: Vec<(Vec<u8>, u64)>,
+    buckets: Vec<Child>,
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     pairs_bytes: usize,
-    /// The first key and page ID of each leaf in the current bucket.
-    leaves: Vec<(Vec<u8>, u64)>,
+    /// The pages of the current bucket that have no parent yet, starting with the leaves.
+    levels: Vec<Vec<Child>>,
 }
 
 impl BoltWriter {
-    pub(crate) fn new(mut file: File) -> io::Result<Self> {
-        file.seek(SeekFrom::Start(FIRST_PAGE * PAGE_BYTES as u64))?;
-        Ok(Self {
-            out: BufWriter::with_capacity(1 << 20, file),
-            next_page: FIRST_PAGE,
-            buckets: Vec::new(),
-            pairs: Vec::new(),
-            pairs_bytes: HEADER_BYTES,
-            leaves: Vec::new(),
-        })
-    }
-
-    /// Appends a pair to the current bucket. Keys must be in ascending order.
+    /// Appends a pair to the current bucket. Fails unless keys are in ascending order.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
+        if self.pairs.last().is_some_and(|(last, _)| key <= *last) {
+            return Err(io::Error::other("the keys of a bucket are out of order"));
+        }
         let bytes = ELEMENT_BYTES + key.len() + value.len();
-        if PAGE_BYTES < self.pairs_bytes + bytes && !self.pairs.is_empty() {
+        if PAGE_BYTES < HEADER_BYTES + self.pairs_bytes + bytes && !self.pairs.is_empty() {
             self.end_leaf(0)?;
         }
         self.pairs_bytes += bytes;
@@ -79,8 +89,13 @@ impl BoltWriter {
         Ok(())
     }
 
-    /// Finishes the file and returns it with its length.
-    pub(crate) fn finish(mut self) -> io::Result<(File, u64)> {
+    /// Moves the finished pages to `out`.
+    pub(crate) fn drain_into(&mut self, out: &mut Vec<u8>) {
+        out.append(&mut self.out);
+    }
+
+    /// Moves the last pages to `out`.
+    pub(crate) fn finish(mut self, out: &mut Vec<u8>) -> io::Result<Layout> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
         for (name, root) in buckets {
@@ -88,51 +103,53 @@ impl BoltWriter {
             self.put(name, value)?;
         }
         let root = self.end_tree(BUCKET)?;
-        let end = self.next_page;
-        let mut file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        file.seek(SeekFrom::Start(0))?;
-        for number in 0..2_u64 {
-            file.write_all(&meta(number, root, end))?;
-        }
-        file.write_all(&page(2, FREE_LIST, 0, &[]))?;
-        file.seek(SeekFrom::Start(0))?;
-        Ok((file, end * PAGE_BYTES as u64))
+        self.drain_into(out);
+        Ok(Layout { root, pages: FIRST_PAGE + self.pages })
     }
 
-    /// Writes the last leaf and the branch pages. Returns the root page.
+    /// Writes the last leaf and the remaining branch pages. Returns the root page.
     fn end_tree(&mut self, flags: u32) -> io::Result<u64> {
-        if !self.pairs.is_empty() || self.leaves.is_empty() {
-            self.end_leaf(flags)?;
+        self.end_leaf(flags)?;
+        let mut level = 0;
+        while 1 < self.levels[level].len() {
+            self.end_branch(level, self.levels[level].len())?;
+            level += 1;
         }
-        let mut level = std::mem::take(&mut self.leaves);
-        while 1 < level.len() {
-            let mut above = Vec::new();
-            while !level.is_empty() {
-                let mut bytes = HEADER_BYTES;
-                let fits = |(key, _): &&(Vec<u8>, u64)| {
-                    bytes += ELEMENT_BYTES + key.len();
-                    bytes <= PAGE_BYTES
-                };
-                let count = level.iter().take_while(fits).count().max(2).min(level.len());
-                let rest = level.split_off(count);
-                let children = std::mem::replace(&mut level, rest);
-                let first = children[0].0.clone();
-                let elements = children.iter().map(|(key, id)| {
-                    let mut rest = to_u32(key.len())?.to_le_bytes().to_vec();
-                    rest.extend_from_slice(&id.to_le_bytes());
-                    Ok((rest, key.clone()))
-                });
-                let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, None)?;
-                above.push((first, self.write_page(BRANCH, count, &content)?));
-            }
-            level = above;
+        Ok(std::mem::take(&mut self.levels)[level][0].1)
+    }
+
+    /// bbolt panics when it rebalances below a branch with a single child. A full branch is
+    /// therefore written only once two children are left for the next one.
+    fn add_child(&mut self, level: usize, child: Child) -> io::Result<()> {
+        if self.levels.len() == level {
+            self.levels.push(Vec::new());
         }
-        Ok(level[0].1)
+        let children = &mut self.levels[level];
+        children.push(child);
+        let mut bytes = HEADER_BYTES;
+        let fits = |(key, _): &&Child| {
+            bytes += ELEMENT_BYTES + key.len();
+            bytes <= PAGE_BYTES
+        };
+        let count = children.iter().take_while(fits).count().max(2);
+        if count + 2 <= children.len() { self.end_branch(level, count) } else { Ok(()) }
+    }
+
+    /// Writes the parent of the first `count` pages of `level`.
+    fn end_branch(&mut self, level: usize, count: usize) -> io::Result<()> {
+        let children: Vec<Child> = self.levels[level].drain(..count).collect();
+        let first = children[0].0.clone();
+        let elements = children.into_iter().map(|(key, id)| {
+            Ok(([&to_u32(key.len())?.to_le_bytes()[..], &id.to_le_bytes()].concat(), key))
+        });
+        let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, None)?;
+        let id = self.write_page(BRANCH, count, &content)?;
+        self.add_child(level + 1, (first, id))
     }
 
     fn end_leaf(&mut self, flags: u32) -> io::Result<()> {
         let pairs = std::mem::take(&mut self.pairs);
-        self.pairs_bytes = HEADER_BYTES;
+        self.pairs_bytes = 0;
         let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
         let count = pairs.len();
         let elements = pairs.into_iter().map(|(mut key, value)| {
@@ -142,15 +159,14 @@ impl BoltWriter {
         });
         let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, Some(flags))?;
         let id = self.write_page(LEAF, count, &content)?;
-        self.leaves.push((first, id));
-        Ok(())
+        self.add_child(0, (first, id))
     }
 
     fn write_page(&mut self, kind: u16, count: usize, content: &[u8]) -> io::Result<u64> {
-        let id = self.next_page;
+        let id = FIRST_PAGE + self.pages;
         let page = page(id, kind, u16::try_from(count).map_err(io::Error::other)?, content);
-        self.next_page += (page.len() / PAGE_BYTES) as u64;
-        self.out.write_all(&page)?;
+        self.pages += (page.len() / PAGE_BYTES) as u64;
+        self.out.extend_from_slice(&page);
         Ok(id)
     }
 }
@@ -332,8 +348,64 @@ impl BoltReader {
 mod tests {
     use super::*;
 
-    fn file() -> File {
-        tempfile::tempfile().unwrap()
+    fn finish(writer: BoltWriter) -> (File, u64) {
+        let mut pages = Vec::new();
+        let layout = writer.finish(&mut pages).unwrap();
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&[layout.first_pages(), pages].concat(), 0).unwrap();
+        (file, layout.file_bytes())
+    }
+
+    /// Checks what bbolt assumes of a tree. Returns its height and its first key.
+    fn check_tree(file: &File, id: u64) -> (usize, Vec<u8>) {
+        let mut page = vec![0; 1 << 14];
+        assert!(0 < file.read_at(&mut page, id * PAGE_BYTES as u64).unwrap());
+        let count = usize::from(u16::from_le_bytes(number(&page, 10).unwrap()));
+        let key = |element: usize, fields: usize| {
+            let at = element + size(&page, fields).unwrap();
+            page[at..at + size(&page, fields + 4).unwrap()].to_vec()
+        };
+        if u16::from_le_bytes(number(&page, 8).unwrap()) == LEAF {
+            return (0, key(HEADER_BYTES, HEADER_BYTES + 4));
+        }
+        assert!(2 <= count, "branch page {id} has one child");
+        let heights = (0..count).map(|child| {
+            let element = HEADER_BYTES + child * ELEMENT_BYTES;
+            let id = u64::from_le_bytes(number(&page, element + 8).unwrap());
+            let (height, first) = check_tree(file, id);
+            assert_eq!(first, key(element, element));
+            height
+        });
+        let heights: Vec<usize> = heights.collect();
+        assert!(heights.iter().all(|height| *height == heights[0]));
+        (heights[0] + 1, key(HEADER_BYTES, HEADER_BYTES))
+    }
+
+    /// Long keys reach several levels with few leaves. Revisions have 17 bytes.
+    #[test]
+    fn trees_of_every_size_are_balanced_and_have_no_single_child() {
+        for (key_bytes, counts) in [(17, 120..128), (17, 244..250), (1000, 1..90), (3000, 1..20)] {
+            for count in counts {
+                let mut writer = BoltWriter::default();
+                let pairs: Vec<_> = (0..count)
+                    .map(|at| (format!("{at:0key_bytes$}").into_bytes(), vec![1; 3000]))
+                    .collect();
+                pairs.iter().cloned().for_each(|(key, value)| writer.put(key, value).unwrap());
+                writer.end_bucket("key").unwrap();
+                let root = writer.buckets[0].1;
+                let (file, length) = finish(writer);
+                check_tree(&file, root);
+                assert!(all(&BoltReader::new(file, length).unwrap(), "key") == pairs, "{count}");
+            }
+        }
+    }
+
+    #[test]
+    fn keys_out_of_order_are_rejected() {
+        let mut writer = BoltWriter::default();
+        writer.put(vec![2], vec![0; PAGE_BYTES]).unwrap();
+        writer.put(vec![2], Vec::new()).unwrap_err();
+        writer.put(vec![1], Vec::new()).unwrap_err();
     }
 
     fn all(reader: &BoltReader, name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -352,13 +424,13 @@ mod tests {
             .map(|number| (number.to_be_bytes().to_vec(), vec![7; (number % 97) as usize]))
             .chain([(vec![255; 9], vec![8; 50_000])])
             .collect();
-        let mut writer = BoltWriter::new(file()).unwrap();
+        let mut writer = BoltWriter::default();
         for (key, value) in many.clone() {
             writer.put(key, value).unwrap();
         }
         writer.end_bucket("key").unwrap();
         writer.end_bucket("empty").unwrap();
-        let (file, length) = writer.finish().unwrap();
+        let (file, length) = finish(writer);
         assert_eq!(file.metadata().unwrap().len(), length);
         let reader = BoltReader::new(file, length).unwrap();
         assert_eq!(all(&reader, "key"), many);
@@ -369,12 +441,12 @@ mod tests {
     /// Backup files are untrusted input.
     #[test]
     fn a_damaged_file_is_an_error_and_no_panic() {
-        let mut writer = BoltWriter::new(file()).unwrap();
+        let mut writer = BoltWriter::default();
         for number in 0..500_u32 {
             writer.put(number.to_be_bytes().to_vec(), vec![1; 20]).unwrap();
         }
         writer.end_bucket("key").unwrap();
-        let (file, length) = writer.finish().unwrap();
+        let (file, length) = finish(writer);
         for at in (0..length).step_by(7) {
             let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();

@@ -2,5 +2,6 @@
 
 pub(crate) mod bolt;
 pub(crate) mod data_dir;
+pub(crate) mod ownership;
 pub(crate) mod repair;
 pub(crate) mod reserve;

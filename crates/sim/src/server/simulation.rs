@@ -54,7 +54,7 @@ pub(super) struct Simulation {
     outdated: RefCell<BTreeSet<NodeId>>,
     /// Each node's count of store rollbacks at its last start.
     rollbacks: RefCell<BTreeMap<NodeId, u64>>,
-    /// Backups are real files.
+    /// The data directory in the members' configuration.
     scratch: TempDir,
 }
 

@@ -27,6 +27,10 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
+    /// Separate directory for the Raft log; must be empty
+    #[arg(long, value_name = "DIR", conflicts_with = "all")]
+    wal_dir: Option<PathBuf>,
+
     /// Peer URLs of this member
     #[arg(
         long,
@@ -103,6 +107,7 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
     let first = servers.first().cloned().unwrap_or_default();
     let mut restore = Restore::new(args.file.clone(), first);
     restore.bump_revision = args.bump_revision;
+    restore.wal_dir.clone_from(&args.wal_dir);
     restore.skip_hash_check = args.skip_hash_check;
     let bar = ProgressBar::no_length();
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {percent} %, {eta} left") {

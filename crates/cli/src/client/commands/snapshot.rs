@@ -1,9 +1,9 @@
 //! The `snapshot` command.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, TryLockError},
     io::{self, Write as _},
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -46,6 +46,10 @@ enum Action {
     Status {
         /// Path of the backup file
         file: PathBuf,
+
+        /// Accept a file without a checksum, such as one copied from an etcd data directory
+        #[arg(long)]
+        skip_hash_check: bool,
     },
     /// Restore a backup into the data directories of a new cluster
     Restore(Box<RestoreArgs>),
@@ -58,8 +62,13 @@ pub(super) async fn snapshot(
 ) -> Result<(), Failure> {
     match args.action {
         Action::Save { file } => save(&file, client, stdout).await,
-        Action::Status { file } => {
-            let summary = BackupSummary::of(&file).map_err(|error| told(&error))?;
+        Action::Status { file, skip_hash_check } => {
+            let read = if skip_hash_check {
+                BackupSummary::allowing_no_checksum
+            } else {
+                BackupSummary::of
+            };
+            let summary = read(&file).map_err(|error| told(&error))?;
             Ok(client.output(stdout).backup(&summary)?)
         }
         Action::Restore(args) => restore(&args, stdout),
@@ -117,6 +126,20 @@ fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
+/// Creates or truncates a private file, unless another process is writing it.
+fn create_exclusive(path: &Path) -> io::Result<File> {
+    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    // A file system without locks is still a valid destination.
+    let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // The other process may have just renamed the file, which is now its finished backup.
+    let inode = file.metadata()?.ino();
+    if is_locked || !fs::metadata(path).is_ok_and(|found| found.ino() == inode) {
+        return Err(io::Error::other("another backup is being saved to this file"));
+    }
+    file.set_len(0)?;
+    Ok(file)
+}
+
 /// Writes a temporary file, and renames it once it is complete and verified.
 async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
@@ -127,11 +150,7 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     let mut server = client.connect().await?;
     let started = client.with_timeout(server.snapshot(SnapshotRequest {}));
     let mut answers = started.await?;
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600); // it has all that the servers know
-    let mut out = options.open(&part).map_err(failed)?;
+    let mut out = create_exclusive(&part).map_err(failed)?;
     let bar = ProgressBar::no_length();
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")
     {

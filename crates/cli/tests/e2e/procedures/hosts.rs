@@ -51,14 +51,6 @@ kontiki() { command kontiki "$@" <<<"$TYPED_PASSWORDS"; }
 curl() { echo "curl $*" >&2; command curl "$@"; }
 install() { command install "${@/#--group=kontiki/--group=${OWNER#*:}}"; }
 chown() { command chown "${@/#kontiki:kontiki/$OWNER}"; }
-runuser() {
-    [[ "$1 $2 $3" == "-u kontiki --" ]]
-    if ((EUID == 0)); then
-        setpriv --reuid "${OWNER%:*}" --regid "${OWNER#*:}" --clear-groups "${@:4}"
-    else
-        command "${@:4}"
-    fi
-}
 # Exported variables persist between the blocks that run on a host.
 if [[ -f "$HOME/session" ]]; then . "$HOME/session"; fi
 trap 'export -p >"$HOME/session"' EXIT

@@ -64,10 +64,9 @@ guarded! {
         pb::AuthUserChangePasswordRequest, pb::AuthUserGrantRoleRequest,
         pb::AuthUserRevokeRoleRequest, pb::AuthRoleAddRequest, pb::AuthRoleDeleteRequest,
         pb::AuthRoleGrantPermissionRequest, pb::AuthRoleRevokePermissionRequest;
-    Linearizable.needs([Need::admin()]) => pb::AuthUserListRequest, pb::AuthRoleListRequest,
-        pb::SnapshotRequest;
+    Linearizable.needs([Need::admin()]) => pb::AuthUserListRequest, pb::AuthRoleListRequest;
     Local.needs([Need::admin()]) => pb::HashRequest, pb::HashKvRequest, pb::DefragmentRequest,
-        kontikipb::TopRequest;
+        pb::SnapshotRequest, kontikipb::TopRequest;
     Linearizable.needs([Need::ReadLease(0)]) => pb::LeaseLeasesRequest;
 }
 

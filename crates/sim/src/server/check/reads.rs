@@ -65,6 +65,11 @@ impl Model {
         )
     }
 
+    /// Checks a backup, which is authorized like a local read.
+    pub(crate) fn check_backup(&self, id: RpcId) -> Checked {
+        self.check_authorized(id, self.rpcs[id].floor)
+    }
+
     /// Checks a new watcher, for which `revision` is "now".
     pub(crate) fn check_watch_created(&self, id: RpcId, revision: i64) -> Checked {
         let floor = self.rpcs[id].floor;

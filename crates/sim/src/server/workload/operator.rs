@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::NodeId;
+use kontiki::{Bytes, NodeId};
 use kontiki_server::{
     proto::{etcdserverpb as pb, kontikipb},
     simulation::Status,
@@ -64,26 +64,26 @@ pub(crate) async fn change_members(
 /// Takes a backup once the last changes to users and roles have been committed.
 pub(crate) async fn back_up(client: &Client) -> Option<Backup> {
     client.sleep(Duration::from_millis(100)).await;
-    download(client, client.any_member()).await.ok()
+    // Without a quorum, a member backs up its local state. Make sure that this state is recent.
+    let (member, committed) = (client.any_member(), client.model().committed());
+    client.call(member, Intent::Use, pb::MemberListRequest { linearizable: true }).await.ok()?;
+    let file = download(client, member).await.ok()?;
+    Some(Backup { file, states: client.model().since(committed).to_vec() })
 }
 
-pub(super) async fn download(client: &Client, member: NodeId) -> Result<Backup, Status> {
+pub(super) async fn download(client: &Client, member: NodeId) -> Result<Bytes, Status> {
     let mut call = client.open(member, Intent::Administer, &pb::SnapshotRequest {}).await?;
-    let committed = client.model().committed();
     let (mut file, mut remaining) = (Vec::new(), None);
     loop {
         let chunk = client.timeout(Duration::from_secs(3), call.receive()).await;
         let chunk: pb::SnapshotResponse =
             chunk.ok_or_else(|| Status::deadline_exceeded("timed out"))??;
-        client.check(|model| model.check_success(call.id));
+        client.check(|model| model.check_backup(call.id));
         file.extend_from_slice(&chunk.blob);
         // The checksum follows the last chunk.
         if remaining.replace(chunk.remaining_bytes) == Some(0) {
             client.count(Covered::Backup);
-            return Ok(Backup {
-                file: file.into(),
-                states: client.model().since(committed).to_vec(),
-            });
+            return Ok(file.into());
         }
     }
 }

@@ -1,0 +1,161 @@
+//! Backups and offline tools in the situations that follow an outage.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{MetadataExt as _, chown, symlink},
+    path::Path,
+    process::Command,
+};
+
+use etcd_client::{LeaseGrantOptions, PutOptions};
+
+use super::says;
+use crate::servers::{Servers, directory, kontiki, run, shared, until};
+
+/// The IDs of `nobody`.
+const SERVICE_USER: u32 = 65_534;
+
+fn restore(file: &Path, data_dir: &Path, flags: &[&str]) -> String {
+    let args = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir"];
+    let output = kontiki(&[&args[..], &[data_dir.to_str().unwrap()], flags].concat());
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+fn save(servers: &Servers, index: usize, file: &Path, flags: &str) -> String {
+    says(&servers.endpoint(index), &format!("snapshot save {}{flags}", file.display()))
+}
+
+async fn cluster_with_one_key() -> Servers {
+    let mut servers = Servers::unstarted();
+    servers.set_flag("--bcrypt-cost=4");
+    servers.start_all().await;
+    servers.client(0).await.put("key", "value", None).await.unwrap();
+    servers
+}
+
+#[test]
+fn a_lone_survivor_is_backed_up_by_root_only() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster_with_one_key().await;
+        let mut client = servers.client(0).await;
+        client.user_add("root", "secret", None).await.unwrap();
+        client.user_grant_role("root", "root").await.unwrap();
+        client.user_add("app", "secret", None).await.unwrap();
+        client.auth_enable().await.unwrap();
+        servers.kill(1);
+        servers.kill(2);
+        // After a restart, the member certainly has no leader.
+        servers.stop(0).await;
+        servers.start(0);
+
+        let dir = directory();
+        let file = dir.path().join("backup.db");
+        until("the survivor rejects an anonymous backup", async || {
+            save(&servers, 0, &file, "").contains("user name is empty").then_some(())
+        })
+        .await;
+        let denied = save(&servers, 0, &file, " --user app:secret");
+        assert!(denied.contains("permission denied"), "{denied}");
+        let saved = save(&servers, 0, &file, " --user root:secret");
+        assert!(saved.starts_with("Snapshot saved"), "{saved}");
+        assert!(servers.log(0).contains("backing up the local state"));
+        let restored = restore(&file, &dir.path().join("new"), &[]);
+        assert!(restored.contains("1 key"), "{restored}");
+    });
+}
+
+#[test]
+fn a_member_that_has_not_caught_up_rejects_a_backup() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster_with_one_key().await;
+        (0..3).for_each(|index| servers.kill(index));
+        fs::remove_dir_all(servers.data_dir(0).join("member/store")).unwrap();
+        servers.start(0);
+        let dir = directory();
+        let file = dir.path().join("backup.db");
+        until("the backup is rejected", async || {
+            let output = save(&servers, 0, &file, "");
+            assert!(!file.exists(), "{output}");
+            output.contains("etcdserver: this member").then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_backup_is_streamed_without_a_temporary_file_on_the_server() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster_with_one_key().await;
+        let mut client = servers.client(0).await;
+        // etcd orders leases by their encoded IDs, so negative ones come last.
+        for id in [-7, 7, i64::MIN, i64::MAX, -1] {
+            client.lease_grant(600, Some(LeaseGrantOptions::new().with_id(id))).await.unwrap();
+            let options = PutOptions::new().with_lease(id);
+            client.put(id.to_string(), vec![1; 1 << 20], Some(options)).await.unwrap();
+        }
+        let modified = || fs::metadata(servers.data_dir(0)).unwrap().modified().unwrap();
+        let before = modified();
+        let dir = directory();
+        let file = dir.path().join("backup.db");
+        let saved = save(&servers, 0, &file, "");
+        assert!(saved.starts_with("Snapshot saved"), "{saved}");
+        assert_eq!(modified(), before, "a file was created in the data directory");
+
+        let bytes = fs::read(&file).unwrap();
+        // In the lease bucket, the record that follows an ID starts with that field's tag.
+        let position = |id: i64| {
+            let pattern = [&id.to_be_bytes()[..], &[8]].concat();
+            bytes.windows(pattern.len()).rposition(|window| window == pattern).unwrap()
+        };
+        assert!([7, i64::MAX, i64::MIN, -7, -1].map(position).is_sorted());
+        let restored = restore(&file, &dir.path().join("new"), &[]);
+        assert!(restored.contains("6 keys"), "{restored}");
+
+        let part = File::create(dir.path().join("backup.db.part")).unwrap();
+        part.lock().unwrap();
+        let rejected = save(&servers, 0, &file, "");
+        assert!(rejected.contains("another backup is being saved"), "{rejected}");
+
+        fs::write(&file, &bytes[..bytes.len() - 32]).unwrap();
+        let status = ["snapshot", "status", file.to_str().unwrap(), "--skip-hash-check"];
+        let advice = String::from_utf8(kontiki(&status[..3]).stderr).unwrap();
+        assert!(advice.contains(status[3]), "{advice}");
+        assert!(kontiki(&status).status.success());
+    });
+}
+
+/// Only root can give files away. Other users check that ownership does not change.
+#[test]
+fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster_with_one_key().await;
+        let dir = directory();
+        let [file, data, wal] = ["backup.db", "data", "wal"].map(|name| dir.path().join(name));
+        save(&servers, 0, &file, "");
+        drop(servers);
+        fs::create_dir(&data).unwrap();
+        let me = fs::metadata(&data).unwrap().uid();
+        let owner = if me == 0 { SERVICE_USER } else { me };
+        chown(&data, Some(owner), None).unwrap();
+        let foreign_files = || {
+            let mut find = Command::new("find");
+            let found = find.args([&data, &wal]).args(["!", "-uid", &owner.to_string()]).output();
+            String::from_utf8(found.unwrap().stdout).unwrap()
+        };
+
+        let restored = restore(&file, &data, &["--wal-dir", wal.to_str().unwrap()]);
+        assert!(wal.join("identity").is_file(), "{restored}");
+        assert_eq!(foreign_files(), "");
+
+        symlink(&file, wal.join("link")).unwrap();
+        let args = ["rebuild", "--i-accept-data-loss", "--data-dir", data.to_str().unwrap()];
+        let rebuilt = kontiki(&args);
+        assert!(rebuilt.status.success(), "{rebuilt:?}");
+        assert_eq!(foreign_files(), "");
+        assert_eq!(fs::metadata(&file).unwrap().uid(), me, "a link was followed");
+    });
+}
