@@ -109,7 +109,19 @@ async fn dispatch(
     }
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let Some(rpc) = StreamingRpc::from_path(&path) else {
-        return unary(service, &caller, share, &path, Call::Http(Box::new(call))).await;
+        // A cancellation can be lost. A request that outlives its client's deadline must not
+        // release a lock that the client has acquired again.
+        let is_lock = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
+        let deadline = is_lock.then(|| timeout(call.headers())).flatten();
+        let handler = pin!(unary(service, &caller, share, &path, Call::Http(Box::new(call))));
+        let Some(deadline) = deadline else { return handler.await };
+        return tokio::select! {
+            biased;
+            () = service.env.sleep(deadline) => {
+                Err(Status::deadline_exceeded("context deadline exceeded").into())
+            }
+            response = handler => response,
+        };
     };
     let needs_leader = call.headers().get("hasleader").is_some_and(|value| value == "true");
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));

@@ -1,5 +1,12 @@
 //! Commands of an abandoned attempt do not release a lock.
 
+use kontiki_server::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb};
+use prost::Message as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
 use super::{STABLE_LEADER, client::Api, isolate, metric, proxied_cluster};
 use crate::{
     proxy::Links,
@@ -114,5 +121,72 @@ fn a_delayed_attempt_does_not_evict_its_retry() {
         heal(&servers, &links, follower).await;
         api.unlock(1).await.unwrap();
         assert_eq!(retry.await.unwrap(), Ok(()));
+    });
+}
+
+/// Unlike a gRPC library, this client does not cancel its request at the deadline.
+#[test]
+fn an_unlock_ends_at_its_deadline_without_a_cancellation() {
+    let _shared = shared();
+    run(async {
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let api = Api::at(&servers, leader);
+        api.grant(1, 600).await;
+        api.clone().lock(1).await.unwrap();
+        links.cut(follower, leader);
+        let message = v3lockpb::UnlockRequest { key: "job/1".into() }.encode_to_vec();
+        let head = format!(
+            "POST /v3lockpb.Lock/Unlock HTTP/1.0\r\ncontent-type: application/grpc\r\n\
+             grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n",
+            5 + message.len()
+        );
+        let prefix = [0, 0, 0, 0, u8::try_from(message.len()).unwrap()];
+        let mut stream = TcpStream::connect(servers.endpoint(follower)).await.unwrap();
+        stream.write_all(&[head.as_bytes(), &prefix, &message].concat()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains("grpc-status: 4\r\n"), "{response}");
+        api.clone().lock(1).await.unwrap();
+        heal(&servers, &links, follower).await;
+        assert_eq!(api.count("job/1", false).await, Ok(1));
+    });
+}
+
+async fn campaign(api: Api, value: &'static str) -> Option<election::LeaderKey> {
+    let request = election::CampaignRequest { name: "job".into(), lease: 1, value: value.into() };
+    let response =
+        api.call::<election::CampaignResponse>("v3electionpb.Election/Campaign", request);
+    response.await.unwrap().leader
+}
+
+#[test]
+fn a_delayed_campaign_keeps_a_later_proclamation() {
+    let _shared = shared();
+    run(async {
+        let (servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let (api, stale) = (Api::at(&servers, leader), Api::at(&servers, follower));
+        let value = async || {
+            let request = pb::RangeRequest { key: "job/1".into(), ..Default::default() };
+            api.call::<pb::RangeResponse>("KV/Range", request).await.unwrap().kvs.remove(0).value
+        };
+        api.grant(1, 600).await;
+        stale.put("k", "x").await.unwrap();
+        links.cut(follower, leader);
+        let abandoned = tokio::spawn(campaign(stale.clone(), "old"));
+        let leader = campaign(api.clone(), "old").await;
+        let request = election::ProclaimRequest { leader, value: "new".into() };
+        api.call::<()>("v3electionpb.Election/Proclaim", request).await.unwrap();
+        abandoned.abort();
+        abandoned.await.unwrap_err();
+        stale.count("job/", true).await.unwrap();
+        heal(&servers, &links, follower).await;
+        assert_eq!(value().await, "new");
+
+        campaign(api.clone(), "again").await;
+        assert_eq!(value().await, "again");
     });
 }

@@ -63,7 +63,8 @@ pub(super) async fn acquire(
     };
     // In its own task, so that the key is also removed if the client cancels during the write.
     let (sender, enqueued) = oneshot::channel();
-    let enqueue = enqueue(Arc::clone(service), Arc::clone(permit), name.clone(), lease, value);
+    let enqueue =
+        enqueue(Arc::clone(service), Arc::clone(permit), name.clone(), lease, value.clone());
     service.env.spawn(Box::pin(async move {
         if let Err(Ok(mut abandoned)) = sender.send(enqueue.await) {
             // If the key existed, this write may have been overtaken by a retry that is still waiting.
@@ -71,6 +72,9 @@ pub(super) async fn acquire(
         }
     }));
     let mut waiter = enqueued.await.map_err(|_| Refusal::Stopped)??;
+    if let Some(value) = value {
+        waiter.set_value(permit, value).await?;
+    }
     waiter.wait_for_turn(permit).await?;
     waiter.keeps_key = true;
     Ok(waiter.entry.clone())
@@ -84,33 +88,64 @@ async fn enqueue(
     value: Option<Bytes>,
 ) -> Result<Waiter, Failure> {
     let key = Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
-    let ignore_value = value.is_none();
     let create = PutRequest {
         key: key.clone(),
         value: value.unwrap_or_default(),
         lease,
         ..PutRequest::default()
     };
-    let take_over = PutRequest { ignore_value, ..create.clone() };
-    let read = RequestOp::Range(key_only(&key));
+    // This write may be delayed until after a retry has won and proclaimed another value.
+    let take_over = PutRequest { value: Bytes::new(), ignore_value: true, ..create.clone() };
+    let read = RequestOp::Range(with_value(&key));
     let request = TxnRequest {
         compare: vec![equals(&key, CompareTarget::Create(0))],
         success: vec![RequestOp::Put(create), read.clone()],
         failure: vec![RequestOp::Put(take_over), read],
     };
-    let mut response = txn(&service, Some(&permit), request).await.map_err(|Failure(status)| {
+    let response = txn(&service, Some(&permit), request).await.map_err(|Failure(status)| {
         // etcd does not preserve the code of this error.
         let is_lease = status.message() == Refusal::LeaseNotFound.message();
         Failure(if is_lease { Status::unknown(status.message()) } else { status })
     })?;
-    let Some(ResponseOp::Range(mut range)) = response.responses.pop() else {
-        unreachable!("both branches end with a range")
-    };
-    let entry = KeyValue { lease, ..range.kvs.pop().expect("the transaction has written the key") };
+    let entry = last_read(response).expect("the transaction has written the key");
     Ok(Waiter { service, name, entry, keeps_key: false })
 }
 
+/// The result of the range that ends a transaction.
+fn last_read(mut response: TxnResponse) -> Option<KeyValue> {
+    let Some(ResponseOp::Range(mut range)) = response.responses.pop() else {
+        unreachable!("both branches end with a range")
+    };
+    range.kvs.pop()
+}
+
+fn session_expired() -> Failure {
+    Status::unknown("mutex: session is expired").into()
+}
+
 impl Waiter {
+    /// Replaces the value of a key that was taken over from an earlier attempt.
+    async fn set_value(&mut self, permit: &Permit, value: Bytes) -> Result<(), Failure> {
+        let mut current = self.entry.clone();
+        while current.value != value {
+            let KeyValue { key, mod_revision, lease, .. } = current;
+            let read = RequestOp::Range(with_value(&key));
+            let compare = vec![equals(&key, CompareTarget::Mod(mod_revision))];
+            let put = PutRequest { key, value: value.clone(), lease, ..PutRequest::default() };
+            let success = vec![RequestOp::Put(put), read.clone()];
+            let request = TxnRequest { compare, success, failure: vec![read] };
+            let response = txn(&self.service, Some(permit), request).await?;
+            let is_written = response.succeeded;
+            current = last_read(response)
+                .filter(|current| current.create_revision == self.entry.create_revision)
+                .ok_or_else(session_expired)?;
+            if is_written {
+                self.entry = current.clone();
+            }
+        }
+        Ok(())
+    }
+
     async fn wait_for_turn(&self, permit: &Permit) -> Result<(), Failure> {
         let Self { service, name, entry, .. } = self;
         let mut changes = Changes::below(service, name).await?;
@@ -124,7 +159,7 @@ impl Waiter {
         // The lease may have expired in the meantime.
         match read(service, key_only(&entry.key)).await? {
             Some(own) if own.create_revision == entry.create_revision => permit.recheck(service),
-            _ => Err(Status::unknown("mutex: session is expired").into()),
+            _ => Err(session_expired()),
         }
     }
 
@@ -177,16 +212,22 @@ pub(super) async fn release(
     service: &Arc<Service>,
     permit: &Permit,
     key: &Bytes,
-    mut created: Option<i64>,
+    created: Option<i64>,
 ) -> Result<i64, Failure> {
     key_only(key).validate()?;
     service.read_barrier().await?;
-    while let Some(entry) = read(service, key_only(key)).await?
-        && *created.get_or_insert(entry.create_revision) == entry.create_revision
+    if let Some(entry) = read(service, key_only(key)).await?
+        && created.is_none_or(|created| created == entry.create_revision)
     {
         let response = txn(service, Some(permit), delete_if_unchanged(&entry)).await?;
         if response.succeeded {
             return Ok(response.revision);
+        }
+        // Only the client knows whether it has acquired the lock again, so only it may retry.
+        let current = read(service, key_only(key)).await?;
+        if current.is_some_and(|current| current.create_revision == entry.create_revision) {
+            let message = "etcdserver: the lock key was modified during its release; retry";
+            return Err(Status::unavailable(message).into());
         }
     }
     permit.recheck(service)?;
@@ -236,8 +277,12 @@ pub(super) fn equals(key: &Bytes, target: CompareTarget) -> Compare {
     Compare { result: CompareResult::Equal, target, key: key.clone(), range_end: Bytes::new() }
 }
 
+fn with_value(key: &Bytes) -> RangeRequest {
+    RangeRequest { key: key.clone(), ..RangeRequest::default() }
+}
+
 fn key_only(key: &Bytes) -> RangeRequest {
-    RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() }
+    RangeRequest { keys_only: true, ..with_value(key) }
 }
 
 fn delete_if_unchanged(entry: &KeyValue) -> TxnRequest {
