@@ -122,7 +122,12 @@ impl Applier<'_> {
                 leases.on_applied(store, command);
             } else if matches!(command, StoreCommand::Metadata(_)) || is_legacy_change(&command) {
                 auth.reload();
+                let was_enabled = self.auth.table.is_enabled;
                 self.auth = auth.state();
+                // Otherwise a crash could reopen the store to everyone until a quorum returns.
+                if self.auth.table.is_enabled && !was_enabled {
+                    store.flush().map_err(io::Error::other)?;
+                }
             }
         }
         let mut outcomes = outcomes.into_iter().map(Reply::Store);

@@ -75,6 +75,10 @@ impl Readiness {
         *self.phase.borrow() == Phase::Ready
     }
 
+    pub(crate) fn is_restarted(&self) -> bool {
+        *self.phase.borrow() == Phase::Restarted
+    }
+
     pub(crate) fn is_repairing(&self) -> bool {
         *self.phase.borrow() == Phase::Repairing
     }

@@ -56,6 +56,7 @@ pub(crate) struct Service {
     pub(crate) registry: Arc<MemberRegistry>,
     pub(crate) settings: Settings,
     pub(crate) env: Env,
+    started_at: Duration,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) shutdown: Shutdown,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -93,6 +94,7 @@ impl Service {
         let KvMachine { store, registry, signals, leases, auth, applied, readiness, .. } = machine;
         Self {
             soft_state: raft.watch(),
+            started_at: env.now(),
             readiness,
             // One CPU is left for everything else.
             bcrypt_slots: Arc::new(Semaphore::new(env.parallelism().saturating_sub(1).max(1))),
@@ -217,6 +219,21 @@ impl Service {
             }
         }
         self.readiness.check()
+    }
+
+    /// Gives a restarted member time to apply the auth changes that it missed, before it serves its
+    /// local state. Without a quorum, only requests just after the start are delayed.
+    pub(crate) async fn wait_after_restart(&self) {
+        let timing = self.settings.timing;
+        for period in [2 * timing.election_timeout, timing.request_timeout] {
+            let left = (self.started_at + period).saturating_sub(self.env.now());
+            if !left.is_zero() {
+                self.env.timeout(left, self.readiness.wait_until_ready()).await;
+            }
+            if self.soft_state().leader.is_none() {
+                return;
+            }
+        }
     }
 
     /// Hashes or verifies a password. This has its own queue, so that logins do not delay reads.

@@ -50,6 +50,54 @@ fn a_member_that_missed_auth_enable_rejects_anonymous_requests() {
     });
 }
 
+/// Waits until a member responds to a request that needs no state.
+async fn until_listening(api: &Api) {
+    let list = async || api.call::<()>("Cluster/MemberList", ()).await;
+    until("a response", async || {
+        list().await.err().is_none_or(|error| error == "user name is empty").then_some(())
+    })
+    .await;
+}
+
+#[test]
+fn a_restarted_member_catches_up_before_it_serves_local_reads() {
+    let _shared = shared();
+    run(async {
+        let (mut servers, links) = proxied_cluster(&[STABLE_LEADER]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        Api::at(&servers, follower).put("secret", "x").await.unwrap();
+        servers.stop(follower).await;
+        enable_auth(&Api::at(&servers, leader)).await;
+        isolate(&links, follower);
+        servers.start(follower);
+        let anonymous = Api::at(&servers, follower);
+        until_listening(&anonymous).await;
+        let heal = async {
+            until_listening(&anonymous).await;
+            links.mend();
+        };
+        let (found, ()) = tokio::join!(anonymous.count("secret", true), heal);
+        assert_eq!(found.unwrap_err(), "user name is empty");
+    });
+}
+
+#[test]
+fn auth_enable_survives_a_crash_without_a_quorum() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster(&[]).await;
+        let api = Api::at(&servers, 0);
+        api.put("secret", "x").await.unwrap();
+        enable_auth(&api).await;
+        (0..3).for_each(|index| servers.kill(index));
+        servers.start(0);
+        let anonymous = Api::at(&servers, 0);
+        until_listening(&anonymous).await;
+        assert_eq!(anonymous.count("secret", true).await.unwrap_err(), "user name is empty");
+    });
+}
+
 #[test]
 fn a_joining_member_rejects_anonymous_requests() {
     let _shared = shared();

@@ -128,6 +128,9 @@ pub(crate) async fn admit(
         // Boxed because it is rare, and would enlarge the future of every request.
         Box::pin(service.wait_for_state(access == Access::Local)).await?;
     }
+    if matches!(access, Access::Local | Access::Watch { .. }) && service.readiness.is_restarted() {
+        Box::pin(service.wait_after_restart()).await;
+    }
 
     let needs_barrier = match access {
         Access::Linearizable | Access::Change => true,
