@@ -26,8 +26,9 @@ use crate::environment::Env;
 /// The shortest interruption that counts as an outage. It must span several samples.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
 
-/// While leases exist, the leader leaves the log idle for at most this many election timeouts.
-const TICK_TIMEOUTS: u32 = 2;
+/// While leases exist, the leader leaves the log idle for at most this long. Followers rely on it,
+/// so it must not depend on the leader's configuration.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request for the leader's deadline of a lease, or the leader's report.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -119,7 +120,7 @@ impl LeaseClock {
     }
 
     /// Starts or stops the clock. Call it every [`LeaseExpiry::INTERVAL`].
-    pub(crate) fn sample(&self, status: &Status) {
+    pub(crate) fn sample(&self, status: &Status, expects_ticks: bool) {
         let (mut state, elapsed) = self.lock();
         let now = self.env.now();
         if mem::replace(&mut state.applied, status.applied_index) < status.applied_index
@@ -130,8 +131,9 @@ impl LeaseClock {
             state.progressed_at = now;
         }
         let has_leader = status.soft_state.leader.is_some();
+        let is_silent = TICK_INTERVAL + self.outage_after < now.saturating_sub(state.applied_at);
         let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at)
-            || (TICK_TIMEOUTS + 1) * self.outage_after < now.saturating_sub(state.applied_at);
+            || (expects_ticks && is_silent);
         let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
         state.is_running = has_leader && !is_stalled;
         (state.elapsed, state.sampled_at) = (elapsed, now);
@@ -144,7 +146,7 @@ impl LeaseClock {
     pub(crate) fn needs_tick(&self) -> bool {
         let (state, _) = self.lock();
         let is_idle = state.progressed_at == state.sampled_at;
-        is_idle && TICK_TIMEOUTS * self.outage_after <= state.sampled_at - state.applied_at
+        is_idle && TICK_INTERVAL <= state.sampled_at - state.applied_at
     }
 
     /// The command that expires overdue leases, if this member is the leader and there are any.

@@ -23,11 +23,10 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 pub(super) async fn track_availability(service: Arc<Service>) {
     loop {
         if let Ok(status) = service.raft.status().await {
-            service.leases.sample(&status);
-            if status.soft_state.role == Role::Leader
-                && service.leases.needs_tick()
-                && service.registry.has_level(features::LEASES)
-            {
+            // Below this level there are no ticks, but a restored cluster can have leases.
+            let can_tick = service.registry.has_level(features::LEASES);
+            service.leases.sample(&status, can_tick || !service.registry.is_level_known());
+            if can_tick && status.soft_state.role == Role::Leader && service.leases.needs_tick() {
                 // An empty renewal, which every version with leases can apply.
                 let (raft, tick) =
                     (Arc::clone(&service.raft), LeaseCommand::Renew { ids: Vec::new() }.encode());

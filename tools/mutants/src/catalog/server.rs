@@ -131,11 +131,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "count outages against leases on a member that gets no entries (regression)",
         krate: "server",
-        patches: &[(
-            "LeaseClock::sample",
-            "(TICK_TIMEOUTS + 1) * self.outage_after < now.saturating_sub(state.applied_at)",
-            "false",
-        )],
+        patches: &[("LeaseClock::sample", "expects_ticks && is_silent", "false")],
     },
     Mutant {
         name: "never tick an idle log",

@@ -36,6 +36,16 @@ fn client_command(servers: &Servers, index: usize, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+fn restore(servers: &Servers, index: usize, backup: &str) {
+    let flags = servers.flags(index);
+    let needed = ["--name", "--data-dir", "--initial-cluster=", "--initial-advertise"];
+    let flags = flags.iter().filter(|flag| needed.iter().any(|name| flag.starts_with(name)));
+    let mut args = vec!["snapshot", "restore", backup];
+    args.extend(flags.map(String::as_str));
+    let restored = kontiki(&args);
+    assert!(restored.status.success(), "{restored:?}");
+}
+
 async fn grant(servers: &Servers) -> String {
     format!("{:x}", servers.client(0).await.lease_grant(600, None).await.unwrap().id())
 }
@@ -115,14 +125,7 @@ fn two_restored_founders_serve_logins_and_leases() {
         drop(source);
 
         for index in 0..2 {
-            let flags = servers.flags(index);
-            let needed = ["--name", "--data-dir", "--initial-cluster=", "--initial-advertise"];
-            let flags =
-                flags.iter().filter(|flag| needed.iter().any(|name| flag.starts_with(name)));
-            let mut args = vec!["snapshot", "restore", backup];
-            args.extend(flags.map(String::as_str));
-            let restored = kontiki(&args);
-            assert!(restored.status.success(), "{restored:?}");
+            restore(&servers, index, backup);
             servers.start(index);
         }
         until("root logs in and is granted a lease", async || {
@@ -132,5 +135,30 @@ fn two_restored_founders_serve_logins_and_leases() {
         .await;
         let renewed = client_command(&servers, 0, &["lease", "keep-alive", "--once", &lease, ROOT]);
         assert!(renewed.contains("TTL(600)"), "{renewed}");
+    });
+}
+
+#[test]
+fn restored_leases_expire_below_the_feature_level_of_leases() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        let backup = servers.data_dir(0).with_file_name("backup.db");
+        let backup = backup.to_str().unwrap();
+        let source = Servers::three().await;
+        let lease = source.client(0).await.lease_grant(6, None).await.unwrap().id();
+        client_command(&source, 0, &["put", "key", "v", "--lease", &format!("{lease:x}")]);
+        client_command(&source, 0, &["snapshot", "save", backup]);
+        drop(source);
+
+        for index in 0..3 {
+            restore(&servers, index, backup);
+            limit_level(&mut servers, index, 2);
+        }
+        start(&mut servers, &[0, 1, 2]).await;
+        until("the lease expires", async || {
+            ask(&servers.endpoint(0), &["get", "key"]).is_empty().then_some(())
+        })
+        .await;
     });
 }
