@@ -30,6 +30,8 @@ struct Buffered<W> {
     bytes: BytesMut,
     /// The size of the last flush, used to preallocate the next buffer.
     last_len: usize,
+    /// The error of a deferred flush, which fails all later writes.
+    failure: Option<io::ErrorKind>,
 }
 
 /// Drives a connection and flushes after each turn. Completes when all output is sent.
@@ -41,7 +43,12 @@ pub(crate) struct Turns<'a, C: Future, W> {
 
 impl<W: AsyncWrite + Unpin> WriteBuffer<W> {
     pub(crate) fn new(socket: W) -> Self {
-        Self(Arc::new(Mutex::new(Buffered { socket, bytes: BytesMut::new(), last_len: 0 })))
+        Self(Arc::new(Mutex::new(Buffered {
+            socket,
+            bytes: BytesMut::new(),
+            last_len: 0,
+            failure: None,
+        })))
     }
 
     /// Returns another handle, for [`Turns::new`].
@@ -88,6 +95,9 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut buffered = lock(&self.0);
+        if let Some(kind) = buffered.failure {
+            return Poll::Ready(Err(kind.into()));
+        }
         let length = slices.iter().map(|slice| slice.len()).sum();
         if BYTES_MAX < buffered.bytes.len() + length {
             ready!(buffered.poll_send(cx))?;
@@ -139,10 +149,9 @@ impl<C: Future<Output: Unpin>, W: AsyncWrite + Unpin> Future for Turns<'_, C, W>
         {
             *ended = Some(end);
         }
-        // The connection sees a socket error on its next read or write.
-        let is_sent = lock(buffered).poll_send(cx).is_ready();
-        if !is_sent {
-            return Poll::Pending;
+        let mut buffered = lock(buffered);
+        if let Err(error) = ready!(buffered.poll_send(cx)) {
+            buffered.failure = Some(error.kind());
         }
         ended.take().map_or(Poll::Pending, Poll::Ready)
     }
@@ -213,5 +222,20 @@ mod tests {
         let (_, read) = tokio::join!(turns, far.read_exact(&mut all));
         assert_eq!(read.unwrap(), all.len());
         assert_eq!(all.iter().filter(|&&byte| byte == 7).count(), 200_000);
+    }
+
+    #[tokio::test]
+    async fn a_failed_flush_fails_the_next_write() {
+        let (socket, client) = tokio::io::duplex(16);
+        drop(client);
+        let mut writer = WriteBuffer::new(socket);
+        let buffer = writer.share();
+        let connection = std::pin::pin!(async {
+            writer.write_all(b"first").await.unwrap();
+            tokio::task::yield_now().await;
+            writer.write_all(b"second").await
+        });
+        let error = Turns::new(connection, buffer).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     }
 }

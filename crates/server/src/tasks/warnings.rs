@@ -108,7 +108,7 @@ impl News {
             ),
             Self::DiskRecovered => tracing::warn!("disk recovered: Raft log writes have resumed"),
             Self::PeerUnresponsive(name) => {
-                tracing::warn!(name, "peer is not responding; it is down or unreachable",)
+                tracing::warn!(name, "peer is not responding; it is down or unreachable");
             }
             Self::PeerRecovered(name) => tracing::warn!(name, "peer is responding again"),
         }
