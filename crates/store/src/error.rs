@@ -105,7 +105,7 @@ impl StoreError {
 #[non_exhaustive]
 pub enum Fatal {
     /// A file system operation failed.
-    #[error("cannot {op} the event store")]
+    #[error("cannot {op} the store")]
     Io {
         /// The operation that failed, as a verb phrase.
         op: &'static str,

@@ -100,7 +100,7 @@ fn one_command_restores_a_whole_cluster() {
         assert!(refused.contains("n2 already contains data"), "{refused}");
         fs::remove_file(made.join("n2/mine")).unwrap();
         let told = restore(&["--initial-cluster", &peers]);
-        assert!(told.starts_with("Restored 1 keys at revision 1000000002 into "), "{told}");
+        assert!(told.starts_with("Restored 1 key at revision 1000000002 into "), "{told}");
         assert_eq!(told.matches("kontiki serve --name n").count(), 3, "{told}");
 
         fs::rename(&made, &new).unwrap();

@@ -226,11 +226,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_flush_fails_the_next_write() {
-        let (socket, client) = tokio::io::duplex(16);
+        let (socket, client) = duplex(16);
         drop(client);
         let mut writer = WriteBuffer::new(socket);
         let buffer = writer.share();
-        let connection = std::pin::pin!(async {
+        let connection = pin!(async {
             writer.write_all(b"first").await.unwrap();
             tokio::task::yield_now().await;
             writer.write_all(b"second").await

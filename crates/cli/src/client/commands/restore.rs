@@ -122,7 +122,8 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
 
     let dirs: Vec<String> = servers.iter().map(|one| one.data_dir.display().to_string()).collect();
     let (keys, revision) = (restored.keys, restored.revision);
-    writeln!(stdout, "Restored {keys} keys at revision {revision} into {}.", dirs.join(", "))?;
+    let noun = if keys == 1 { "key" } else { "keys" };
+    writeln!(stdout, "Restored {keys} {noun} at revision {revision} into {}.", dirs.join(", "))?;
     let is_alone = !args.initial_cluster.contains(',');
     stdout.write_all(if is_alone {
         b"Start the server:\n"
