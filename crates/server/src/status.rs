@@ -321,6 +321,11 @@ pub(crate) fn password_too_long() -> Status {
     Status::invalid_argument("etcdserver: password exceeds the maximum of 72 bytes")
 }
 
+/// Another request rewrote a lock or election key while it was being released.
+pub(crate) fn lock_key_rewritten() -> Status {
+    Status::unavailable("etcdserver: the lock key was modified during its release; retry")
+}
+
 /// Writing the backup failed.
 pub(crate) fn no_backup(error: &std::io::Error) -> Status {
     Status::unknown(format!("etcdserver: cannot create a backup: {error}"))

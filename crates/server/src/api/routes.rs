@@ -1,6 +1,10 @@
 //! Routes client requests to their handlers.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use ::http::{HeaderMap, header::CONTENT_TYPE, uri::PathAndQuery};
 use prost::Message;
@@ -109,19 +113,9 @@ async fn dispatch(
     }
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let Some(rpc) = StreamingRpc::from_path(&path) else {
-        // A cancellation can be lost. A request that outlives its client's deadline must not
-        // release a lock that the client has acquired again.
-        let is_lock = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
-        let deadline = is_lock.then(|| timeout(call.headers())).flatten();
+        let deadline = lock_deadline(&path, call.headers());
         let handler = pin!(unary(service, &caller, share, &path, Call::Http(Box::new(call))));
-        let Some(deadline) = deadline else { return handler.await };
-        return tokio::select! {
-            biased;
-            () = service.env.sleep(deadline) => {
-                Err(Status::deadline_exceeded("context deadline exceeded").into())
-            }
-            response = handler => response,
-        };
+        return within(service, deadline, handler).await;
     };
     let needs_leader = call.headers().get("hasleader").is_some_and(|value| value == "true");
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
@@ -129,6 +123,29 @@ async fn dispatch(
     let client = Client { service, caller, share, needs_leader };
     tokio::spawn(client.stream(rpc, path, Call::Http(Box::new(call)), answers));
     Ok(response)
+}
+
+/// The time after which a lock or election request must stop. A cancellation can be lost, and a
+/// request that outlives its client's deadline could release a lock that was acquired again.
+pub(crate) fn lock_deadline(path: &str, headers: &HeaderMap) -> Option<Duration> {
+    let is_lock = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
+    is_lock.then(|| timeout(headers)).flatten()
+}
+
+/// Runs `handler` until the deadline, and never polls it afterwards.
+pub(crate) async fn within(
+    service: &Service,
+    deadline: Option<Duration>,
+    handler: Pin<&mut impl Future<Output = Result<Response, Failure>>>,
+) -> Result<Response, Failure> {
+    let Some(deadline) = deadline else { return handler.await };
+    tokio::select! {
+        biased;
+        () = service.env.sleep(deadline) => {
+            Err(Status::deadline_exceeded("context deadline exceeded").into())
+        }
+        response = handler => response,
+    }
 }
 
 /// The client of a streaming RPC.

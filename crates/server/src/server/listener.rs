@@ -234,7 +234,7 @@ async fn serve_connection(
     let answer = service_fn(move |mut call: Request| {
         if call.version() < Version::HTTP_2 {
             let path = call.uri().path();
-            received.set_armed(gateway::may_wait_for_ever(path) || http::page::is_stream(path));
+            received.set_armed(gateway::ends_with_connection(path) || http::page::is_stream(path));
         }
         if let Some(name) = &common_name {
             call.extensions_mut().insert(name.clone());

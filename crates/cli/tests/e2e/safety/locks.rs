@@ -137,17 +137,22 @@ fn an_unlock_ends_at_its_deadline_without_a_cancellation() {
         api.clone().lock(1).await.unwrap();
         links.cut(follower, leader);
         let message = v3lockpb::UnlockRequest { key: "job/1".into() }.encode_to_vec();
-        let head = format!(
-            "POST /v3lockpb.Lock/Unlock HTTP/1.0\r\ncontent-type: application/grpc\r\n\
-             grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n",
-            5 + message.len()
-        );
-        let prefix = [0, 0, 0, 0, u8::try_from(message.len()).unwrap()];
-        let mut stream = TcpStream::connect(servers.endpoint(follower)).await.unwrap();
-        stream.write_all(&[head.as_bytes(), &prefix, &message].concat()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        assert!(response.contains("grpc-status: 4\r\n"), "{response}");
+        let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()][..], &message].concat();
+        for (path, format, body) in [
+            ("v3lockpb.Lock/Unlock", "grpc", &frame[..]),
+            ("v3/lock/unlock", "json", br#"{"key": "am9iLzE="}"#),
+        ] {
+            let head = format!(
+                "POST /{path} HTTP/1.0\r\ncontent-type: application/{format}\r\n\
+                 grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n",
+                body.len()
+            );
+            let mut stream = TcpStream::connect(servers.endpoint(follower)).await.unwrap();
+            stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.replace("%20", " ").contains("deadline exceeded"), "{response}");
+        }
         api.clone().lock(1).await.unwrap();
         heal(&servers, &links, follower).await;
         assert_eq!(api.count("job/1", false).await, Ok(1));
@@ -188,5 +193,17 @@ fn a_delayed_campaign_keeps_a_later_proclamation() {
 
         campaign(api.clone(), "again").await;
         assert_eq!(value().await, "again");
+
+        // A leader may resign while its last proclamation is in flight.
+        for _ in 0..10 {
+            let leader = campaign(api.clone(), "old").await;
+            let proclaim =
+                election::ProclaimRequest { leader: leader.clone(), value: "new".into() };
+            let (_, resigned) = tokio::join!(
+                api.call::<()>("v3electionpb.Election/Proclaim", proclaim),
+                api.call::<()>("v3electionpb.Election/Resign", election::ResignRequest { leader })
+            );
+            assert_eq!(resigned, Ok(()));
+        }
     });
 }

@@ -30,7 +30,7 @@ use crate::{
     },
     config::features,
     state::service::Service,
-    status::{Failure, Refusal},
+    status::{self, Failure, Refusal},
 };
 
 /// The TTL in seconds of the lease for a request that has none, as in etcd. It is never renewed.
@@ -212,26 +212,34 @@ pub(super) async fn release(
     service: &Arc<Service>,
     permit: &Permit,
     key: &Bytes,
-    created: Option<i64>,
+    mut created: Option<i64>,
 ) -> Result<i64, Failure> {
     key_only(key).validate()?;
     service.read_barrier().await?;
-    if let Some(entry) = read(service, key_only(key)).await?
-        && created.is_none_or(|created| created == entry.create_revision)
+    let mut found = read(service, with_value(key)).await?;
+    while let Some(entry) = found
+        && *created.get_or_insert(entry.create_revision) == entry.create_revision
     {
         let response = txn(service, Some(permit), delete_if_unchanged(&entry)).await?;
         if response.succeeded {
             return Ok(response.revision);
         }
-        // Only the client knows whether it has acquired the lock again, so only it may retry.
-        let current = read(service, key_only(key)).await?;
-        if current.is_some_and(|current| current.create_revision == entry.create_revision) {
-            let message = "etcdserver: the lock key was modified during its release; retry";
-            return Err(Status::unavailable(message).into());
+        found = read(service, with_value(key)).await?;
+        if let Some(current) = &found
+            && current.create_revision == entry.create_revision
+            && !is_proclamation(&entry, current)
+        {
+            // Only the client knows whether it has acquired the lock again.
+            return Err(status::lock_key_rewritten().into());
         }
     }
     permit.recheck(service)?;
     Ok(service.store.revision())
+}
+
+/// Whether a single write has changed the value. A takeover keeps the value in its first write.
+fn is_proclamation(before: &KeyValue, after: &KeyValue) -> bool {
+    after.version == before.version + 1 && after.value != before.value
 }
 
 /// Linearizably reads the first key of a queue, or the last one created `before` a revision.

@@ -11,7 +11,10 @@ mod json;
 mod lines;
 mod request;
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    pin::pin,
+    sync::{Arc, LazyLock},
+};
 
 use http::{
     HeaderValue, Method, StatusCode,
@@ -102,9 +105,9 @@ pub(crate) fn is_for(path: &str) -> bool {
     path.starts_with("/v3/")
 }
 
-/// Whether a request for this path may last until the client cancels it.
-pub(crate) fn may_wait_for_ever(path: &str) -> bool {
-    matches!(path, "/v3/watch" | "/v3/lock/lock" | "/v3/election/campaign" | "/v3/election/observe")
+/// Whether a request for this path must be canceled when its client disconnects.
+pub(crate) fn ends_with_connection(path: &str) -> bool {
+    path == "/v3/watch" || path.starts_with("/v3/lock/") || path.starts_with("/v3/election/")
 }
 
 /// Handles one request.
@@ -149,10 +152,11 @@ async fn serve(
         return Err(Status::unimplemented("Method Not Allowed").into());
     }
     let caller = Caller::of(call.headers(), None, false);
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let deadline = routes::lock_deadline(&path, call.headers());
     let messages = request::read(service, share, &method, call).await?;
     let is_one = messages.len() == 1;
     let message = Call::Messages(messages);
-    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     if let Some(rpc) = StreamingRpc::from_path(&path) {
         let (answers, answered) = grpc::answers();
         let (service, share) = (Arc::clone(service), Arc::clone(share));
@@ -165,7 +169,8 @@ async fn serve(
         return Err(Status::invalid_argument("request body contains multiple requests").into());
     }
     trace::begin(&service.telemetry, &path, None);
-    let answer = routes::unary(service, &caller, share, &path, message).await?;
+    let handler = pin!(routes::unary(service, &caller, share, &path, message));
+    let answer = routes::within(service, deadline, handler).await?;
     let Body::Message(frame) = answer.into_body() else {
         return Err(Status::internal("response contains no message").into());
     };
