@@ -122,10 +122,9 @@ impl Applier<'_> {
                 leases.on_applied(store, command);
             } else if matches!(command, StoreCommand::Metadata(_)) || is_legacy_change(&command) {
                 auth.reload();
-                let was_enabled = self.auth.table.is_enabled;
                 self.auth = auth.state();
-                // Otherwise a crash could reopen the store to everyone until a quorum returns.
-                if self.auth.table.is_enabled && !was_enabled {
+                // Otherwise a crash could restore revoked access until a quorum returns.
+                if self.auth.table.is_enabled {
                     store.flush().map_err(io::Error::other)?;
                 }
             }

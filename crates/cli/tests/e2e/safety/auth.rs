@@ -83,7 +83,7 @@ fn a_restarted_member_catches_up_before_it_serves_local_reads() {
 }
 
 #[test]
-fn auth_enable_survives_a_crash_without_a_quorum() {
+fn auth_changes_survive_a_crash_without_a_quorum() {
     let _shared = shared();
     run(async {
         let mut servers = cluster(&[]).await;
@@ -95,6 +95,15 @@ fn auth_enable_survives_a_crash_without_a_quorum() {
         let anonymous = Api::at(&servers, 0);
         until_listening(&anonymous).await;
         assert_eq!(anonymous.count("secret", true).await.unwrap_err(), "user name is empty");
+
+        (1..3).for_each(|index| servers.start(index));
+        let root = until("a login", async || anonymous.login("root", "root").await.ok()).await;
+        let app = anonymous.login("app", "app").await.unwrap();
+        root.revoke_app().await.unwrap();
+        (0..3).for_each(|index| servers.kill(index));
+        servers.start(0);
+        until_listening(&anonymous).await;
+        assert_eq!(app.count("app/", true).await.unwrap_err(), "permission denied");
     });
 }
 

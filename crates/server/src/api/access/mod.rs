@@ -130,6 +130,7 @@ pub(crate) async fn admit(
     }
     if matches!(access, Access::Local | Access::Watch { .. }) && service.readiness.is_restarted() {
         Box::pin(service.wait_after_restart()).await;
+        service.readiness.check()?;
     }
 
     let needs_barrier = match access {
