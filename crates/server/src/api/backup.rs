@@ -9,7 +9,8 @@ use crate::{
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
     state::{backup::Backup, service::Service},
-    status::{self, Failure},
+    status::{self, Failure, Refusal},
+    storage::repair,
 };
 
 /// The size of each message's blob, as in etcd.
@@ -34,6 +35,11 @@ pub(crate) async fn snapshot(
         let barrier = service.env.timeout(wait, service.read_barrier()).await;
         let permit = access::admit(&service, &caller, &request).await?;
         if !matches!(barrier, Some(Ok(()))) {
+            // This member may have missed `auth enable`, and a backup contains password hashes.
+            let auth = service.auth.state();
+            if !auth.table.is_enabled && !auth.table.users.is_empty() {
+                return Err(Refusal::NoLeader.into());
+            }
             tracing::warn!(
                 "cannot reach a quorum; backing up the local state, which may lack recent writes"
             );
@@ -43,7 +49,7 @@ pub(crate) async fn snapshot(
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            Backup::prepare(&snapshot, is_wanted).map_err(|error| failed(&error))
+            Backup::prepare(&snapshot, is_wanted).map_err(|error| failed(service, &error))
         });
         let backup = prepared.await?;
         permit.recheck(&service)?;
@@ -55,7 +61,11 @@ pub(crate) async fn snapshot(
     }
 }
 
-fn failed(error: &io::Error) -> Failure {
+/// Converts an error, and starts a repair if the backup has found corruption.
+fn failed(service: &Service, error: &io::Error) -> Failure {
+    if let Some(fatal) = repair::damage_in(error) {
+        service.signals.store_fault.send_replace(Some(fatal));
+    }
     status::no_backup(error).into()
 }
 
@@ -66,8 +76,8 @@ async fn send(
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
     while 0 < backup.remaining() {
-        let read = service.run_blocking(move |_, _| {
-            let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(&error))?;
+        let read = service.run_blocking(move |service, _| {
+            let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
             Ok((backup, bytes))
         });
         let mut bytes;
@@ -96,6 +106,8 @@ async fn send_chunk(
     })?;
     match service.env.timeout(STALL_TIMEOUT, responses.send(Ok(frame))).await {
         Some(Ok(())) => Ok(()),
-        Some(Err(_)) | None => Err(failed(&io::Error::other("the client stopped reading"))),
+        Some(Err(_)) | None => {
+            Err(failed(service, &io::Error::other("the client stopped reading")))
+        }
     }
 }

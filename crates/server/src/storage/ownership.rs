@@ -7,7 +7,8 @@ use std::{
 };
 
 use rustix::{
-    fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid},
+    fs::{self, Dir, FileType, Gid, Mode, OFlags, Uid},
+    io::Errno,
     process::geteuid,
 };
 
@@ -42,15 +43,19 @@ impl Owner {
             if [c".", c"..", c"lost+found"].contains(&name) {
                 continue;
             }
-            let found = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            // Inspect and change the same file, even if the owner replaces the entry meanwhile.
+            let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = match fs::openat(dir, name, flags, Mode::empty()) {
+                Err(Errno::LOOP | Errno::NXIO) => continue, // a symbolic link or a socket
+                opened => opened?,
+            };
+            let found = fs::fstat(&file)?;
             if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
-                let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                self.adopt_dir(fs::openat(dir, name, flags, Mode::empty())?.as_fd())?;
+                self.adopt_dir(file.as_fd())?;
             } else if found.st_uid == 0 && found.st_nlink == 1 {
-                let flags = AtFlags::SYMLINK_NOFOLLOW;
-                fs::chownat(dir, name, Some(self.user), Some(self.group), flags)?;
+                fs::fchown(&file, Some(self.user), Some(self.group))?;
             }
         }
-        Ok(fs::fsync(dir)?)
+        Ok(())
     }
 }

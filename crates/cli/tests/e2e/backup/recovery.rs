@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use etcd_client::{LeaseGrantOptions, PutOptions};
+use etcd_client::{Client, ConnectOptions, LeaseGrantOptions, PutOptions};
 
 use super::says;
 use crate::servers::{Servers, directory, kontiki, run, shared, until};
@@ -21,8 +21,17 @@ fn restore(file: &Path, data_dir: &Path, flags: &[&str]) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-fn save(servers: &Servers, index: usize, file: &Path, flags: &str) -> String {
-    says(&servers.endpoint(index), &format!("snapshot save {}{flags}", file.display()))
+fn save(servers: &Servers, file: &Path) -> String {
+    says(&servers.endpoint(0), &format!("snapshot save {}", file.display()))
+}
+
+async fn download(mut client: Client) -> Result<Vec<u8>, String> {
+    let mut stream = client.snapshot().await.map_err(|error| error.to_string())?;
+    let mut file = Vec::new();
+    while let Some(chunk) = stream.message().await.map_err(|error| error.to_string())? {
+        file.extend_from_slice(chunk.blob());
+    }
+    Ok(file)
 }
 
 async fn cluster_with_one_key() -> Servers {
@@ -43,25 +52,37 @@ fn a_lone_survivor_is_backed_up_by_root_only() {
         client.user_grant_role("root", "root").await.unwrap();
         client.user_add("app", "secret", None).await.unwrap();
         client.auth_enable().await.unwrap();
+        // A login needs a quorum.
+        let log_in = async |name| {
+            let options = ConnectOptions::new().with_user(name, "secret");
+            Client::connect([servers.endpoint(0)], Some(options)).await.unwrap()
+        };
+        let (root, app) = (log_in("root").await, log_in("app").await);
         servers.kill(1);
         servers.kill(2);
-        // After a restart, the member certainly has no leader.
-        servers.stop(0).await;
-        servers.start(0);
 
+        let (anonymous, app, root) = tokio::join!(download(client), download(app), download(root));
+        assert!(anonymous.unwrap_err().contains("user name is empty"));
+        assert!(app.unwrap_err().contains("permission denied"));
+        assert!(servers.log(0).contains("backing up the local state"));
         let dir = directory();
         let file = dir.path().join("backup.db");
-        until("the survivor rejects an anonymous backup", async || {
-            save(&servers, 0, &file, "").contains("user name is empty").then_some(())
-        })
-        .await;
-        let denied = save(&servers, 0, &file, " --user app:secret");
-        assert!(denied.contains("permission denied"), "{denied}");
-        let saved = save(&servers, 0, &file, " --user root:secret");
-        assert!(saved.starts_with("Snapshot saved"), "{saved}");
-        assert!(servers.log(0).contains("backing up the local state"));
+        fs::write(&file, root.unwrap()).unwrap();
         let restored = restore(&file, &dir.path().join("new"), &[]);
         assert!(restored.contains("1 key"), "{restored}");
+    });
+}
+
+#[test]
+fn a_member_that_may_have_missed_auth_enable_reveals_no_password_hashes() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster_with_one_key().await;
+        let mut client = servers.client(0).await;
+        client.user_add("root", "secret", None).await.unwrap();
+        servers.kill(1);
+        servers.kill(2);
+        assert!(download(client).await.unwrap_err().contains("no leader"));
     });
 }
 
@@ -76,7 +97,7 @@ fn a_member_that_has_not_caught_up_rejects_a_backup() {
         let dir = directory();
         let file = dir.path().join("backup.db");
         until("the backup is rejected", async || {
-            let output = save(&servers, 0, &file, "");
+            let output = save(&servers, &file);
             assert!(!file.exists(), "{output}");
             output.contains("etcdserver: this member").then_some(())
         })
@@ -100,7 +121,7 @@ fn a_backup_is_streamed_without_a_temporary_file_on_the_server() {
         let before = modified();
         let dir = directory();
         let file = dir.path().join("backup.db");
-        let saved = save(&servers, 0, &file, "");
+        let saved = save(&servers, &file);
         assert!(saved.starts_with("Snapshot saved"), "{saved}");
         assert_eq!(modified(), before, "a file was created in the data directory");
 
@@ -116,7 +137,7 @@ fn a_backup_is_streamed_without_a_temporary_file_on_the_server() {
 
         let part = File::create(dir.path().join("backup.db.part")).unwrap();
         part.lock().unwrap();
-        let rejected = save(&servers, 0, &file, "");
+        let rejected = save(&servers, &file);
         assert!(rejected.contains("another backup is being saved"), "{rejected}");
 
         fs::write(&file, &bytes[..bytes.len() - 32]).unwrap();
@@ -135,7 +156,7 @@ fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
         let servers = cluster_with_one_key().await;
         let dir = directory();
         let [file, data, wal] = ["backup.db", "data", "wal"].map(|name| dir.path().join(name));
-        save(&servers, 0, &file, "");
+        save(&servers, &file);
         drop(servers);
         fs::create_dir(&data).unwrap();
         let me = fs::metadata(&data).unwrap().uid();
@@ -143,7 +164,10 @@ fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
         chown(&data, Some(owner), None).unwrap();
         let foreign_files = || {
             let mut find = Command::new("find");
-            let found = find.args([&data, &wal]).args(["!", "-uid", &owner.to_string()]).output();
+            let found = find
+                .args([&data, &wal])
+                .args(["!", "-type", "l", "!", "-uid", &owner.to_string()])
+                .output();
             String::from_utf8(found.unwrap().stdout).unwrap()
         };
 
