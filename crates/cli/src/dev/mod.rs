@@ -112,14 +112,11 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::new)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::new)?;
     // Held until the end: the directory goes when it is dropped.
-    let temporary = if args.ephemeral {
-        let made = tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
-        Some(made.map_err(|error| {
+    let create = || tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
+    let temporary =
+        args.ephemeral.then(create).transpose().map_err(|error| {
             Failure::new(format!("cannot create a temporary directory: {error}"))
-        })?)
-    } else {
-        None
-    };
+        })?;
     let data_dir = temporary.as_ref().map_or(args.data_dir, |dir| dir.path().to_path_buf());
 
     control::refuse_used(&data_dir).await?;
