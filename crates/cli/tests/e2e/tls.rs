@@ -185,25 +185,29 @@ fn users_are_made_and_asked_for() {
             assert_eq!(says(line), said, "{line}");
         }
         names_show_what_a_terminal_would_obey(&says);
-        // As etcdctl writes it.
-        for (line, more) in [
-            ("role get reader", r#","perm":[{"permType":2,"key":"eA=="}]"#),
-            ("user get ann", r#","roles":["reader"]"#),
-            ("user revoke-role ann reader", ""),
-            ("user get ann", ""),
-            ("auth status", r#","authRevision":17"#),
-        ] {
-            let said = says(&format!("{line} -w json"));
-            let (header, rest) = said.split_once('}').unwrap();
-            assert!(header.starts_with(r#"{"header":{"cluster_id":"#), "{said}");
-            assert_eq!(rest, format!("{more}}}\n"), "{line}");
-        }
-        let fields = says("role get reader -w fields");
-        assert!(
-            fields.ends_with("\"PermType\" :  READWRITE\n\"Key\" : \"x\"\n\"RangeEnd\" : \"\"\n"),
-            "{fields}"
-        );
+        assert_auth_output_formats(&says);
     });
+}
+
+/// Checks the JSON and field formats against those of etcdctl.
+fn assert_auth_output_formats(says: &dyn Fn(&str) -> String) {
+    for (line, more) in [
+        ("role get reader", r#","perm":[{"permType":2,"key":"eA=="}]"#),
+        ("user get ann", r#","roles":["reader"]"#),
+        ("user revoke-role ann reader", ""),
+        ("user get ann", ""),
+        ("auth status", r#","authRevision":17"#),
+    ] {
+        let said = says(&format!("{line} -w json"));
+        let (header, rest) = said.split_once('}').unwrap();
+        assert!(header.starts_with(r#"{"header":{"cluster_id":"#), "{said}");
+        assert_eq!(rest, format!("{more}}}\n"), "{line}");
+    }
+    let fields = says("role get reader -w fields");
+    assert!(
+        fields.ends_with("\"PermType\" :  READWRITE\n\"Key\" : \"x\"\n\"RangeEnd\" : \"\"\n"),
+        "{fields}"
+    );
 }
 
 #[test]
