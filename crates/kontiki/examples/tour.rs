@@ -87,7 +87,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let fourth = describe(fourth, &dir.path().join("fourth")).start().await?;
     let mut status = nodes[leader].watch_status().await?;
     status.wait_for(|status| status.membership.voters().count() == 4).await?;
-    println!("{} is a voter now", fourth.identity().id);
+    println!("{} is now a voter", fourth.identity().id);
 
     // Transfer leadership to the best-suited follower, then remove the old leader.
     let next = nodes[leader].transfer_leadership(None).await?;

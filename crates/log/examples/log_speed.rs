@@ -68,7 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         batches += 1;
         spares.fill()?;
     }
-    println!("{batches} batches of {batch} in 3 s, spares included");
+    println!("{batches} batches of {batch} in 3 s, including segment preallocation");
     while writer.next * (ENTRY_BYTES as u64 + 32) < mebibytes << 20 {
         writer.write(4096)?;
     }
@@ -86,6 +86,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         count += read.len() as u64;
         index = Index(index.get() + read.len() as u64);
     }
-    println!("{count} entries read in {:?}, a mebibyte at a time", started.elapsed());
+    println!("{count} entries read in {:?} (1 MiB per read)", started.elapsed());
     Ok(())
 }

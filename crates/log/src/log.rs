@@ -593,7 +593,7 @@ impl Log {
             self.reset_in = Some(segment);
         }
         let Some(first) = merged.entries.first() else { return };
-        let short = "a segment is shorter than 4 GiB";
+        let short = "segment size must be less than 4 GiB";
         let mut entries = self.entries();
         entries.truncate(first.id.index);
         for (entry, &(start, len)) in merged.entries.iter().zip(places) {

@@ -156,7 +156,7 @@ fn read(
             Some(end) => {
                 end.check_is_followed_by(&header, is_last)?;
                 if !end.is_sealed && is_in_use(&segment, &header) {
-                    let what = "segment has no seal, but a later segment is in use";
+                    let what = "segment is not sealed, but a later segment is in use";
                     return Err(LogError::damaged(&end.segment.path, end.tail.offset, what));
                 }
             }
@@ -291,13 +291,13 @@ impl SegmentEnd {
             None => (self.tail.seq, self.tail.crc),
             Some(seal) if is_last => (seal.seq, seal.crc),
             Some(_) => {
-                let what = "segment has no seal, but later segments exist";
+                let what = "segment is not sealed, but later segments exist";
                 return Err(LogError::damaged(&self.segment.path, self.tail.offset, what));
             }
         };
         if (next.prev_frame_seq, next.prev_frame_crc) != (seq, crc) {
             let what = format!(
-                "the next segment expects to follow record {}, but this one ends with record {seq}",
+                "the next segment starts after record {}, but this one ends at record {seq}",
                 next.prev_frame_seq
             );
             return Err(LogError::damaged(&self.segment.path, self.tail.offset, what));

@@ -60,7 +60,7 @@ impl RaftCore {
                 let replicas = self.node.memberships.current().replicas();
                 assert!(
                     replicas.iter().all(|peer| *peer == id || leading.progress.contains_key(peer)),
-                    "a leader sends to every replica",
+                    "the leader must track the progress of every replica",
                 );
                 assert!(leading.blank <= last, "a leader never cuts its log (leader append-only)");
                 for (&peer, progress) in &leading.progress {

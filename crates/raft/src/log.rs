@@ -91,7 +91,7 @@ impl LogView {
     pub(crate) fn append(&mut self, entry: Entry) {
         assert!(
             entry.id.index == self.last.index.next() && self.last.term <= entry.id.term,
-            "an entry follows the last one: {} after {}",
+            "entry appended out of order: {} after {}",
             entry.id,
             self.last,
         );

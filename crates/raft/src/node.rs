@@ -95,7 +95,7 @@ impl Node {
         }
         assert!(
             upto.index <= self.applying.handed_out() && self.log.id_at(upto.index) == Some(upto),
-            "only what is handed out to be applied is purged: {upto}",
+            "cannot purge up to {upto}: entry is not in the log or not yet dispatched for apply",
         );
         self.log.purge(upto);
         self.memberships.purge(upto.index);

@@ -75,7 +75,7 @@ impl RaftCore {
         let node = &mut self.node;
         assert!(
             matches!(self.state, State::Candidate(_)) && node.voted_for == Some(node.config.id),
-            "a leader was a candidate that voted for itself",
+            "only a candidate that voted for itself can become the leader",
         );
         let mut leading = Box::new(Leading::new(node));
         leading.append(node, Payload::Blank);
@@ -284,7 +284,7 @@ impl Leading {
         assert!(node.writes.is_hard_state_durable(), "a leader's ballot was durable when it won");
         assert!(
             entries.first().is_none_or(|first| first.id.index == prev.index.next()),
-            "entries follow {prev} without a hole",
+            "entries must be contiguous with {prev}",
         );
         let (commit, held_by_all) = (node.commit_index, node.held_by_all);
         let readmission = self.progress.get(&to).and_then(Progress::readmission);

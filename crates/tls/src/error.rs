@@ -45,9 +45,9 @@ pub enum TlsError {
     /// The private key does not match the certificate.
     #[error("private key {} does not match certificate {}", key.display(), cert.display())]
     Mismatch {
-        /// The certificate.
+        /// The path of the certificate.
         cert: PathBuf,
-        /// The key.
+        /// The path of the private key.
         key: PathBuf,
     },
     /// A cipher suite is unknown.

@@ -217,7 +217,7 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = AUTH)]
     auth_token: AuthToken,
 
-    /// Time after its last use until a simple token expires, in seconds
+    /// Idle time after which a simple token expires, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(help_heading = AUTH)]
     auth_token_ttl: u64,

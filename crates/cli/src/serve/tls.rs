@@ -64,7 +64,7 @@ pub(super) struct TlsArgs {
     #[arg(long, value_name = "FILE")]
     peer_trusted_ca_file: Option<PathBuf>,
 
-    /// Require peer certificates; needs --peer-trusted-ca-file, which already implies it
+    /// Require peer certificates; implied by --peer-trusted-ca-file and invalid without it
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_client_cert_auth: bool,

@@ -110,7 +110,7 @@ pub struct Status {
     /// An index at which members have diverged and no quorum of voters agrees.
     #[doc(alias = "divergence")]
     pub conflict: Option<Index>,
-    /// Whether the disk of the log or the state machine is full. A leader with a full disk rejects
+    /// Whether the log disk or the state machine disk is full. A leader with a full disk rejects
     /// proposals that need space.
     pub is_storage_full: bool,
     /// The submission time of the oldest write that is not yet durable.

@@ -31,8 +31,8 @@ pub struct Start {
 }
 
 /// Prepares the state machine for log replay, restoring the latest snapshot if necessary, and
-/// records the applied index in `recovered`. That index precedes the log if the state was lost and
-/// must come from the leader.
+/// records the applied index in `recovered`. If the state was lost, that index precedes the start
+/// of the log, and the node needs a snapshot from the leader.
 ///
 /// # Errors
 ///

@@ -103,7 +103,7 @@ fn describe_state() {
     );
     describe_gauge!(
         "kontiki_is_storage_full",
-        "Whether the disk of the log or the state machine is full."
+        "Whether the log disk or the state machine disk is full."
     );
     describe_gauge!("kontiki_is_damaged", "Whether the log is corrupt and awaiting repair.");
     describe_gauge!(

@@ -266,7 +266,7 @@ async fn serve_connection(
             time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
         }
         () = share.stalled() => {
-            tracing::info!("closing a connection whose client does not read its responses");
+            tracing::info!("closing stalled connection: the client is not reading responses");
             return;
         }
         () = stopped(&mut is_stopping) => {
@@ -315,7 +315,7 @@ async fn reject_plaintext(mut stream: TcpStream) -> io::Result<()> {
     let count = stream.read(&mut request).await?;
     if request[..count].starts_with(b"PRI ") {
         // Empty SETTINGS, then GOAWAY with INADEQUATE_SECURITY (RFC 9113, 7).
-        const WHY: &[u8; 39] = b"this server speaks TLS: use https://...";
+        const WHY: &[u8; 39] = b"TLS is required; connect using https://";
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
         stream.write_all(&[0, 0, 8 + 39, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 12]).await?;
         stream.write_all(WHY).await?;

@@ -39,7 +39,7 @@ const HASH_KEYS: u32 = 1;
 /// This scheme also covers leases and metadata.
 const HASH_TABLES: u32 = 2;
 
-/// The result of a command, for its proposer.
+/// The result of a command, returned to its proposer.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Reply {

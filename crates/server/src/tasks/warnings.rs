@@ -98,8 +98,8 @@ impl News {
     pub(crate) fn tell(&self) {
         match self {
             Self::QuorumLost => tracing::warn!(
-                "no leader: a quorum is down or unreachable; writes are unavailable until enough \
-                 members return",
+                "no leader: a quorum is down or unreachable; writes are unavailable until quorum \
+                 is restored",
             ),
             Self::LeaderFound => tracing::warn!("the cluster has a leader again"),
             Self::DiskStalled => tracing::warn!(

@@ -261,8 +261,8 @@ impl LaneTask {
             tracing::warn!(
                 target: targets::TCP_LANE,
                 %peer, %address, %lane,
-                "cannot connect to peer; using its inbound connections instead. Open its peer \
-                 port, because other members may need to connect to it",
+                "cannot connect to peer; using its inbound connections instead. Check that its \
+                 peer port is reachable, because other members may need to connect to it",
             );
         }
         let ended = async { drop(ended.await) };

@@ -76,7 +76,7 @@ impl JwtTokens {
         let private = private_key_file.as_deref().map(|path| read(path, "priv-key")).transpose()?;
         if algorithm.family() == AlgorithmFamily::Hmac {
             let secret = private.ok_or_else(|| {
-                wrong(format!("{sign_method} needs priv-key, a file with the shared secret"))
+                wrong(format!("{sign_method} requires priv-key (the shared secret file)"))
             })?;
             let checks = DecodingKey::from_secret(&secret)
                 .map_err(|_| wrong("the priv-key file is empty".to_owned()))?;
@@ -85,7 +85,7 @@ impl JwtTokens {
         }
         let Some(public_path) = public_key_file.as_deref() else {
             let how = "generate it with: openssl pkey -in PRIVATE -pubout";
-            return Err(wrong(format!("{sign_method} needs pub-key, a PEM file; {how}")));
+            return Err(wrong(format!("{sign_method} requires pub-key (a PEM file); {how}")));
         };
         let public = read(public_path, "pub-key")?;
         let (from_public, from_private): (FromPem<DecodingKey>, FromPem<EncodingKey>) =

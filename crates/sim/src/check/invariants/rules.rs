@@ -180,7 +180,7 @@ impl InvariantChecker {
                 return Err(format!("{id} sent entry {}, which does not follow {prev}", entry.id));
             }
             if term < entry.id.term {
-                return Err(format!("{id} sent entry {} in the earlier term {term}", entry.id));
+                return Err(format!("{id} sent future-term entry {} in term {term}", entry.id));
             }
             let is_other = self
                 .known(entry.id)

@@ -232,11 +232,7 @@ pub struct Unexplained {
 
 impl fmt::Display for Unexplained {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "the history is valid up to revision {}, but no further: {}",
-            self.revision, self.what
-        )?;
+        writeln!(f, "the history is valid only up to revision {}: {}", self.revision, self.what)?;
         for (label, call) in [("invalid", &self.stuck), ("conflicts with", &self.because)] {
             if let Some(call) = call {
                 writeln!(f, "  {label} {call:?}")?;

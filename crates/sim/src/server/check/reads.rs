@@ -74,7 +74,7 @@ impl Model {
     pub(crate) fn check_watch_created(&self, id: RpcId, revision: i64) -> Checked {
         let floor = self.rpcs[id].floor;
         self.check_authorized(id, floor)?;
-        self.require(id, self.since(floor)[0].revision <= revision, "a watch started in the past")
+        self.require(id, self.since(floor)[0].revision <= revision, "watch start revision is stale")
     }
 
     /// Checks that `events` are exactly the changes below `prefix` in the revisions `first..=last`.
@@ -98,7 +98,7 @@ impl Model {
         self.require(
             id,
             self.authorized_states(id, *index).next().is_some(),
-            "a watch delivered an event after its revocation",
+            "a watch delivered an event after its permission was revoked",
         )
     }
 

@@ -64,7 +64,7 @@ pub(super) async fn time_to_live(client: &Client, member: NodeId, id: i64) -> Re
         u64::try_from(ttl).is_ok_and(|ttl| promised * 9 / 10 <= Duration::from_secs(ttl + 1));
     if !is_plausible && client.model().current().leases.contains(&id) {
         client.fail(format!(
-            "a TTL is too short: {member} reports {ttl} s for lease {id}, not {promised:?}"
+            "TTL too short: {member} reports {ttl} s for lease {id}; expected {promised:?}"
         ));
     }
     Ok(())

@@ -120,7 +120,7 @@ impl World {
         if kv.applied().index < durable {
             let applied = kv.applied();
             return Err(format!(
-                "a power loss reverts the store of {id} from {durable} to {applied}"
+                "a power loss would revert the store of {id} from {durable} to {applied}"
             ));
         }
         self.audit_kv(id, &kv)
