@@ -66,7 +66,9 @@ pub(crate) async fn back_up(client: &Client) -> Option<Backup> {
     client.sleep(Duration::from_millis(100)).await;
     // Without a quorum, a member backs up its local state. Make sure that this state is recent.
     let (member, committed) = (client.any_member(), client.model().committed());
-    client.call(member, Intent::Use, pb::MemberListRequest { linearizable: true }).await.ok()?;
+    let barrier = pb::MemberListRequest { linearizable: true };
+    let mut call = client.open(member, Intent::Use, &barrier).await.ok()?;
+    client.timeout(Duration::from_secs(3), call.receive::<pb::MemberListResponse>()).await?.ok()?;
     let file = download(client, member).await.ok()?;
     Some(Backup { file, states: client.model().since(committed).to_vec() })
 }
