@@ -120,7 +120,7 @@ impl ReferenceModel {
         }
         let differs = kept.iter().zip(events).find(|(expected, found)| expected != found);
         Err(format!(
-            "the store of {id} at {applied} has {} events since revision {compact}; expected {}; \
+            "the store of {id} at index {applied} has {} events since revision {compact}; expected {}; \
              first difference: {differs:?}",
             events.len(),
             kept.len()
