@@ -369,7 +369,7 @@ impl RunningServer {
             })
         });
         moved.await.map_err(RecoverError::Start)?;
-        Server::start_inner(config, options, true).await.map_err(RecoverError::Start)
+        Box::pin(Server::start_inner(config, options, true)).await.map_err(RecoverError::Start)
     }
 
     /// Announces the CORRUPT alarm before a repair. On failure, it is announced after the restart.
