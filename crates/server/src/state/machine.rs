@@ -166,7 +166,8 @@ impl StateMachine for KvMachine {
     }
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {
-        if let Some(outgrown) = self.registry.outgrown() {
+        // The level may rise as soon as this member is removed. It then stops because of the removal.
+        if let Some(outgrown) = self.registry.outgrown().filter(|_| !self.registry.is_removed()) {
             return Err(io::Error::other(outgrown));
         }
         apply::batch(self, &batch, respond)
