@@ -7,6 +7,9 @@
 //! A follower cannot tell an idle log from a leader that sends heartbeats but cannot commit. The
 //! leader therefore writes a tick to an idle log, and longer silence counts as an outage.
 //!
+//! A lagging follower applies old entries even while the cluster cannot commit. Its clock therefore
+//! runs only while it keeps passing read barriers.
+//!
 //! Deadlines are too late on a member that has restarted or was partitioned. That is safe, but
 //! the member asks the leader before it reports such a deadline to a client.
 
@@ -17,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Index, Status};
+use kontiki::{Index, Role, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, Store};
 use tokio::sync::Notify;
 
@@ -76,6 +79,8 @@ struct State {
     applied: Index,
     /// When an entry was last applied, or there was no lease.
     applied_at: Duration,
+    /// When a read barrier last completed, or none was needed.
+    current_at: Duration,
     /// When the log was last seen fully applied, or advancing.
     progressed_at: Duration,
     /// Entries after this index were applied promptly. `None` until the member has caught up.
@@ -130,15 +135,27 @@ impl LeaseClock {
         } else if status.last.index <= status.applied_index {
             state.progressed_at = now;
         }
+        if status.soft_state.role == Role::Leader || state.expiry.is_empty() {
+            state.current_at = now;
+        }
+        let is_lagging = TICK_INTERVAL + self.outage_after < now.saturating_sub(state.current_at);
         let has_leader = status.soft_state.leader.is_some();
         let is_silent = TICK_INTERVAL + self.outage_after < now.saturating_sub(state.applied_at);
         let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at)
             || (expects_ticks && is_silent);
         let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
-        state.is_running = has_leader && !is_stalled;
+        state.is_running = has_leader && !is_stalled && !is_lagging;
         (state.elapsed, state.sampled_at) = (elapsed, now);
         if !state.is_running || was_suspended {
             state.note_outage();
+        }
+    }
+
+    /// Runs `barrier` if this member must prove that it has applied the leader's committed entries.
+    pub(crate) async fn confirm_current(&self, barrier: impl Future<Output = bool>) {
+        let is_due = TICK_INTERVAL / 2 <= self.env.now().saturating_sub(self.lock().0.current_at);
+        if is_due && self.env.timeout(self.outage_after, barrier).await == Some(true) {
+            self.lock().0.current_at = self.env.now();
         }
     }
 

@@ -37,6 +37,14 @@ pub(super) async fn track_availability(service: Arc<Service>) {
     }
 }
 
+/// Tells the lease clock whether this follower keeps up with the leader.
+pub(super) async fn track_lag(service: Arc<Service>) {
+    loop {
+        service.leases.confirm_current(async { service.raft.read_barrier().await.is_ok() }).await;
+        service.env.sleep(LeaseExpiry::INTERVAL).await;
+    }
+}
+
 /// Expires overdue leases while this member is the leader.
 pub(super) async fn expire(service: Arc<Service>) {
     loop {

@@ -69,6 +69,7 @@ pub(crate) fn essential(
         Box::pin(membership::publish(Arc::clone(service), card)),
         Box::pin(leases::renew(Arc::clone(service))),
         Box::pin(leases::track_availability(Arc::clone(service))),
+        Box::pin(leases::track_lag(Arc::clone(service))),
         Box::pin(leases::expire(Arc::clone(service))),
         Box::pin(leases::report_deadlines(Arc::clone(service))),
         Box::pin(Arc::clone(&service.wakeups).dispatch(Arc::clone(&service.env))),
