@@ -554,7 +554,7 @@ impl Patience {
     }
 }
 
-fn is_caught_up(world: &World, core: &[NodeId], index: kontiki_raft::Index) -> bool {
+fn is_caught_up(world: &World, core: &[NodeId], index: Index) -> bool {
     let (_, membership) = world.committed_membership();
     let counts = |id| membership.member(id).is_some() && !world.is_dead(id);
     // Who has lost something is let in when every other voter was heard of.
