@@ -58,6 +58,24 @@ pub enum TlsError {
         /// The supported suites.
         known: String,
     },
+    /// None of the configured cipher suites can be used.
+    #[error("no configured cipher suite is usable: {cause}; add one of {usable}")]
+    NoCipherSuite {
+        /// Why the configured suites are not usable.
+        cause: &'static str,
+        /// The suites that would work.
+        usable: String,
+    },
+    /// A certificate or key uses an algorithm that is not supported.
+    #[error("{}: {cause}; {remedy}", path.display())]
+    Unsupported {
+        /// The file.
+        path: PathBuf,
+        /// What is not supported.
+        cause: String,
+        /// How to replace it.
+        remedy: &'static str,
+    },
     /// The minimum version exceeds the maximum, or no allowed version supports the cipher suites.
     #[error("no TLS version satisfies the configured version range and cipher suites")]
     NoVersion,
@@ -176,6 +194,14 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
         ) => {
             "the remote certificate has the wrong extended key usage; clients need clientAuth and \
              servers need serverAuth"
+                .to_owned()
+        }
+        InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => {
+            "the remote certificate chain uses an unsupported signature algorithm, such as SHA-1; \
+              reissue it with SHA-256"
                 .to_owned()
         }
         InvalidCertificate(CertificateError::Other(OtherError(why))) => why.to_string(),

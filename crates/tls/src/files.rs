@@ -4,21 +4,23 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
     client::WebPkiServerVerifier,
-    crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject as _},
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::WebPkiClientVerifier,
+    sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
 
 use crate::{
-    TlsError, TlsOptions, TlsVersion,
-    verify::{Anybody, CallerVerifier, PeerVerifier, is_for_host, valid_from, valid_until},
+    TlsError, TlsOptions, TlsVersion, cipher_suites, ecdsa, leaf,
+    revocation::Revoked,
+    verify::{Anybody, CallerVerifier, PeerVerifier, Trust, is_for_host, valid_from, valid_until},
 };
 
 /// Tells a file from the one that takes its place.
@@ -36,10 +38,56 @@ pub(crate) struct Loaded {
     /// That of `connector`. `None` if anybody will do.
     pub(crate) verifier: Option<Arc<PeerVerifier>>,
     own: Option<CertificateDer<'static>>,
+    pub(crate) validities: Vec<Validity>,
 }
 
-/// A certificate, those that lead to its authority, and its key.
-type Own = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+/// The period in which a certificate file is usable.
+#[derive(Debug)]
+pub(crate) struct Validity {
+    pub(crate) path: PathBuf,
+    from: SystemTime,
+    pub(crate) until: SystemTime,
+}
+
+impl Validity {
+    /// `pick` selects the deciding end among those of `certificates`.
+    fn of(
+        path: &Path,
+        certificates: &[CertificateDer<'_>],
+        pick: fn(u64, u64) -> u64,
+    ) -> Option<Self> {
+        let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
+        Some(Self {
+            path: path.to_owned(),
+            from: time(certificates.iter().filter_map(valid_from).min().unwrap_or_default())?,
+            until: time(certificates.iter().filter_map(valid_until).reduce(pick)?)?,
+        })
+    }
+
+    /// Logs if the file is not valid at `now`, or expires soon. Returns whether it logged.
+    fn warn(&self, now: SystemTime) -> bool {
+        let cert_file = self.path.display();
+        let left = self.until.duration_since(now).unwrap_or_default().as_secs();
+        if let Ok(early) = self.from.duration_since(now) {
+            tracing::error!(
+                %cert_file,
+                seconds = early.as_secs(),
+                "certificate is not yet valid, so TLS handshakes will fail; check the system clock"
+            );
+        } else if left == 0 {
+            tracing::error!(%cert_file, "certificate has expired, so TLS handshakes will fail");
+        } else if left < EXPIRY_SECONDS {
+            let days = left / (24 * 60 * 60);
+            tracing::warn!(%cert_file, days, "certificate expires soon; renew it");
+        } else {
+            return false;
+        }
+        true
+    }
+}
+
+/// A certificate chain and its private key.
+type Own = Arc<CertifiedKey>;
 
 /// The present state of all files that are named.
 pub(crate) fn stamps(options: &TlsOptions) -> Vec<Stamp> {
@@ -65,23 +113,34 @@ pub(crate) fn stamps(options: &TlsOptions) -> Vec<Stamp> {
 
 impl Loaded {
     pub(crate) fn read(options: &TlsOptions) -> Result<Self, TlsError> {
-        let (cert, key) = (options.cert_file.as_deref(), options.key_file.as_deref());
-        let own = read_own(cert, key)?;
-        let (cert, key) = (options.client_cert_file.as_deref(), options.client_key_file.as_deref());
-        let outgoing = read_own(cert, key)?;
-        let trusted = options.trusted_ca_file.as_deref().map(read_certificates).transpose()?;
-        let revoked = match &options.crl_file {
-            Some(path) => read_all(path, "revocation list")?,
-            None => Vec::new(),
-        };
-        let protocols = options.protocols.iter().map(|name| name.clone().into_bytes()).collect();
         let (provider, versions) = (provider(options)?, versions(options)?);
+        let (cert, key) = (options.cert_file.as_deref(), options.key_file.as_deref());
+        let own = read_own(cert, key, &provider)?;
+        let (cert, key) = (options.client_cert_file.as_deref(), options.client_key_file.as_deref());
+        let outgoing = read_own(cert, key, &provider)?;
+        let trusted = options.trusted_ca_file.as_deref().map(read_certificates).transpose()?;
+        if let Some((path, trusted)) = options.trusted_ca_file.as_ref().zip(trusted.as_ref()) {
+            leaf::check_authorities(path, trusted)?;
+        }
+        let revoked = options.crl_file.as_deref().map(Revoked::read).transpose()?;
+        cipher_suites::check_usable(&provider, options, own.as_ref().map(|own| &*own.key))?;
+
+        let chains = [(&options.cert_file, &own), (&options.client_cert_file, &outgoing)];
+        let chains = chains
+            .into_iter()
+            .filter_map(|(path, own)| Validity::of(path.as_ref()?, &own.as_ref()?.cert, u64::min));
+        let authorities = options.trusted_ca_file.as_ref().zip(trusted.as_ref());
+        let authorities = authorities.and_then(|(path, all)| Validity::of(path, all, u64::max));
+        let validities = chains.chain(authorities).collect();
+
+        let protocols = options.protocols.iter().map(|name| name.clone().into_bytes()).collect();
+        let revoked = Arc::new(revoked.unwrap_or_default());
         let read = Read { options, provider, versions, trusted, revoked, protocols };
         let acceptor = own.as_ref().map(|own| read.acceptor(own)).transpose()?.map(Arc::new);
-        let shown = own.as_ref().map(|(chain, _)| chain[0].clone());
+        let shown = own.as_ref().map(|own| own.cert[0].clone());
         let verifier = read.verifier()?.map(Arc::new);
         let connector = Arc::new(read.connector(verifier.clone(), outgoing.or(own))?);
-        Ok(Self { acceptor, connector, verifier, own: shown })
+        Ok(Self { acceptor, connector, verifier, own: shown, validities })
     }
 
     /// Whether nobody would connect any more.
@@ -95,25 +154,9 @@ impl Loaded {
         self.own.as_ref().is_none_or(|own| is_for_host(own, host))
     }
 
-    /// Says so when the certificate is not valid, or about to expire: nobody can connect then.
-    pub(crate) fn warn_of_expiry(&self, options: &TlsOptions) {
-        let Some(end) = self.own.as_ref().and_then(valid_until) else { return };
-        let begin = self.own.as_ref().and_then(valid_from).unwrap_or_default();
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let cert_file = options.cert_file.as_deref().unwrap_or(Path::new("")).display();
-        if now.as_secs() < begin {
-            let seconds = begin - now.as_secs();
-            tracing::error!(
-                %cert_file,
-                seconds,
-                "certificate is not yet valid, so TLS handshakes will fail; check the system clock"
-            );
-        } else if end <= now.as_secs() {
-            tracing::error!(%cert_file, "certificate has expired, so TLS handshakes will fail");
-        } else if end < now.as_secs() + EXPIRY_SECONDS {
-            let days = (end - now.as_secs()) / (24 * 60 * 60);
-            tracing::warn!(%cert_file, days, "certificate expires soon; renew it");
-        }
+    /// Logs each file that is not valid at `now`, or expires soon. Returns whether there was one.
+    pub(crate) fn warn_of_expiry(&self, now: SystemTime) -> bool {
+        self.validities.iter().filter(|validity| validity.warn(now)).count() != 0
     }
 }
 
@@ -123,35 +166,36 @@ struct Read<'a> {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     trusted: Option<Vec<CertificateDer<'static>>>,
-    revoked: Vec<CertificateRevocationListDer<'static>>,
+    revoked: Arc<Revoked>,
     protocols: Vec<Vec<u8>>,
 }
 
 impl Read<'_> {
-    fn acceptor(&self, (chain, key): &Own) -> Result<ServerConfig, TlsError> {
+    fn trust(&self, roots: Arc<RootCertStore>) -> Trust {
+        let pinned = self.trusted.clone().unwrap_or_default();
+        Trust { roots, pinned, revoked: Arc::clone(&self.revoked) }
+    }
+
+    fn acceptor(&self, own: &Own) -> Result<ServerConfig, TlsError> {
         let provider = Arc::clone(&self.provider);
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&self.versions)
             .map_err(|_| TlsError::NoVersion)?;
         let builder = match &self.trusted {
             Some(trusted) => {
-                let inner = WebPkiClientVerifier::builder_with_provider(roots(trusted)?, provider)
-                    .with_crls(self.revoked.clone())
-                    .only_check_end_entity_revocation()
-                    .allow_unknown_revocation_status()
-                    .build()
-                    .map_err(refused)?;
+                let roots = roots(trusted)?;
+                let inner =
+                    WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
                 builder.with_client_cert_verifier(Arc::new(CallerVerifier {
-                    inner,
-                    pinned: trusted.clone(),
+                    inner: inner.build().map_err(refused)?,
+                    trust: self.trust(roots),
                     common_names: self.options.allowed_common_names.clone(),
                     hosts: self.options.allowed_hosts.clone(),
                 }))
             }
             None => builder.with_no_client_auth(),
         };
-        let config = builder.with_single_cert(chain.clone(), key.clone_key());
-        let mut config = config.map_err(|error| of_own(error, self.options))?;
+        let mut config = builder.with_cert_resolver(resolver(Arc::clone(own)));
         config.alpn_protocols.clone_from(&self.protocols);
         Ok(config)
     }
@@ -162,14 +206,10 @@ impl Read<'_> {
             return Ok(None);
         }
         let roots = self.trusted.as_deref().map_or_else(system_roots, roots)?;
-        let inner = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&self.provider))
-            .with_crls(self.revoked.clone())
-            .only_check_end_entity_revocation()
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(refused)?;
-        let pinned = self.trusted.clone().unwrap_or_default();
-        Ok(Some(PeerVerifier { inner, pinned, also: Vec::new() }))
+        let provider = Arc::clone(&self.provider);
+        let inner = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider);
+        let inner = inner.build().map_err(refused)?;
+        Ok(Some(PeerVerifier { inner, trust: Arc::new(self.trust(roots)), also: Vec::new() }))
     }
 
     fn connector(
@@ -186,9 +226,7 @@ impl Read<'_> {
             None => builder.with_custom_certificate_verifier(Arc::new(Anybody(self.provider))),
         };
         let mut config = match shown {
-            Some((chain, key)) => builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| of_own(error, self.options))?,
+            Some(own) => builder.with_client_cert_resolver(resolver(own)),
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = self.protocols;
@@ -200,38 +238,15 @@ fn refused(error: impl std::error::Error + Send + Sync + 'static) -> TlsError {
     TlsError::Refused(Box::new(error))
 }
 
-fn of_own(error: rustls::Error, options: &TlsOptions) -> TlsError {
-    match (&error, &options.cert_file, options.key_file.as_ref().or(options.cert_file.as_ref())) {
-        (rustls::Error::InconsistentKeys(_), Some(cert), Some(key)) => {
-            TlsError::Mismatch { cert: cert.clone(), key: key.clone() }
-        }
-        _ => refused(error),
-    }
+fn resolver(own: Own) -> Arc<SingleCertAndKey> {
+    Arc::new(own.into())
 }
 
-/// The algorithms, with no other cipher suites than those that are asked for.
-#[expect(deprecated, reason = "the one that is recommended takes minutes and cmake to build")]
+/// ring's algorithms, extended by the ECDSA variants that it lacks.
 fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, TlsError> {
-    let mut provider = ring::default_provider();
-    // The standards and Go call those of 1.3 TLS_…, rustls TLS13_….
-    let name = |suite: &rustls::SupportedCipherSuite| {
-        format!("{:?}", suite.suite()).replace("TLS13_", "TLS_")
-    };
-    let known: Vec<String> = provider.cipher_suites.iter().map(name).collect();
-    // etcd's users write two of them with and without the hash.
-    let is_meant = |wanted: &str, known: &str| {
-        known == wanted || known.strip_suffix("_SHA256").is_some_and(|short| short == wanted)
-    };
-    for wanted in &options.cipher_suites {
-        if !known.iter().any(|known| is_meant(wanted, known)) {
-            return Err(TlsError::CipherSuite { name: wanted.clone(), known: known.join(", ") });
-        }
-    }
-    if !options.cipher_suites.is_empty() {
-        provider
-            .cipher_suites
-            .retain(|suite| options.cipher_suites.iter().any(|it| is_meant(it, &name(suite))));
-    }
+    let mut provider = ecdsa::ring();
+    provider.signature_verification_algorithms = ecdsa::algorithms();
+    cipher_suites::select(&mut provider.cipher_suites, &options.cipher_suites)?;
     Ok(Arc::new(provider))
 }
 
@@ -246,25 +261,12 @@ fn versions(options: &TlsOptions) -> Result<Vec<&'static SupportedProtocolVersio
     if versions.is_empty() { Err(TlsError::NoVersion) } else { Ok(versions) }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
 }
 
-/// All of one kind that a file holds, at least one.
-fn read_all<T: rustls::pki_types::pem::PemObject>(
-    path: &Path,
-    wanted: &'static str,
-) -> Result<Vec<T>, TlsError> {
-    let bytes = read(path)?;
-    let all: Result<Vec<T>, _> = T::pem_slice_iter(&bytes).collect();
-    match all {
-        Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(TlsError::Content { path: path.to_owned(), wanted, found: found(&bytes, wanted) }),
-    }
-}
-
 /// What seems to be in a file that holds something else.
-fn found(bytes: &[u8], wanted: &str) -> &'static str {
+pub(crate) fn found(bytes: &[u8], wanted: &str) -> &'static str {
     let has = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
     if bytes.is_empty() {
         ": the file is empty"
@@ -285,11 +287,19 @@ fn found(bytes: &[u8], wanted: &str) -> &'static str {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    read_all(path, "certificate")
+    let (bytes, wanted) = (read(path)?, "certificate");
+    match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
+        Ok(all) if !all.is_empty() => Ok(all),
+        _ => Err(TlsError::Content { path: path.to_owned(), wanted, found: found(&bytes, wanted) }),
+    }
 }
 
 /// A certificate and its key, which may stand in one file.
-fn read_own(cert: Option<&Path>, key: Option<&Path>) -> Result<Option<Own>, TlsError> {
+fn read_own(
+    cert: Option<&Path>,
+    key: Option<&Path>,
+    provider: &CryptoProvider,
+) -> Result<Option<Own>, TlsError> {
     let (cert, key) = match (cert, key) {
         (None, None) => return Ok(None),
         (None, Some(_)) => return Err(TlsError::Half { missing: "the certificate" }),
@@ -298,7 +308,7 @@ fn read_own(cert: Option<&Path>, key: Option<&Path>) -> Result<Option<Own>, TlsE
     let chain = read_certificates(cert)?;
     let bytes = read(key.unwrap_or(cert))?;
     match PrivateKeyDer::from_pem_slice(&bytes) {
-        Ok(key) => Ok(Some((chain, key))),
+        Ok(der) => certified((cert, chain), (key.unwrap_or(cert), &der), provider).map(Some),
         Err(_) if key.is_none() => Err(TlsError::Half { missing: "the key" }),
         Err(_) => {
             let path = key.unwrap_or(cert).to_owned();
@@ -309,6 +319,29 @@ fn read_own(cert: Option<&Path>, key: Option<&Path>) -> Result<Option<Own>, TlsE
             })
         }
     }
+}
+
+/// Pairs a chain with its key, and rejects those that no handshake could use.
+fn certified(
+    (cert_path, chain): (&Path, Vec<CertificateDer<'static>>),
+    (key_path, key): (&Path, &PrivateKeyDer<'static>),
+    provider: &CryptoProvider,
+) -> Result<Own, TlsError> {
+    let public_key = leaf::check_own(cert_path, &chain)?;
+    let key = provider
+        .key_provider
+        .load_private_key(key.clone_key())
+        .ok()
+        .or_else(|| ecdsa::load_p521(key));
+    let key = key.ok_or_else(|| TlsError::Unsupported {
+        path: key_path.to_owned(),
+        cause: "the private key is malformed or of an unsupported type".to_owned(),
+        remedy: leaf::KEY_REMEDY,
+    })?;
+    if key.public_key().is_some_and(|own| own.as_ref() != public_key) {
+        return Err(TlsError::Mismatch { cert: cert_path.to_owned(), key: key_path.to_owned() });
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
 fn roots(trusted: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, TlsError> {

@@ -4,9 +4,14 @@
 //! certificates, CAs and revocation lists can be rotated without a restart. A [`TlsError`] names
 //! the invalid file. Handshake errors describe the likely cause.
 
+mod address;
+mod cipher_suites;
+mod ecdsa;
 mod error;
 mod files;
+mod leaf;
 mod protected;
+mod revocation;
 mod self_made;
 mod verify;
 
@@ -15,7 +20,7 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use rustls::{ClientConfig, pki_types::ServerName};
@@ -41,10 +46,14 @@ pub type Stream = Either<TcpStream, Box<Protected>>;
 /// The files are looked at again after so long, when somebody connects.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval between warnings about the same expiring certificate.
+const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// An end that is not let in has so long to take the reason.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The TLS configuration. All files are in PEM format. Start from the default and override fields.
+/// The TLS configuration. Certificates and keys are in PEM format. Start from the default and
+/// override fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsOptions {
@@ -56,7 +65,8 @@ pub struct TlsOptions {
     /// The trusted CA certificates, which may include self-signed certificates. If set, clients
     /// must present a certificate. If `None`, servers are verified against the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// The certificate revocation list (CRL).
+    /// The certificate revocation lists (CRLs), in PEM or DER format. They apply to every
+    /// certificate that the remote host presents.
     pub crl_file: Option<PathBuf>,
     /// A separate certificate for outgoing connections.
     pub client_cert_file: Option<PathBuf>,
@@ -66,11 +76,16 @@ pub struct TlsOptions {
     pub allowed_common_names: Vec<String>,
     /// A client certificate must be valid for one of these hosts. An empty list allows all.
     pub allowed_hosts: Vec<String>,
+    /// Whether a client certificate with subject alternative names must be valid for the address
+    /// that the client connects from. DNS names are matched by forward and reverse lookup.
+    #[doc(alias = "skip_client_san_verification")]
+    pub verifies_client_address: bool,
     /// The minimum TLS version. Defaults to 1.2.
     pub min_version: Option<TlsVersion>,
     /// The maximum TLS version. Defaults to 1.3.
     pub max_version: Option<TlsVersion>,
-    /// The enabled cipher suites, by IANA name. An empty list enables all supported suites.
+    /// The enabled TLS 1.2 cipher suites, by IANA name. An empty list enables all supported suites.
+    /// Legacy suites are skipped with a warning. The TLS 1.3 suites are always enabled.
     pub cipher_suites: Vec<String>,
     /// The ALPN protocols, such as `h2`. An empty list disables ALPN.
     #[doc(alias = "alpn")]
@@ -109,6 +124,8 @@ struct State {
     loaded: Arc<Loaded>,
     stamps: Vec<Stamp>,
     checked_at: Instant,
+    /// When the expiry of the loaded certificates was last logged.
+    warned_at: Option<SystemTime>,
 }
 
 impl Tls {
@@ -120,9 +137,36 @@ impl Tls {
     pub fn new(options: TlsOptions) -> Result<Self, TlsError> {
         let stamps = files::stamps(&options);
         let loaded = Arc::new(Loaded::read(&options)?);
-        loaded.warn_of_expiry(&options);
-        let state = Mutex::new(State { loaded, stamps, checked_at: Instant::now() });
-        Ok(Self(Arc::new(Inner { options, state })))
+        cipher_suites::warn_of_legacy(&options);
+        let state = State { loaded, stamps, checked_at: Instant::now(), warned_at: None };
+        let tls = Self(Arc::new(Inner { options, state: Mutex::new(state) }));
+        tls.warn_of_expiry(SystemTime::now());
+        Ok(tls)
+    }
+
+    /// Reloads changed files, and logs a warning once a day if a certificate expires within 14
+    /// days. Performs blocking I/O.
+    ///
+    /// New connections also trigger a reload. Call this periodically if connections are long-lived.
+    pub fn refresh(&self) {
+        self.look_again();
+        self.warn_of_expiry(SystemTime::now());
+    }
+
+    /// Returns each loaded certificate file and the time at which it expires. A chain expires with
+    /// its first certificate to expire, and a CA file with its last.
+    #[must_use]
+    pub fn expirations(&self) -> Vec<(PathBuf, SystemTime)> {
+        let state = self.state();
+        state.loaded.validities.iter().map(|it| (it.path.clone(), it.until)).collect()
+    }
+
+    fn warn_of_expiry(&self, now: SystemTime) {
+        let mut state = self.state();
+        let is_recent = |at| now.duration_since(at).is_ok_and(|ago| ago < WARNING_INTERVAL);
+        if !state.warned_at.is_some_and(is_recent) && state.loaded.warn_of_expiry(now) {
+            state.warned_at = Some(now);
+        }
     }
 
     /// Returns whether this endpoint's certificate is valid for `host`, a DNS name or IP address.
@@ -150,6 +194,8 @@ impl Tls {
         let loaded = self.loaded().await;
         let missing = || io::Error::other("no server certificate is configured");
         let config = Arc::clone(loaded.acceptor.as_ref().ok_or_else(missing)?);
+        let address = self.0.options.verifies_client_address.then(|| stream.peer_addr());
+        let address = address.transpose()?;
         match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => {
                 let stream = Protected::new(stream);
@@ -159,7 +205,12 @@ impl Tls {
                     let why = "the client must present a certificate with an allowed name";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
-                Ok(Either::Right(Box::new(stream)))
+                let stream = Box::new(stream);
+                let leaf = stream.peer_certificates().and_then(<[_]>::first).cloned();
+                if let Some((leaf, address)) = leaf.zip(address) {
+                    address::verify(leaf, address.ip()).await?;
+                }
+                Ok(Either::Right(stream))
             }
             Err((error, stream)) => {
                 if error::is_refusal(&error) {
@@ -177,11 +228,11 @@ impl Tls {
     ///
     /// Fails if the server does not use TLS or its certificate fails verification.
     pub async fn connect(&self, stream: TcpStream, hosts: &[String]) -> io::Result<Stream> {
-        let address = stream.peer_addr()?;
+        let address = stream.peer_addr();
         match self.connect_with_tls(stream, hosts).await {
             Err(error) if self.allows_plain_text() && error::is_no_tls(&error) => {
                 // What it has heard is no beginning of anything else.
-                Ok(Either::Left(reconnect(address).await?))
+                Ok(Either::Left(reconnect(address?).await?))
             }
             Err(error) => Err(explain(error, &self.0.options)),
             Ok(stream) => Ok(Either::Right(stream)),
@@ -247,7 +298,8 @@ impl Tls {
                 );
             }
             Ok(loaded) => {
-                loaded.warn_of_expiry(options);
+                let now = SystemTime::now();
+                state.warned_at = loaded.warn_of_expiry(now).then_some(now);
                 state.loaded = Arc::new(loaded);
                 tracing::info!(cert_file = ?options.cert_file, "reloaded TLS certificates");
             }

@@ -5,7 +5,8 @@
 use std::{error::Error as StdError, sync::Arc};
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -18,14 +19,52 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use webpki::KeyUsage;
 use x509_parser::parse_x509_certificate;
+
+use crate::{leaf::Adapted, revocation::Revoked};
+
+/// The certificates that an endpoint trusts.
+#[derive(Debug)]
+pub(crate) struct Trust {
+    pub(crate) roots: Arc<RootCertStore>,
+    /// The contents of the CA file, which are also trusted as leaf certificates.
+    pub(crate) pinned: Vec<CertificateDer<'static>>,
+    pub(crate) revoked: Arc<Revoked>,
+}
+
+impl Trust {
+    /// Checks revocation, and verifies the chain of a pinned or adapted leaf. Returns `false` if
+    /// the chain is an ordinary one, which the caller must still verify.
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        usage: KeyUsage,
+    ) -> Result<bool, Error> {
+        if std::iter::once(leaf).chain(intermediates).any(|it| self.revoked.contains(it)) {
+            return Err(CertificateError::Revoked.into());
+        }
+        let verified = check_pinned(&self.pinned, leaf, now)
+            .or_else(|| Some(Adapted::of(leaf)?.verify(&self.roots, intermediates, now, usage)));
+        Ok(verified.transpose()?.is_some())
+    }
+}
+
+/// Runs `check` on a form of `leaf` that webpki can parse. It has the same key and names.
+fn parsable<T>(leaf: &CertificateDer<'_>, check: impl FnOnce(&CertificateDer<'_>) -> T) -> T {
+    match Adapted::of(leaf) {
+        Some(adapted) => check(adapted.der()),
+        None => check(leaf),
+    }
+}
 
 /// Checks whom we connect to.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerVerifier {
     pub(crate) inner: Arc<WebPkiServerVerifier>,
-    /// Certificates that count by themselves.
-    pub(crate) pinned: Vec<CertificateDer<'static>>,
+    pub(crate) trust: Arc<Trust>,
     /// Names that will do beside the one that is asked for.
     pub(crate) also: Vec<ServerName<'static>>,
 }
@@ -34,7 +73,7 @@ pub(crate) struct PeerVerifier {
 #[derive(Debug)]
 pub(crate) struct CallerVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
-    pub(crate) pinned: Vec<CertificateDer<'static>>,
+    pub(crate) trust: Trust,
     /// It must have one of these common names. Empty: any.
     pub(crate) common_names: Vec<String>,
     /// It must be for one of these hosts. Empty: any.
@@ -107,8 +146,7 @@ impl ServerCertVerifier for PeerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let names = || std::iter::once(name).chain(&self.also);
-        if let Some(valid) = check_pinned(&self.pinned, shown, now) {
-            valid?;
+        if self.trust.verify(shown, intermediates, now, KeyUsage::server_auth())? {
             let parsed = ParsedCertificate::try_from(shown)?;
             let mut checked = names().map(|name| verify_server_name(&parsed, name));
             let first = checked.next().unwrap_or(Ok(()));
@@ -133,7 +171,7 @@ impl ServerCertVerifier for PeerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, signed)
+        parsable(cert, |cert| self.inner.verify_tls12_signature(message, cert, signed))
     }
 
     fn verify_tls13_signature(
@@ -142,7 +180,7 @@ impl ServerCertVerifier for PeerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, signed)
+        parsable(cert, |cert| self.inner.verify_tls13_signature(message, cert, signed))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -161,11 +199,10 @@ impl ClientCertVerifier for CallerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = match check_pinned(&self.pinned, shown, now) {
-            Some(valid) => valid.map(|()| ClientCertVerified::assertion()),
-            None => self.inner.verify_client_cert(shown, intermediates, now),
-        };
-        verified.and_then(|verified| self.check_name(shown).map(|()| verified))
+        if !self.trust.verify(shown, intermediates, now, KeyUsage::client_auth())? {
+            self.inner.verify_client_cert(shown, intermediates, now)?;
+        }
+        self.check_name(shown).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -174,7 +211,7 @@ impl ClientCertVerifier for CallerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, signed)
+        parsable(cert, |cert| self.inner.verify_tls12_signature(message, cert, signed))
     }
 
     fn verify_tls13_signature(
@@ -183,7 +220,7 @@ impl ClientCertVerifier for CallerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, signed)
+        parsable(cert, |cert| self.inner.verify_tls13_signature(message, cert, signed))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -210,7 +247,7 @@ impl ServerCertVerifier for Anybody {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, signed, algorithms)
+        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, algorithms))
     }
 
     fn verify_tls13_signature(
@@ -220,7 +257,7 @@ impl ServerCertVerifier for Anybody {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, signed, algorithms)
+        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, algorithms))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -3,7 +3,7 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use kontiki_tls::{SelfMade, Stream, Tls, TlsOptions, TlsVersion, make_certificates};
@@ -12,6 +12,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
+use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject as _};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -260,8 +261,126 @@ async fn versions_are_kept_to() {
     );
     old.cipher_suites = vec!["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".to_owned()];
     assert!(meet(&tls(&old), &tls(&old), "localhost").await.iter().all(Result::is_ok));
-    old.cipher_suites = vec!["TLS_RSA_WITH_RC4_128_SHA".to_owned()];
+    old.cipher_suites = vec!["TLS_NO_SUCH_SUITE".to_owned()];
     assert!(Tls::new(old).unwrap_err().to_string().contains("suites: TLS_AES_256_GCM_SHA384,"));
+}
+
+#[tokio::test]
+async fn a_cipher_list_applies_only_to_tls_12() {
+    let (legacy, rsa) = ("TLS_RSA_WITH_AES_128_CBC_SHA", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256");
+    let authority = Authority::new();
+    let mut options = authority.end(1, |_| {});
+    options.cipher_suites = vec![legacy.to_owned(), rsa.to_owned()];
+    assert!(meet(&tls(&options), &tls(&options), "localhost").await.iter().all(Result::is_ok));
+    options.max_version = Some(TlsVersion::Tls12);
+    assert!(Tls::new(options.clone()).unwrap_err().to_string().contains("key type"));
+    (options.max_version, options.cipher_suites) = (None, vec![legacy.to_owned()]);
+    assert!(Tls::new(options).unwrap_err().to_string().contains("no configured cipher suite"));
+}
+
+/// The CA is on P-521, and signed these with SHA-256 and SHA-512.
+#[tokio::test]
+async fn p521_and_version_1_certificates_are_accepted() {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
+    let end = |name: &str| {
+        let mut options = TlsOptions::default();
+        options.cert_file = Some(data.join(name));
+        options.trusted_ca_file = Some(data.join("ca.pem"));
+        options
+    };
+    for (name, version) in [("p521.pem", TlsVersion::Tls12), ("version-1.pem", TlsVersion::Tls13)] {
+        let mut caller = end(name);
+        caller.max_version = Some(version);
+        let met = meet(&tls(&caller), &tls(&end("p521.pem")), "localhost").await;
+        assert!(met.iter().all(Result::is_ok), "{name}: {met:?}");
+    }
+    let other = Authority::new();
+    let mut caller = end("version-1.pem");
+    caller.skips_verification = true;
+    let [_, accepted] = meet(&tls(&caller), &tls(&other.end(1, |_| {})), "localhost").await;
+    assert!(told(&accepted).contains("is not signed by a CA"), "{accepted:?}");
+}
+
+#[tokio::test]
+async fn a_leaf_marked_as_ca_is_verified_like_any_other() {
+    let (ours, theirs) = (Authority::new(), Authority::new());
+    let leaf = |authority: &Authority, serial, change: fn(&mut CertificateParams)| {
+        let mut options = authority.end(serial, |params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            change(params);
+        });
+        options.trusted_ca_file = Some(ours.dir.path().join("ca"));
+        options
+    };
+    let mut called = leaf(&ours, 1, |_| {});
+    called.crl_file = Some(ours.revoke(3));
+    let valid = tls(&leaf(&ours, 2, |_| {}));
+    assert!(meet(&valid, &tls(&called), "localhost").await.iter().all(Result::is_ok));
+    let [connected, _] = meet(&valid, &tls(&called), "db.example").await;
+    assert!(told(&connected).contains("not valid for name"), "{connected:?}");
+    for (caller, why) in [
+        (leaf(&theirs, 2, |_| {}), "is not signed by a CA"),
+        (leaf(&ours, 3, |_| {}), "has been revoked"),
+        (leaf(&ours, 4, |it| it.not_after = date_time_ymd(2001, 1, 1)), "has expired"),
+        (leaf(&ours, 5, |it| it.extended_key_usages.truncate(1)), "extended key usage"),
+    ] {
+        let [_, accepted] = meet(&tls(&caller), &tls(&called), "localhost").await;
+        assert!(told(&accepted).contains(why), "{accepted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_der_revocation_list_applies_to_intermediates() {
+    let root = Authority::new();
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    (params.is_ca, params.serial_number) =
+        (IsCa::Ca(BasicConstraints::Unconstrained), Some(7.into()));
+    params.distinguished_name.push(DnType::CommonName, "intermediate");
+    let pem = params.signed_by(&key, &root.issuer).unwrap().pem();
+    let middle = Authority { dir: TempDir::new().unwrap(), issuer: Issuer::new(params, key) };
+    let (mut caller, mut called) = (middle.end(8, |_| {}), root.end(1, |_| {}));
+    let chain = caller.cert_file.clone().unwrap();
+    fs::write(&chain, fs::read_to_string(&chain).unwrap() + &pem).unwrap();
+    caller.trusted_ca_file.clone_from(&called.trusted_ca_file);
+    // Serial 8 of the root is another certificate than serial 8 of the intermediate.
+    for (serial, is_accepted) in [(7, false), (8, true)] {
+        let path = root.revoke(serial);
+        fs::write(&path, CertificateRevocationListDer::from_pem_file(&path).unwrap()).unwrap();
+        called.crl_file = Some(path);
+        let [_, accepted] = meet(&tls(&caller), &tls(&called), "localhost").await;
+        assert_eq!(accepted.is_ok(), is_accepted, "{accepted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_must_connect_from_an_address_in_its_certificate() {
+    let authority = Authority::new();
+    let mut called = authority.end(1, |_| {});
+    called.verifies_client_address = true;
+    for (name, is_accepted) in
+        [("127.0.0.1", true), ("localhost", true), ("", true), ("127.0.0.9", false)]
+    {
+        let names = [name.to_owned()].into_iter().filter(|name| !name.is_empty());
+        let names = CertificateParams::new(names.collect::<Vec<_>>()).unwrap().subject_alt_names;
+        let caller = authority.end(2, |params| params.subject_alt_names = names);
+        let [_, accepted] = meet(&tls(&caller), &tls(&called), "localhost").await;
+        assert_eq!(accepted.is_ok(), is_accepted, "{name}: {accepted:?}");
+    }
+}
+
+#[test]
+fn a_refresh_updates_the_expiry() {
+    let authority = Authority::new();
+    let tls = tls(&authority.end(1, |it| it.not_after = date_time_ymd(2100, 1, 1)));
+    let expiry = || tls.expirations()[0].1.duration_since(UNIX_EPOCH).unwrap().as_secs();
+    assert_eq!(expiry(), 4_102_444_800);
+    // The longer name changes the file's size, in case its timestamp is too coarse.
+    authority.end(1, |it| {
+        it.not_after = date_time_ymd(2100, 1, 2);
+        it.distinguished_name.push(DnType::CommonName, "a much longer name");
+    });
+    tls.refresh();
+    assert_eq!(expiry(), 4_102_444_800 + 86_400);
 }
 
 /// While a cluster moves to TLS there are all four pairs.
