@@ -19,6 +19,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) machine: S,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) listen: Option<String>,
+    pub(crate) also_listen: Vec<String>,
     pub(crate) bootstrap: Vec<(u64, String)>,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) advertise: Option<String>,
@@ -47,6 +48,7 @@ impl<S: StateMachine> Raft<S> {
             machine,
             data_dir: None,
             listen: None,
+            also_listen: Vec::new(),
             bootstrap: Vec::new(),
             join: None,
             advertise: None,
@@ -88,6 +90,13 @@ impl<S: StateMachine> Builder<S> {
     /// [`bootstrap`](Self::bootstrap).
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
+        self
+    }
+
+    /// Adds a further listen address for peer connections, such as one on another network
+    /// interface. Ignored with a custom [`transport`](Self::transport).
+    pub fn also_listen(mut self, address: impl Into<String>) -> Self {
+        self.also_listen.push(address.into());
         self
     }
 

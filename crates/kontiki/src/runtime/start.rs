@@ -75,7 +75,8 @@ impl<S: StateMachine> Builder<S> {
         let others = self.join.clone().unwrap_or_default();
         let encryption = std::mem::take(&mut self.encryption);
         let hints = Hints { advertised: self.advertise.clone(), others, encryption };
-        let mut tcp = ConfiguredTcp { socket: self.socket.take(), hints };
+        let others = self.bind_others().await?;
+        let mut tcp = ConfiguredTcp { socket: self.socket.take(), others, hints };
         let mut custom = self.transport.take();
         let asked: &mut dyn Transport = match &mut custom {
             Some(custom) => &mut **custom,
@@ -146,6 +147,18 @@ impl<S: StateMachine> Builder<S> {
             new_store: StoreId(random()?),
         };
         Ok((request, listen))
+    }
+
+    /// Binds the addresses of [`also_listen`](Self::also_listen).
+    async fn bind_others(&mut self) -> Result<Vec<tokio::net::TcpListener>, StartError> {
+        let mut listeners = Vec::new();
+        if self.transport.is_none() {
+            for address in std::mem::take(&mut self.also_listen) {
+                let bound = tokio::net::TcpListener::bind(&address).await;
+                listeners.push(bound.map_err(|source| StartError::Listen { address, source })?);
+            }
+        }
+        Ok(listeners)
     }
 
     /// Uses the stored identity, or discovers it from peers on the first start.

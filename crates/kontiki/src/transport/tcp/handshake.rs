@@ -168,6 +168,15 @@ impl HandshakeError {
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Refused(Refusal::WrongNode { .. }))
     }
+
+    /// Whether the connection just ended, as it does when the peer restarts or a port is probed.
+    pub(crate) fn is_disconnect(&self) -> bool {
+        use std::io::ErrorKind::{
+            BrokenPipe, ConnectionReset, NotConnected, TimedOut, UnexpectedEof,
+        };
+        matches!(self, Self::Io(error) if
+            [BrokenPipe, ConnectionReset, NotConnected, TimedOut, UnexpectedEof].contains(&error.kind()))
+    }
 }
 
 /// Sends `hello` and returns the peer's store ID and level. Further input remains in `received`.

@@ -72,7 +72,7 @@ impl Transport for TcpTransport {
     ) -> BoxFuture<'static, io::Result<Box<dyn Links>>> {
         Box::pin(async move {
             let listener = TcpListener::bind(&local.listen).await?;
-            TcpLinks::run(listener, local, inbox, Hints::default())
+            TcpLinks::run(listener, Vec::new(), local, inbox, Hints::default())
         })
     }
 }
@@ -82,6 +82,8 @@ impl Transport for TcpTransport {
 pub(crate) struct ConfiguredTcp {
     /// A listener that is already bound.
     pub(crate) socket: Option<std::net::TcpListener>,
+    /// Listeners on further addresses.
+    pub(crate) others: Vec<TcpListener>,
     pub(crate) hints: Hints,
 }
 
@@ -115,7 +117,7 @@ impl Transport for ConfiguredTcp {
             self.bind(&local.listen).await?;
             let socket = self.socket.ok_or(io::ErrorKind::NotConnected)?;
             socket.set_nonblocking(true)?;
-            TcpLinks::run(TcpListener::from_std(socket)?, local, inbox, self.hints)
+            TcpLinks::run(TcpListener::from_std(socket)?, self.others, local, inbox, self.hints)
         })
     }
 
@@ -273,6 +275,11 @@ impl Shared {
                 target: targets::TCP, %address, error = text,
                 "rejected peer connection"
             );
+        } else if error.is_disconnect() {
+            tracing::info!(
+                target: targets::TCP,
+                %address, error = text, "connection closed during the peer handshake",
+            );
         } else if error.is_transient() {
             tracing::warn!(
                 target: targets::TCP,
@@ -311,12 +318,17 @@ impl fmt::Debug for TcpLinks {
 impl TcpLinks {
     fn run(
         listener: TcpListener,
+        others: Vec<TcpListener>,
         local: Local,
         inbox: Inbox,
         hints: Hints,
     ) -> io::Result<Box<dyn Links>> {
         let incarnation = getrandom::u64().map_err(io::Error::other)?;
-        Ok(Box::new(Self::start(listener, local, inbox, incarnation, TIMEOUTS, hints)?))
+        let links = Self::start(listener, local, inbox, incarnation, TIMEOUTS, hints)?;
+        for listener in others {
+            links.shared.spawn(accept::run(listener, Arc::clone(&links.shared)));
+        }
+        Ok(Box::new(links))
     }
 
     fn start(
