@@ -69,6 +69,10 @@ pub enum StoreError {
     /// exceed the 4 GiB frame limit.
     #[error("request would write too much data; split it into smaller requests")]
     WriteTooLarge,
+    /// An [`ImportCommand`](crate::ImportCommand) has a malformed event, or one that precedes the
+    /// current revision.
+    #[error("an imported event is malformed or out of order")]
+    InvalidImport,
     /// The response exceeds [`ReadBounds::bytes_max`](crate::ReadBounds::bytes_max). The partial
     /// result was discarded.
     #[doc(alias = "memory_budget")]

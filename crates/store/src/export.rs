@@ -103,11 +103,10 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     ///
     /// Returns any error from `out`, or [`io::ErrorKind::InvalidInput`] if the leases exceed 1 GiB.
     pub fn new(
-        mut out: W,
+        out: W,
         revision: i64,
         leases: impl IntoIterator<Item = (i64, i64)>,
     ) -> io::Result<Self> {
-        out.seek(SeekFrom::Start(HEADER_BYTES as u64))?;
         let (applied_index, applied_term) = BEGIN;
         let position =
             Position { applied_index, applied_term, revision, compact_revision: revision };
@@ -115,6 +114,15 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         for (id, ttl) in leases {
             tables.set_lease(id, Some(Lease { id, ttl, renewed_at: BEGIN.0 }));
         }
+        Self::with_tables(out, position, tables)
+    }
+
+    pub(crate) fn with_tables(
+        mut out: W,
+        position: Position,
+        mut tables: Tables,
+    ) -> io::Result<Self> {
+        out.seek(SeekFrom::Start(HEADER_BYTES as u64))?;
         check_size("the lease table", tables.listing_bytes())?;
         Ok(Self {
             out,
@@ -171,7 +179,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         self.out.seek(SeekFrom::Start(0))?;
         self.out.write_all(&header)?;
         self.out.seek(SeekFrom::Start(0))?;
-        Ok((self.out, BEGIN))
+        Ok((self.out, (self.position.applied_index, self.position.applied_term)))
     }
 
     fn end_frame(&mut self) -> io::Result<()> {

@@ -43,6 +43,7 @@
 //! | `watch` | event delivery to watchers |
 //! | `snapshot`, `restore` | writing and restoring snapshots |
 //! | `export`, `live_keys` | exporting keys to backups and building snapshots from them |
+//! | `import` | appending events with the revisions of another store |
 //! | `beside` | running work on helper threads |
 
 mod beside;
@@ -56,6 +57,7 @@ mod files;
 mod frame;
 mod hash;
 mod history;
+mod import;
 mod index;
 mod key;
 mod late;
@@ -92,6 +94,7 @@ pub use error::{DecodeError, Fatal, OpenError, RequestError, StoreError};
 pub use export::SnapshotBuilder;
 pub use hash::QuickHash;
 pub use history::StoredEvent;
+pub use import::ImportCommand;
 pub use late::Unread;
 pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
 pub use live_keys::LiveKeys;

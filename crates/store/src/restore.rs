@@ -92,9 +92,20 @@ impl Store {
     ///
     /// Returns [`RestoreError`] if the snapshot is invalid or the disk fails.
     pub fn restore(&self, at: (u64, u64), from: &mut dyn io::Read) -> Result<(), RestoreError> {
+        self.restore_with(at, from, 0)
+    }
+
+    /// Like [`restore`](Self::restore), but the hash of changes continues from `changes`.
+    pub(crate) fn restore_with(
+        &self,
+        at: (u64, u64),
+        from: &mut dyn io::Read,
+        changes: u64,
+    ) -> Result<(), RestoreError> {
         let old = self.shared();
         old.check()?;
-        let opened = build(&old, at, from)?;
+        let mut opened = build(&old, at, from)?;
+        opened.state.tail.set_changes(changes);
         let told = {
             // The old state must not say again that it is the one that counts.
             let mut flushed = old.flushed.lock();

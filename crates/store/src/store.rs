@@ -40,6 +40,7 @@ use crate::{
     compaction::Compaction,
     error::{Fatal, OpenError, StoreError},
     files::{Files, STATE_BYTES},
+    import::ImportCommand,
     late::{Pins, Unread},
     leases::{Lease, LeaseCommand, LeaseResponse},
     metadata::MetadataCommand,
@@ -146,6 +147,8 @@ pub enum StoreCommand {
     Metadata(MetadataCommand),
     /// A client request with a limit on copied values. See [`Request::encode_bounded`].
     Bounded(Request),
+    /// Events with explicit revisions.
+    Import(ImportCommand),
 }
 
 impl StoreCommand {
@@ -157,6 +160,7 @@ impl StoreCommand {
             Self::Request(request) | Self::Bounded(request) => request.needs_space(),
             Self::Lease(command) => matches!(command, LeaseCommand::Grant { .. }),
             Self::Metadata(_) => false,
+            Self::Import(command) => !command.events.is_empty(),
         }
     }
 }
@@ -171,9 +175,9 @@ pub enum Outcome {
     Unread(Unread),
     /// The response to a lease operation.
     Lease(LeaseResponse),
-    /// The response to a metadata update.
+    /// The response to a metadata update or an import.
     Metadata {
-        /// The current revision, which the update did not change.
+        /// The current revision. A metadata update does not change it.
         revision: i64,
     },
 }
@@ -388,6 +392,9 @@ impl Store {
             StoreCommand::Lease(command) => state.apply_lease(index, command).map(Outcome::Lease),
             StoreCommand::Metadata(command) => {
                 state.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
+            }
+            StoreCommand::Import(command) => {
+                state.apply_import(command).map(|revision| Outcome::Metadata { revision })
             }
         })
     }

@@ -108,6 +108,10 @@ impl Tail {
         self.changes
     }
 
+    pub(crate) fn set_changes(&mut self, changes: u64) {
+        self.changes = changes;
+    }
+
     /// The length of what is not on disk, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes

@@ -15,6 +15,7 @@ mod export;
 mod faults;
 mod full;
 mod golden;
+mod import;
 mod large_batches;
 mod metadata;
 mod put_delete;
