@@ -20,8 +20,11 @@ const FILES: [&str; 8] = [
 ];
 
 /// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
-const EXTENSIONS: [(&str, &str); 2] =
-    [("kontikipb.Cluster", "MemberReplace"), ("kontikipb.Maintenance", "Top")];
+const EXTENSIONS: [(&str, &str); 3] = [
+    ("kontikipb.Cluster", "MemberReplace"),
+    ("kontikipb.Maintenance", "Import"),
+    ("kontikipb.Maintenance", "Top"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={DIR}");

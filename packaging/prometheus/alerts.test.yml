@@ -34,6 +34,7 @@ tests:
       - {series: 'kontiki_alarms{job="kontiki",instance="n1",alarm="CORRUPT"}', values: 1x20}
       - {series: 'kontiki_is_damaged{job="kontiki",instance="n1"}', values: 1x20}
       - {series: 'kontiki_follower_lag_entries{job="kontiki",instance="n1",peer="3"}', values: 200000x20}
+      - {series: 'kontiki_tls_certificate_expiry_timestamp_seconds{job="kontiki",instance="n1"}', values: 86400x20}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="0.128"}', values: 0x20}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="0.256"}', values: 0+10x20}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki",le="+Inf"}', values: 0+10x20}
@@ -48,3 +49,4 @@ tests:
           - {labels: '{alertname="KontikiLogCorrupt"}', value: 1}
           - {labels: '{alertname="KontikiSlowDisk"}', value: 1}
           - {labels: '{alertname="KontikiFollowerLagging"}', value: 1}
+          - {labels: '{alertname="KontikiCertificateExpiring"}', value: 1}

@@ -76,3 +76,10 @@ groups:
         annotations:
           summary: "The follower with Raft ID {{ $labels.peer }} is more than 100,000 entries behind."
           runbook: troubleshooting/network.md
+
+      - alert: KontikiCertificateExpiring
+        expr: kontiki_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 14 days."
+          runbook: operations/tls.md

@@ -65,6 +65,7 @@ pub use kontiki_tls as tls;
 pub use proto::API_VERSION;
 pub use server::{
     RunningServer, Server,
+    inspect::{BackupHash, backup_users},
     rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
     restore::{BackupError, BackupSummary, Restore, Restored},
 };

@@ -38,6 +38,93 @@ pub mod kontikipb {
         }
     }
 
+    /// One step of an import that preserves revisions. The response is an [`ImportResponse`].
+    #[derive(Clone, PartialEq, prost::Message)]
+    #[non_exhaustive]
+    pub struct ImportRequest {
+        /// The step to perform.
+        #[prost(enumeration = "ImportAction", tag = "1")]
+        pub action: i32,
+        /// The expected [`ImportState::version`]. The request is aborted if it differs.
+        #[prost(uint64, tag = "2")]
+        pub version: u64,
+        /// A nonzero number that identifies the importing process.
+        #[prost(int64, tag = "3")]
+        pub importer: i64,
+        /// `Begin`: the ID of the source cluster.
+        #[prost(uint64, tag = "4")]
+        pub source: u64,
+        /// `Begin`: whether to discard what an unfinished import has written.
+        #[prost(bool, tag = "5")]
+        pub reset: bool,
+        /// `Write`: the events, ordered by mod revision. Version 0 denotes a deletion.
+        #[prost(message, repeated, tag = "6")]
+        pub events: Vec<super::mvccpb::KeyValue>,
+        /// `Write`: raises the revision to at least this value, after the events.
+        #[prost(int64, tag = "7")]
+        pub revision: i64,
+        /// `Write`: compacts at the resulting revision, from which the history is complete.
+        #[prost(bool, tag = "8")]
+        pub compact: bool,
+        /// `Write`: replaces the importer's bookkeeping, which is opaque to the server.
+        #[prost(bytes = "bytes", optional, tag = "9")]
+        pub notes: Option<bytes::Bytes>,
+        /// `AdoptRoot`: the password hash that the root user is imported with.
+        #[prost(bytes = "bytes", tag = "10")]
+        pub root_hash: bytes::Bytes,
+    }
+
+    /// The kind of an [`ImportRequest`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+    #[non_exhaustive]
+    #[repr(i32)]
+    pub enum ImportAction {
+        /// Reads the state and the notes.
+        Get = 0,
+        /// Starts an import into a cluster without keys, or takes over an unfinished one. The
+        /// cluster rejects other writes and all watches until the import ends.
+        Begin = 1,
+        /// Appends events.
+        Write = 2,
+        /// Ends the import, whether or not it is complete.
+        Finish = 3,
+        /// Allows `UserAdd` to replace an imported root user while authentication is disabled.
+        AdoptRoot = 4,
+    }
+
+    /// The replicated state of an import.
+    #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct ImportState {
+        /// Incremented by every `Begin`, `Write` and `Finish`.
+        #[prost(uint64, tag = "1")]
+        pub version: u64,
+        /// The importing process, or 0 if no import is in progress.
+        #[prost(int64, tag = "2")]
+        pub importer: i64,
+        /// The ID of the source cluster.
+        #[prost(uint64, tag = "3")]
+        pub source: u64,
+        /// Whether the initial copy is complete, so that the import can resume from a watch.
+        #[prost(bool, tag = "4")]
+        pub is_contiguous: bool,
+    }
+
+    /// The response to an [`ImportRequest`].
+    #[derive(Clone, PartialEq, prost::Message)]
+    #[non_exhaustive]
+    pub struct ImportResponse {
+        /// The header, with the current revision.
+        #[prost(message, optional, tag = "1")]
+        pub header: Option<super::etcdserverpb::ResponseHeader>,
+        /// The current state.
+        #[prost(message, optional, tag = "2")]
+        pub state: Option<ImportState>,
+        /// `Get`: the importer's bookkeeping.
+        #[prost(bytes = "bytes", tag = "3")]
+        pub notes: bytes::Bytes,
+    }
+
     /// Requests the largest sources of load on a server. The response is a [`TopResponse`].
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     #[non_exhaustive]

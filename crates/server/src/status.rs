@@ -164,6 +164,9 @@ impl From<StoreError> for Failure {
             StoreError::TooLarge | StoreError::WriteTooLarge => {
                 return Self(Status::resource_exhausted(format!("etcdserver: {error}")));
             }
+            StoreError::InvalidImport => {
+                return Self(Status::invalid_argument(format!("etcdserver: {error}")));
+            }
             // This node is stopping or has stopped, so the client should try another.
             StoreError::Fatal(_) => Refusal::Stopped,
             other => return Self(Status::unknown(other.to_string())),
@@ -295,11 +298,26 @@ pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
     ))
 }
 
-/// Alarms cannot be raised manually.
-pub(crate) fn no_alarm_by_hand() -> Status {
-    Status::unimplemented(
-        "etcdserver: alarms cannot be activated manually; members raise them automatically",
+/// A write or a watch arrived during an import that preserves revisions.
+pub(crate) fn importing() -> Status {
+    Status::unavailable(
+        "etcdserver: an import is in progress; complete it, or end it with `kontiki import --abort`",
     )
+}
+
+pub(crate) fn import_superseded() -> Status {
+    Status::aborted("etcdserver: the import state has changed")
+}
+
+pub(crate) fn import_needs_empty_cluster() -> Status {
+    Status::failed_precondition("etcdserver: the cluster already has keys")
+}
+
+pub(crate) fn too_many_voters(limit: usize) -> Status {
+    Status::failed_precondition(format!(
+        "etcdserver: a cluster can have at most {limit} voting members; remove a member first, or \
+         add the new one as a learner"
+    ))
 }
 
 /// Enabling authentication would lock root out.

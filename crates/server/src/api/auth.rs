@@ -8,16 +8,19 @@ use crate::{
     api::access::{Admitted, Permit},
     config::features,
     proto::{
-        authpb::{Permission, Role, User},
+        authpb::{Permission, Role, User, permission},
         etcdserverpb as pb,
     },
     state::{
         auth::{AuthChange, AuthTable, ROOT, Tokens, legacy_change, spans::span, text},
-        command,
+        command, import,
         service::Service,
     },
     status::{self, Failure, Refusal},
 };
+
+/// bcrypt ignores any further bytes.
+const PASSWORD_BYTES_MAX: usize = 72;
 
 /// Applies `edit` to the auth table atomically, and returns the response header.
 ///
@@ -71,10 +74,11 @@ pub(super) async fn hash(
         let hash = STANDARD.decode(hashed).ok();
         return hash.map(Into::into).ok_or_else(|| Refusal::InvalidAuthManagement.into());
     }
+    if PASSWORD_BYTES_MAX < password.len() {
+        return Err(status::password_too_long().into());
+    }
     let (cost, salt) = (service.settings.auth.bcrypt_cost, service.env.random());
-    let hash = service
-        .run_bcrypt(move || bcrypt::non_truncating_hash_with_salt(password, cost, salt))
-        .await?;
+    let hash = service.run_bcrypt(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
     Ok(hash.map_err(|_| status::password_too_long())?.to_string().into())
 }
 
@@ -185,13 +189,20 @@ pub(crate) async fn user_add(
         true => hash(service, password, &hashed_password).await?,
         false => Bytes::new(),
     };
+    let imported_hash = if name == ROOT { import::root_hash(&service.store) } else { None };
     let header = change(service, &call.permit, |table| {
-        if table.user(&name).is_ok() {
-            return Err(Refusal::UserExists);
+        let (is_enabled, mut roles) = (table.is_enabled, Vec::new());
+        if let Ok(user) = table.user(&name) {
+            // Migration scripts add root after an import, which may have copied it already.
+            if is_enabled || imported_hash.as_ref() != Some(&user.password) {
+                return Err(Refusal::UserExists);
+            }
+            roles.clone_from(&user.roles);
+            table.users.retain(|user| user.name != name);
         }
         table.note_password(&name);
         let (name, password) = (name.clone().into(), password.clone());
-        table.users.push(User { name, password, roles: Vec::new(), options });
+        table.users.push(User { name, password, roles, options });
         table.users.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(())
     });
@@ -323,7 +334,12 @@ pub(crate) async fn role_get(
 ) -> Result<pb::AuthRoleGetResponse, Failure> {
     let state = service.auth.state();
     let role = state.role(&call.message.role).ok_or(Refusal::RoleNotFound)?;
-    let perm = role.key_permission.clone();
+    let perm = if role.name == ROOT {
+        let (perm_type, range_end) = (permission::Type::Readwrite.into(), Bytes::from_static(&[0]));
+        vec![Permission { perm_type, key: Bytes::new(), range_end }]
+    } else {
+        role.key_permission.clone()
+    };
     let header = Some(service.header(service.store.revision()));
     Ok(pb::AuthRoleGetResponse { header, perm })
 }

@@ -22,9 +22,6 @@ use crate::{
     status::{self, Failure, Refusal},
 };
 
-/// The maximum number of learners awaiting manual promotion, like etcd's `--max-learners`.
-const LEARNERS_MAX: usize = 1;
-
 /// `Cluster.MemberList`. The revision of its header is unset, as in etcd.
 pub(crate) async fn member_list(
     service: &Service,
@@ -44,7 +41,10 @@ pub(crate) async fn member_add(
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
         reject_used_urls(members, &newcomer.peer_urls, None)?;
-        if is_learner && LEARNERS_MAX <= members.iter().filter(|member| member.waits).count() {
+        let learners = members.iter().filter(|member| member.waits).count();
+        if !is_learner {
+            reject_extra_voter(members, newcomer.id)?;
+        } else if service.settings.limits.learners_max <= learners {
             return Err(Refusal::TooManyLearners.into());
         }
         Ok(Change::AddLearner {
@@ -141,6 +141,7 @@ pub(crate) async fn member_promote(
         if !member.is_learner {
             return Err(Refusal::MemberNotLearner.into());
         }
+        reject_extra_voter(members, id)?;
         Ok(Change::Promote(member.node))
     })
     .await?;
@@ -209,6 +210,16 @@ async fn commit_plan(
             Err(error) => return Err(status::of_change(error)),
         }
     }
+}
+
+/// Rejects making `id` a voter if the other voters, including those that await automatic promotion,
+/// reach the limit. A replacement takes the vote of an existing member.
+fn reject_extra_voter(members: &[Member], id: u64) -> Result<(), Failure> {
+    let is_voter = |member: &&Member| member.id != id && !member.waits && member.replaces.is_none();
+    if config::VOTERS_MAX <= members.iter().filter(is_voter).count() {
+        return Err(status::too_many_voters(config::VOTERS_MAX).into());
+    }
+    Ok(())
 }
 
 fn find_member(members: &[Member], id: u64) -> Result<&Member, Failure> {

@@ -6,12 +6,13 @@ use kontiki::Role;
 
 use crate::{
     api::{access::Admitted, kv},
+    config::features,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         kontikipb::{TopRequest, TopResponse},
     },
-    state::{alarms, command, service::Service},
+    state::{alarms, command, restrictions, service::Service},
     status::{self, Failure, Refusal},
 };
 
@@ -42,7 +43,12 @@ pub(crate) async fn status(
         let what = "disk full or quota exceeded; delete keys and compact, or free disk space";
         errors.push(format!("kontiki: {what}"));
     }
-    errors.extend(service.registry.alarms().iter().map(alarms::text));
+    if service.restrictions.borrow().is_importing() {
+        errors.push(
+            "kontiki: an import is in progress, so writes and watches are rejected".to_owned(),
+        );
+    }
+    errors.extend(service.alarms().iter().map(alarms::text));
     let downgrade_target = service.registry.downgrade_target();
     Ok(pb::StatusResponse {
         header: Some(service.header(service.store.revision())),
@@ -136,28 +142,36 @@ pub(crate) async fn move_leader(
     Ok(pb::MoveLeaderResponse { header: None })
 }
 
-/// `Maintenance.Alarm`. Alarms reflect current conditions: they cannot be raised manually, and a
-/// disarmed alarm is raised again if its condition persists.
+/// `Maintenance.Alarm`. A manual alarm lasts until it is disarmed. An automatic one is raised again
+/// if its condition persists.
 pub(crate) async fn alarm(
     service: &Service,
     call: Admitted<pb::AlarmRequest>,
 ) -> Result<pb::AlarmResponse, Failure> {
     let pb::AlarmRequest { action, member_id, alarm: kind } = call.message;
     let is_of_kind = |alarm: &pb::AlarmMember| kind == 0 || alarm.alarm == kind;
-    let is_meant = |alarm: &pb::AlarmMember| is_of_kind(alarm) && alarm.member_id == member_id;
-    let mut alarms = service.registry.alarms();
-    if action == i32::from(AlarmAction::Get) {
-        alarms.retain(is_of_kind); // for all members, as in etcd
-    } else {
-        alarms.retain(is_meant);
-        if action == i32::from(AlarmAction::Activate) && alarms.is_empty() {
-            return Err(status::no_alarm_by_hand().into());
+    let mut alarms = service.alarms();
+    match AlarmAction::try_from(action) {
+        Ok(AlarmAction::Get) => alarms.retain(is_of_kind), // for all members, as in etcd
+        Ok(AlarmAction::Activate) if kind != 0 => {
+            service.wait_for_level(features::MANUAL_ALARMS).await?;
+            let alarm = pb::AlarmMember { member_id, alarm: kind };
+            call.permit.propose(service, &restrictions::set_alarm(&alarm, true)).await?;
+            tracing::warn!(alarm = alarms::text(&alarm), "a client raised an alarm");
+            alarms = vec![alarm];
         }
-        if action == i32::from(AlarmAction::Deactivate) {
+        Ok(AlarmAction::Deactivate) => {
+            alarms.retain(|alarm| is_of_kind(alarm) && alarm.member_id == member_id);
             for alarm in &alarms {
-                service.raft.propose(command::disarm(alarm).into()).await?;
+                if service.restrictions.borrow().alarms.contains(alarm) {
+                    call.permit.propose(service, &restrictions::set_alarm(alarm, false)).await?;
+                }
+                if service.registry.alarms().contains(alarm) {
+                    service.raft.propose(command::disarm(alarm).into()).await?;
+                }
             }
         }
+        _ => alarms.clear(),
     }
     let header = Some(service.header(service.store.revision()));
     Ok(pb::AlarmResponse { header, alarms })

@@ -11,6 +11,7 @@ pub(crate) mod downgrade;
 pub(crate) mod from_wire;
 pub(crate) mod health;
 pub(crate) mod http;
+mod import;
 pub(crate) mod kv;
 pub(crate) mod leases;
 pub(crate) mod locks;

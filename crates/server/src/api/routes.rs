@@ -16,7 +16,7 @@ use crate::{
         auth, backup, cluster, downgrade,
         health::Health,
         http::{self, gateway, page},
-        kv, leases, locks, maintenance, range_stream, streams, watch,
+        import, kv, leases, locks, maintenance, range_stream, streams, watch,
     },
     net::{
         budget::Share,
@@ -86,7 +86,11 @@ fn timeout(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Handles etcd's `client-api-version` and `hasleader` metadata.
-fn check_metadata(service: &Service, path: &str, headers: &HeaderMap) -> Result<(), Failure> {
+pub(crate) fn check_metadata(
+    service: &Service,
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<(), Failure> {
     let version = headers.get("client-api-version");
     let version = version.map(|version| str::from_utf8(version.as_bytes())).transpose();
     let version = version.map_err(|_| Refusal::InvalidClientApiVersion)?;
@@ -95,11 +99,14 @@ fn check_metadata(service: &Service, path: &str, headers: &HeaderMap) -> Result<
         .meters
         .client_versions
         .count(version, StreamingRpc::from_path(path).is_some());
-    let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
-    if needs_leader && service.soft_state().leader.is_none() {
+    if needs_leader(headers) && service.soft_state().leader.is_none() {
         return Err(Refusal::NoLeader.into());
     }
     Ok(())
+}
+
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 async fn dispatch(
@@ -117,7 +124,7 @@ async fn dispatch(
         let handler = pin!(unary(service, &caller, share, &path, Call::Http(Box::new(call))));
         return within(service, deadline, handler).await;
     };
-    let needs_leader = call.headers().get("hasleader").is_some_and(|value| value == "true");
+    let needs_leader = needs_leader(call.headers());
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
     let (service, share) = (Arc::clone(service), Arc::clone(share));
     let client = Client { service, caller, share, needs_leader };
@@ -170,7 +177,8 @@ impl Client {
         let needs_leader = self.needs_leader && !matches!(rpc, StreamingRpc::Snapshot);
         let ended = {
             let handler = pin!(self.handle(rpc, path, call, answers.clone()));
-            streams::supervise(&service, needs_leader, &answers, handler).await
+            let is_watch = matches!(rpc, StreamingRpc::Watch | StreamingRpc::Observe);
+            streams::supervise(&service, needs_leader, is_watch, &answers, handler).await
         };
         if let Err(Failure(status)) = ended {
             drop(answers.send(Err(status)).await);
@@ -277,6 +285,7 @@ pub(crate) async fn unary(
         UnaryRpc::MemberRemove => unary!(cluster::member_remove),
         UnaryRpc::MemberUpdate => unary!(cluster::member_update),
         UnaryRpc::MemberReplace => unary!(cluster::member_replace),
+        UnaryRpc::Import => unary!(import::import),
         UnaryRpc::Top => unary!(maintenance::top),
         UnaryRpc::Alarm => unary!(maintenance::alarm),
         UnaryRpc::Defragment => unary!(maintenance::defragment),

@@ -4,18 +4,20 @@ use std::pin::Pin;
 
 use crate::{
     net::grpc::ResponseSender,
-    state::service::Service,
-    status::{Failure, Refusal},
+    state::{restrictions::Restrictions, service::Service},
+    status::{self, Failure, Refusal},
 };
 
 /// A stream that requires a leader ends after this many election timeouts without one, as in etcd.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// Runs `handler` until it ends, the client cancels, or a required leader is lost. The handler of a
-/// stream that is already canceled never starts.
+/// Runs `handler` until it ends, the client cancels, or a required leader is lost. A watch also
+/// ends when an import starts, which resets revisions and may split them. The handler of a stream
+/// that is already canceled never starts.
 pub(crate) async fn supervise(
     service: &Service,
     needs_leader: bool,
+    is_watch: bool,
     responses: &ResponseSender,
     handler: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), Failure> {
@@ -23,8 +25,14 @@ pub(crate) async fn supervise(
         biased;
         () = responses.closed() => Ok(()),
         () = leaderless(service), if needs_leader => Err(Refusal::NoLeader.into()),
+        true = importing(service), if is_watch => Err(status::importing().into()),
         () = handler => Ok(()),
     }
+}
+
+/// Returns `true` once an import is in progress, or `false` if the state machine has stopped.
+async fn importing(service: &Service) -> bool {
+    service.restrictions.clone().wait_for(Restrictions::is_importing).await.is_ok()
 }
 
 /// Completes when the member has had no leader for too long.

@@ -10,7 +10,7 @@
 //! | 1 | all that version 0.1.0 knows |
 //! | 2 | the log has the client URLs of each member, so that they are listed while it is down |
 //! | 3 | leases, users and roles |
-//! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes |
+//! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
 
 /// What this version knows.
 pub(crate) const LEVEL: u64 = 4;
@@ -48,6 +48,12 @@ pub(crate) const LOCK_TAKEOVER: u64 = 4;
 
 /// The state hash covers leases and metadata.
 pub(crate) const TABLE_HASHES: u64 = 4;
+
+/// Alarms can be raised manually, and are enforced at apply.
+pub(crate) const MANUAL_ALARMS: u64 = 4;
+
+/// Events can be imported with their revisions.
+pub(crate) const IMPORT: u64 = 4;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

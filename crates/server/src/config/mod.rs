@@ -19,6 +19,12 @@ const REQUEST_BYTES_MAX: usize = 32 * MIB;
 /// settings. A 0.1.0 leader rejects entries over 8 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 2 * MIB;
 
+/// The limit of the Raft library.
+pub(crate) const VOTERS_MAX: usize = 7;
+
+/// The prefix that marks a listen address as the path of a Unix socket.
+pub(crate) const UNIX_PREFIX: &str = "unix://";
+
 /// The configuration of one server. Start from [`ServerConfig::default`] and override fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
@@ -27,15 +33,16 @@ pub struct ServerConfig {
     /// `--data-dir`: the directory for all persistent state.
     pub data_dir: PathBuf,
     /// `--listen-client-urls`: the URLs to listen on for clients. Port 0 selects a free port.
+    /// `unix://PATH` is a Unix socket, and `unixs://PATH` one with TLS.
     pub listen_client_urls: Vec<String>,
     /// `--advertise-client-urls`: the URLs advertised to clients. If empty, the listen URLs are
     /// used.
     pub advertise_client_urls: Vec<String>,
-    /// `--listen-peer-urls`: the URL to listen on for peers.
+    /// `--listen-peer-urls`: the URLs to listen on for peers. All must have the same scheme.
     pub listen_peer_urls: Vec<String>,
     /// `--initial-advertise-peer-urls`: the URL advertised to peers. If it changes, an existing
-    /// member announces the new URL to the cluster. If empty on the first start, the listen URL is
-    /// used.
+    /// member announces the new URL to the cluster. If empty on the first start, the first listen
+    /// URL is used.
     pub initial_advertise_peer_urls: Vec<String>,
     /// `--initial-cluster`: all members as `name=URL,…`. If empty, this is the only member.
     pub initial_cluster: String,
@@ -147,8 +154,8 @@ pub(crate) struct Checked {
     pub(crate) listen_clients: Vec<String>,
     /// TLS client listen addresses.
     pub(crate) listen_clients_tls: Vec<String>,
-    /// The peer listen address, as `host:port`.
-    pub(crate) listen_peers: String,
+    /// The peer listen addresses, as `host:port`. There is at least one.
+    pub(crate) listen_peers: Vec<String>,
     /// The `host:port` advertised to peers.
     pub(crate) advertised: String,
     /// This server's address in `--initial-cluster`, if listed. Only set on the first start.
@@ -180,21 +187,22 @@ impl ServerConfig {
     pub(crate) fn check(&self, is_known: bool) -> Result<Checked, ConfigError> {
         self.check_times()?;
         self.check_limits()?;
-        addresses("listen-client-urls", &self.listen_client_urls)?;
+        if self.listen_client_urls.is_empty() {
+            return Err(ConfigError::new("listen-client-urls", "must not be empty"));
+        }
         let (tls, plain): (Vec<String>, Vec<String>) =
             self.listen_client_urls.iter().cloned().partition(|url| is_https(url));
         let listen_clients = addresses_or_none("listen-client-urls", &plain)?;
         let listen_clients_tls = addresses_or_none("listen-client-urls", &tls)?;
         addresses_or_none("advertise-client-urls", &self.advertise_client_urls)?;
-        let listen_peers = single("listen-peer-urls", &self.listen_peer_urls)?;
-        let is_any_free_port = listen_peers.ends_with(":0");
+        let listen_peers = self.peer_addresses()?;
         let mut taken = listen_clients.iter().chain(&listen_clients_tls);
-        if taken.any(|taken| *taken == listen_peers) && !is_any_free_port {
-            let why = format!("{listen_peers} is already used by --listen-client-urls");
+        if let Some(taken) = taken.find(|at| listen_peers.contains(at) && !at.ends_with(":0")) {
+            let why = format!("{taken} is already used by --listen-client-urls");
             return Err(ConfigError::new("listen-peer-urls", why));
         }
         let advertised = match &*self.initial_advertise_peer_urls {
-            [] => listen_peers.clone(),
+            [] => listen_peers[0].clone(),
             urls => single("initial-advertise-peer-urls", urls)?,
         };
         let members = self.members()?;
@@ -223,9 +231,29 @@ impl ServerConfig {
         })
     }
 
+    /// The peer listen addresses. As for clients, a wildcard covers other addresses with its port.
+    fn peer_addresses(&self) -> Result<Vec<String>, ConfigError> {
+        let flag = "listen-peer-urls";
+        let all = tcp_addresses(flag, &self.listen_peer_urls)?;
+        let urls = self.listen_peer_urls.iter().filter(|url| !url.trim().is_empty());
+        if urls.clone().any(|url| is_https(url)) && !urls.clone().all(|url| is_https(url)) {
+            return Err(ConfigError::new(flag, "must be either all http:// or all https://"));
+        }
+        let mut addresses: Vec<String> = Vec::new();
+        for address in &all {
+            let port = address.rsplit(':').next().unwrap_or_default();
+            let wildcards = ["0.0.0.0", "[::]"].map(|host| format!("{host}:{port}"));
+            let address = all.iter().find(|it| wildcards.contains(it)).unwrap_or(address);
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        Ok(addresses)
+    }
+
     fn birth(&self, members: &[(String, Vec<String>)]) -> Result<Birth, ConfigError> {
-        if 7 < members.len() && self.initial_cluster_state == "new" {
-            let why = format!("lists {} members, but the maximum is 7", members.len());
+        if VOTERS_MAX < members.len() && self.initial_cluster_state == "new" {
+            let why = format!("lists {} members, but the maximum is {VOTERS_MAX}", members.len());
             return Err(ConfigError::new("initial-cluster", why));
         }
         let mut addresses = Vec::new();
@@ -305,7 +333,7 @@ impl ServerConfig {
 
     fn advertised_urls(&self) -> &[String] {
         match &*self.initial_advertise_peer_urls {
-            [] => &self.listen_peer_urls,
+            [] => self.listen_peer_urls.get(..1).unwrap_or_default(),
             urls => urls,
         }
     }
@@ -349,25 +377,38 @@ pub(crate) const fn flag_at_fault(error: &kontiki::StartError) -> &'static str {
 
 /// Parses a URL list that must contain exactly one address.
 fn single(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
-    let mut addresses = addresses(flag, urls)?;
+    let mut addresses = tcp_addresses(flag, urls)?;
     match (addresses.pop(), addresses.is_empty()) {
         (Some(address), true) => Ok(address),
         _ => Err(ConfigError::new(flag, "multiple peer URLs per member are not supported")),
     }
 }
 
-/// Parses a URL list that must not be empty.
-fn addresses(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
-    if urls.is_empty() {
+/// Parses a list of TCP URLs that must not be empty.
+fn tcp_addresses(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
+    let addresses = parse_each(flag, urls, host_and_port)?;
+    if addresses.is_empty() {
         return Err(ConfigError::new(flag, "must not be empty"));
     }
-    addresses_or_none(flag, urls)
+    Ok(addresses)
 }
 
+/// Parses client URLs, which may name Unix sockets.
 fn addresses_or_none(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
-    let address = |url: &String| {
-        host_and_port(url).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")))
-    };
+    parse_each(flag, urls, |url| match url.trim().split_once("://") {
+        Some(("unix" | "unixs", "")) => Err("must include the path of the socket"),
+        Some(("unix" | "unixs", path)) => Ok(format!("{UNIX_PREFIX}{path}")),
+        _ => host_and_port(url),
+    })
+}
+
+fn parse_each(
+    flag: &'static str,
+    urls: &[String],
+    parse: fn(&str) -> Result<String, &'static str>,
+) -> Result<Vec<String>, ConfigError> {
+    let address =
+        |url: &String| parse(url).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")));
     // Ignore empty items left by extra commas.
     urls.iter().filter(|url| !url.trim().is_empty()).map(address).collect()
 }
@@ -384,7 +425,7 @@ pub(crate) fn http_addresses(urls: &[String]) -> Result<Vec<String>, ConfigError
 
 /// Whether a URL requires TLS.
 pub(crate) fn is_https(url: &str) -> bool {
-    url.trim().starts_with("https://")
+    matches!(url.trim().split_once("://"), Some(("https" | "unixs", _)))
 }
 
 /// The `host:port` of a URL without a path.
@@ -394,7 +435,7 @@ pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
     };
     match scheme {
         "http" | "https" => {}
-        "unix" | "unixs" => return Err("is a Unix socket, which is not supported"),
+        "unix" | "unixs" => return Err("is a Unix socket, which is supported only for clients"),
         _ => return Err("must begin with http:// or https://"),
     }
     let authority = rest.strip_suffix('/').unwrap_or(rest);

@@ -75,6 +75,12 @@ pub struct ServerOptions {
     /// `--peer-auto-tls`: generates a peer certificate if none is configured. Peer connections are
     /// then encrypted but not authenticated.
     pub peer_auto_tls: bool,
+    /// `--max-learners`: the maximum number of learners that await manual promotion. Defaults to 1.
+    pub max_learners: Option<usize>,
+    /// `--health-socket`: a Unix socket that serves the same paths as
+    /// [`listen_metrics_urls`](Self::listen_metrics_urls), without TLS. If it cannot be created, the
+    /// server logs a warning and starts anyway.
+    pub health_socket: Option<PathBuf>,
     /// `--web-page`: the mode of the web UI, which is served at `/` on the client port.
     pub web_page: WebPage,
     /// Fault injection controls, for demos and tests.
@@ -112,11 +118,11 @@ pub struct JwtOptions {
     /// `sign-method`: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384 or
     /// HS512.
     pub sign_method: String,
-    /// `pub-key`: the public key in PEM format. Not used by the HS methods, which use a shared
-    /// secret.
+    /// `pub-key`: the public key in PEM format. Defaults to the public half of the private key.
+    /// Not used by the HS methods, which use a shared secret.
     pub public_key_file: Option<PathBuf>,
-    /// `priv-key`: the private key in PKCS#8 PEM format, or the shared secret for the HS methods.
-    /// Without it, the server verifies tokens but cannot issue them.
+    /// `priv-key`: the private key in PEM format (PKCS #1, PKCS #8 or SEC 1), or the shared secret
+    /// for the HS methods. Without it, the server verifies tokens but cannot issue them.
     pub private_key_file: Option<PathBuf>,
     /// `ttl`: how long a token is valid.
     pub ttl: Duration,

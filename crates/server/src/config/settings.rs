@@ -15,6 +15,7 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const SLOW_REQUEST: Duration = Duration::from_millis(300);
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 const BCRYPT_COST: u32 = 10;
+const LEARNERS_MAX: usize = 1;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -31,6 +32,8 @@ pub(crate) struct Limits {
     pub(crate) request_bytes_max: usize,
     pub(crate) txn_ops_max: usize,
     pub(crate) quota_bytes: Option<u64>,
+    /// The maximum number of learners that await manual promotion.
+    pub(crate) learners_max: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +110,7 @@ impl Settings {
                 request_bytes_max: config.max_request_bytes,
                 txn_ops_max: config.max_txn_ops,
                 quota_bytes: options.quota_bytes,
+                learners_max: options.max_learners.unwrap_or(LEARNERS_MAX),
             },
             timing: Timing {
                 request_timeout: config.request_timeout(),

@@ -11,4 +11,5 @@ pub(crate) mod member_client;
 pub(crate) mod read_quota;
 pub(crate) mod sockets;
 pub(crate) mod tls;
+pub(crate) mod unix;
 pub(crate) mod write_buffer;

@@ -10,7 +10,10 @@ use std::{
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 
-use crate::net::connections::raise_file_limit;
+use crate::{
+    config::UNIX_PREFIX,
+    net::{connections::raise_file_limit, unix::UnixSocket},
+};
 
 /// Large enough for all clients to reconnect after a restart. `net.core.somaxconn` may lower it.
 const BACKLOG: i32 = 4096;
@@ -21,16 +24,48 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 /// The interval between further probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Raises the limit on open files and binds all `addresses` (`host:port`). A name binds each of its
-/// addresses. As in etcd, `0.0.0.0` includes IPv6, and other addresses with its port are skipped.
+/// A listening socket for clients.
+#[derive(Debug)]
+pub(crate) enum Listener {
+    Tcp(TcpListener),
+    Unix(UnixSocket),
+}
+
+impl Listener {
+    /// Accepts a connection. Clients of a Unix socket are reported as `127.0.0.1:0`.
+    pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => listener.accept().await.inspect(|(stream, _)| prepare(stream)),
+            Self::Unix(socket) => Ok((socket.accept().await?, (Ipv4Addr::LOCALHOST, 0).into())),
+        }
+    }
+
+    /// The bound address, unless this is a Unix socket.
+    pub(crate) fn local_addr(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Tcp(listener) => listener.local_addr().ok(),
+            Self::Unix(_) => None,
+        }
+    }
+}
+
+/// Raises the limit on open files and binds all `addresses` (`host:port` or `unix://path`). A name
+/// binds each of its addresses. As in etcd, `0.0.0.0` includes IPv6, and other addresses with its
+/// port are skipped.
 ///
 /// # Errors
 ///
 /// The address that could not be bound, and the cause.
-pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (String, io::Error)> {
+pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<Listener>, (String, io::Error)> {
     raise_file_limit();
-    let mut wanted = Vec::new();
+    let (mut wanted, mut listeners) = (Vec::new(), Vec::new());
     for address in addresses {
+        if let Some(path) = address.strip_prefix(UNIX_PREFIX) {
+            let socket =
+                UnixSocket::bind(path.as_ref()).map_err(|error| (address.clone(), error))?;
+            listeners.push(Listener::Unix(socket));
+            continue;
+        }
         let found = lookup_host(address).await.map_err(|error| (address.clone(), error))?;
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort(); // IPv4 first
@@ -38,7 +73,7 @@ pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (St
         wanted.push((is_wildcard(&found), address, found));
     }
     wanted.sort_by_key(|(is_wildcard, ..)| !is_wildcard);
-    let (mut covered, mut listeners) = (BTreeSet::new(), Vec::new());
+    let mut covered = BTreeSet::new();
     for (is_wildcard, address, found) in wanted {
         let port = found.first().map_or(0, SocketAddr::port);
         if covered.contains(&port) {
@@ -50,7 +85,9 @@ pub(crate) async fn listen(addresses: &[String]) -> Result<Vec<TcpListener>, (St
         } else {
             bind_each(&found)
         };
-        listeners.extend(bound.map_err(|error| (address.clone(), error))?);
+        listeners.extend(
+            bound.map_err(|error| (address.clone(), error))?.into_iter().map(Listener::Tcp),
+        );
     }
     Ok(listeners)
 }
@@ -113,7 +150,7 @@ fn bind(at: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Disables Nagle's algorithm, and enables TCP keepalive to detect dead hosts.
-pub(crate) fn prepare(stream: &TcpStream) {
+fn prepare(stream: &TcpStream) {
     let keepalive =
         TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL);
     let prepared =

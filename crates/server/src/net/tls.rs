@@ -22,19 +22,7 @@ pub(crate) struct Protection {
 impl Protection {
     /// Loads the certificates that the listen URLs require.
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Result<Self, StartError> {
-        let others = options.listen_client_http_urls.iter().chain(&options.listen_metrics_urls);
-        let urls = config.listen_client_urls.iter().chain(others);
-        let https_url = urls.map(String::as_str).find(|url| is_https(url));
-        let clients = Side {
-            listen: "listen-client-urls",
-            cert: "cert-file",
-            https_url,
-            options: &options.client_tls,
-            auto_tls: options.client_auto_tls,
-            generated_dir: config.data_dir.join("tls/client"),
-            urls: [&config.listen_client_urls, &config.advertise_client_urls],
-            failed: StartError::ClientTls,
-        };
+        let [clients, peers] = Side::both(config, options);
         let mut loaded = clients.read()?;
         if let Some(tls) = &mut loaded {
             tls.protocols = PROTOCOLS.map(str::to_owned).to_vec();
@@ -42,16 +30,6 @@ impl Protection {
         let loaded = loaded.map(Tls::new).transpose().map_err(StartError::ClientTls)?;
         clients.warn_of_uncovered_hosts(loaded.as_ref());
         let client_tls = loaded;
-        let peers = Side {
-            listen: "listen-peer-urls",
-            cert: "peer-cert-file",
-            https_url: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
-            options: &options.peer_tls,
-            auto_tls: options.peer_auto_tls,
-            generated_dir: config.data_dir.join("tls/peer"),
-            urls: [&config.listen_peer_urls, &config.initial_advertise_peer_urls],
-            failed: StartError::PeerTls,
-        };
         let mut loaded = peers.read()?;
         if let Some(tls) = &mut loaded {
             // Peers cannot verify generated certificates.
@@ -69,6 +47,20 @@ impl Protection {
         }
         Ok(Self { clients: client_tls, peers: loaded })
     }
+
+    /// Returns the errors of both sides, without generating certificates.
+    pub(crate) fn check(config: &ServerConfig, options: &ServerOptions) -> Vec<StartError> {
+        let check = |side: Side<'_>| {
+            let tls = side.read()?.map(Tls::new).transpose().map_err(side.failed)?;
+            side.warn_of_uncovered_hosts(tls.as_ref());
+            Ok(())
+        };
+        let sides = Side::both(config, options).into_iter();
+        sides
+            .filter(|side| !side.generates_certificate())
+            .filter_map(|side| check(side).err())
+            .collect()
+    }
 }
 
 /// The TLS settings for either clients or peers.
@@ -84,7 +76,34 @@ struct Side<'a> {
     failed: fn(TlsError) -> StartError,
 }
 
-impl Side<'_> {
+impl<'a> Side<'a> {
+    /// The settings for clients and for peers.
+    fn both(config: &'a ServerConfig, options: &'a ServerOptions) -> [Self; 2] {
+        let others = options.listen_client_http_urls.iter().chain(&options.listen_metrics_urls);
+        let urls = config.listen_client_urls.iter().chain(others);
+        let clients = Side {
+            listen: "listen-client-urls",
+            cert: "cert-file",
+            https_url: urls.map(String::as_str).find(|url| is_https(url)),
+            options: &options.client_tls,
+            auto_tls: options.client_auto_tls,
+            generated_dir: config.data_dir.join("tls/client"),
+            urls: [&config.listen_client_urls, &config.advertise_client_urls],
+            failed: StartError::ClientTls,
+        };
+        let peers = Side {
+            listen: "listen-peer-urls",
+            cert: "peer-cert-file",
+            https_url: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
+            options: &options.peer_tls,
+            auto_tls: options.peer_auto_tls,
+            generated_dir: config.data_dir.join("tls/peer"),
+            urls: [&config.listen_peer_urls, &config.initial_advertise_peer_urls],
+            failed: StartError::PeerTls,
+        };
+        [clients, peers]
+    }
+
     /// As in etcd, a configured certificate overrides automatic TLS.
     fn generates_certificate(&self) -> bool {
         self.auto_tls && self.options.cert_file.is_none()

@@ -24,7 +24,7 @@ use hyper_util::{
 use kontiki_tls::{Stream, Tls};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::watch,
     task::JoinSet,
     time,
@@ -36,7 +36,10 @@ use crate::{
     ServerOptions,
     api::{
         access::CommonName,
-        http::{self, gateway},
+        http::{
+            self,
+            gateway::{self, websocket::SessionSlot},
+        },
         routes,
     },
     net::{
@@ -46,7 +49,7 @@ use crate::{
         hang_up::HangUpReader,
         http2_fields::{FIELDS_BYTES_MAX, Tolerant},
         read_quota::ReadQuota,
-        sockets,
+        sockets::Listener,
         write_buffer::{Turns, WriteBuffer},
     },
     state::service::Service,
@@ -141,7 +144,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Accepts connections until `is_stopping` becomes true, then drains requests in flight.
 pub(crate) async fn serve(
-    (listener, tls): (TcpListener, Option<Tls>),
+    (listener, tls): (Listener, Option<Tls>),
     service: Arc<Service>,
     manner: Manner,
     mut is_stopping: watch::Receiver<bool>,
@@ -212,7 +215,6 @@ async fn serve_connection(
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    sockets::prepare(&stream);
     let accepted = tokio::select! {
         biased;
         accepted = handshake(&service, stream, tls) => accepted,
@@ -220,9 +222,8 @@ async fn serve_connection(
         () = stopped(&mut is_stopping) => None,
     };
     let Some(stream) = accepted else { return };
-    let common_name = kontiki_tls::common_name(&stream)
-        .filter(|_| service.settings.auth.trusts_common_name)
-        .map(CommonName);
+    let is_trusted = service.settings.auth.trusts_common_name;
+    let common_name = kontiki_tls::common_name(&stream).filter(|_| is_trusted).map(CommonName);
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();
@@ -230,11 +231,11 @@ async fn serve_connection(
     let quota = Arc::<ReadQuota>::default();
     let stream = tokio::io::join(Tolerant::new(quota.reader(received.share())), sent);
     let (client, share) = (&client, Arc::new(service.budget.share()));
-    let request_share = Arc::clone(&share);
+    let (request_share, session) = (Arc::clone(&share), &SessionSlot::default());
     let answer = service_fn(move |mut call: Request| {
         if call.version() < Version::HTTP_2 {
-            let path = call.uri().path();
-            received.set_armed(gateway::ends_with_connection(path) || http::page::is_stream(path));
+            received.set_armed(ends_with_connection(call.uri().path()));
+            session.offer_to(&mut call);
         }
         if let Some(name) = &common_name {
             call.extensions_mut().insert(name.clone());
@@ -254,8 +255,8 @@ async fn serve_connection(
             Ok::<_, Infallible>(answer.map(|body| TrackedBody { body, share, trace, _open: open }))
         }
     });
-    let connection = pin!(http.serve_connection(TokioIo::new(stream), answer));
-    let mut turns = Turns::new(connection, buffer);
+    let connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), answer));
+    let mut turns = Turns::new(connection, buffer.share());
     let ended = tokio::select! {
         biased;
         ended = quota.run(&mut turns) => ended,
@@ -280,6 +281,29 @@ async fn serve_connection(
     if let Err(error) = ended {
         // A disconnect or protocol error needs no operator action.
         tracing::debug!(%error, "client connection closed with an error");
+    } else if let Some(session) = session.take() {
+        let _open = client.begin_call();
+        serve_upgraded(Turns::new(pin!(session), buffer), client, &share, is_stopping).await;
+    }
+}
+
+/// Whether an HTTP/1 request must be canceled when its client disconnects.
+fn ends_with_connection(path: &str) -> bool {
+    gateway::ends_with_connection(path) || http::page::is_stream(path)
+}
+
+/// Drives a WebSocket session until it ends, or its connection must be closed.
+async fn serve_upgraded(
+    session: impl Future<Output = ()>,
+    client: &Connection,
+    share: &Share,
+    mut is_stopping: watch::Receiver<bool>,
+) {
+    tokio::select! {
+        () = session => {}
+        () = client.must_go() => {}
+        () = share.stalled() => {}
+        () = stopped(&mut is_stopping) => {}
     }
 }
 

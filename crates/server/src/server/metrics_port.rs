@@ -6,14 +6,18 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_tls::{Stream, Tls};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    task::JoinSet,
-    time,
-};
+use tokio::{net::TcpStream, sync::watch, task::JoinSet, time};
 
-use crate::{RunningServer, StartError, api::http, config, net::sockets, state::service::Service};
+use crate::{
+    RunningServer, StartError,
+    api::http,
+    config,
+    net::{
+        sockets::{self, Listener},
+        unix::UnixSocket,
+    },
+    state::service::Service,
+};
 
 /// The time limit for the TLS handshake and for each request head.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,12 +44,28 @@ impl RunningServer {
                 self.listeners.spawn(serve((listener, tls.clone()), service, is_stopping));
             }
         }
+        if let Some(path) = &self.options.health_socket {
+            match UnixSocket::bind(path) {
+                Ok(socket) => {
+                    let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
+                    self.listeners.spawn(serve(
+                        (Listener::Unix(socket), None),
+                        service,
+                        is_stopping,
+                    ));
+                }
+                Err(error) => {
+                    let path = path.display();
+                    tracing::warn!(%path, %error, "cannot create the health socket");
+                }
+            }
+        }
         Ok(())
     }
 }
 
 async fn serve(
-    (listener, tls): (TcpListener, Option<Tls>),
+    (listener, tls): (Listener, Option<Tls>),
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
@@ -74,7 +94,6 @@ async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
 }
 
 async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<Service>) {
-    sockets::prepare(&stream);
     let stream = match tls {
         Some(tls) => match time::timeout(SILENCE_TIMEOUT, tls.accept(stream)).await {
             Ok(Ok(stream)) => stream,

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod http_port;
+pub(crate) mod inspect;
 pub(crate) mod listener;
 mod metrics_port;
 pub(crate) mod rebuild;
@@ -12,11 +13,11 @@ use std::{path::Path, sync::Arc, time::Duration};
 use kontiki::{Builder, LogOptions, Raft, RealDisk, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
-use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
+use tokio::{sync::watch, task::JoinSet, time};
 
 use crate::{
     ServerOptions,
-    config::{Birth, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings},
+    config::{self, Birth, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings},
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
     net::{sockets, tls::Protection},
@@ -86,6 +87,24 @@ impl Server {
         Self::start_inner(config, options, false).await
     }
 
+    /// Returns the errors that `options` would cause at startup: in URLs, certificates and JWT
+    /// keys. Reads files, but writes nothing and binds no port. Use [`ServerConfig::validate`] for
+    /// `config` itself.
+    #[must_use]
+    pub fn check_options(config: &ServerConfig, options: &ServerOptions) -> Vec<StartError> {
+        let invalid = [
+            config::http_addresses(&options.listen_client_http_urls).err(),
+            config::metrics_addresses(&options.listen_metrics_urls).err(),
+            Tokens::new(options).err(),
+        ];
+        invalid
+            .into_iter()
+            .flatten()
+            .map(Into::into)
+            .chain(Protection::check(config, options))
+            .collect()
+    }
+
     /// Like [`start_with`](Self::start_with). `is_repaired` means that the store was just
     /// quarantined.
     async fn start_inner(
@@ -126,10 +145,8 @@ impl Server {
         )
         .with_faults(options.faults.clone());
         let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
-        let mut node = node(&config, machine.clone(), birth)
-            .advertise(advertised)
-            .listen(sockets::everywhere(&listen_peers));
-        if let Some(tls) = protection.peers {
+        let mut node = node(&config, machine.clone(), birth, &listen_peers).advertise(advertised);
+        if let Some(tls) = protection.peers.clone() {
             node = node.tls(tls);
         }
         if let Some(faults) = &options.faults {
@@ -153,6 +170,9 @@ impl Server {
             settings,
             listeners,
         );
+        server
+            .companions
+            .spawn(tasks::certificates::run(Arc::clone(&server.service), protection.clone()));
         let others = async {
             server.serve_http(protection.clients.clone()).await?;
             server.serve_metrics(protection.clients).await
@@ -166,7 +186,7 @@ impl Server {
 }
 
 /// A client socket and its TLS configuration, if any.
-type Listener = (TcpListener, Option<Tls>);
+type Listener = (sockets::Listener, Option<Tls>);
 
 async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, StartError> {
     let mut listeners = Vec::new();
@@ -181,13 +201,21 @@ async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, S
 }
 
 /// Configures the Raft node.
-fn node(config: &ServerConfig, machine: KvMachine, birth: Birth) -> Builder<KvMachine> {
+fn node(
+    config: &ServerConfig,
+    machine: KvMachine,
+    birth: Birth,
+    listen: &[String],
+) -> Builder<KvMachine> {
     let log_bytes_max = reserve::log_bytes_max(config);
     let builder = match birth {
         Birth::Founder { me, voters } => Raft::builder(me, machine).bootstrap(voters),
         Birth::Joiner { others } | Birth::Known { others } => Raft::joiner(machine).join(others),
     };
-    builder
+    let mut listen = listen.iter().map(|address| sockets::everywhere(address));
+    let builder = builder.listen(listen.next().unwrap_or_default());
+    listen
+        .fold(builder, Builder::also_listen)
         .data_dir(log_dir(&config.data_dir))
         .cluster_token(config.initial_cluster_token.clone())
         .request_timeout(config.request_timeout())
@@ -282,8 +310,7 @@ impl RunningServer {
         sockets: Vec<Listener>,
     ) -> Self {
         let (stop, shutdown) = Shutdown::channel();
-        let bound =
-            sockets.iter().filter_map(|(s, tls)| Some((s.local_addr().ok()?, tls.is_some())));
+        let bound = sockets.iter().filter_map(|(s, tls)| Some((s.local_addr()?, tls.is_some())));
         let bound: Vec<_> = bound.collect();
         let client_addresses = bound.iter().map(|(at, _)| *at).collect();
         let host = advertised.rsplit_once(':').map_or("localhost", |(host, _)| host);

@@ -168,7 +168,7 @@ impl BackupSummary {
 }
 
 /// The pages of a backup whose checksum is right, and how long they are.
-fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> {
+pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> {
     let failed = |source| BackupError::Read { path: path.to_owned(), source };
     let mut file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
@@ -196,7 +196,7 @@ fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> 
 }
 
 /// Revision and place of a key, and whether it was deleted there.
-fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
+pub(super) fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "invalid revision in backup");
     let (main, rest) = key.split_first_chunk().ok_or_else(wrong)?;
     let (place, rest) = rest.get(1..).and_then(<[u8]>::split_first_chunk).ok_or_else(wrong)?;

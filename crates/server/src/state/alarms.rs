@@ -1,4 +1,5 @@
-//! Member alarms, reported as etcd's NOSPACE and CORRUPT.
+//! Automatic member alarms, reported as etcd's NOSPACE and CORRUPT. Manual alarms are
+//! [restrictions](super::restrictions).
 //!
 //! An alarm clears automatically when its condition ends. Each member tracks its own alarms and
 //! includes them in its [announcement](super::command::announcement). Another member's alarm never

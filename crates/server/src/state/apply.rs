@@ -6,12 +6,18 @@
 use std::{io, sync::Arc, time::Instant};
 
 use kontiki::{Batch, EntryId};
-use kontiki_store::StoreCommand;
+use kontiki_store::{Outcome, StoreCommand};
 
-use crate::state::{
-    auth::{AuthState, Guard, is_legacy_change},
-    command::LogCommand,
-    machine::{KvMachine, Reply},
+use crate::{
+    proto::kontikipb::ImportRequest,
+    state::{
+        auth::{AuthState, Guard, is_legacy_change},
+        command::LogCommand,
+        import,
+        machine::{KvMachine, Reply, restore_failed},
+        restrictions::{self, Restrictions},
+    },
+    status::Failure,
 };
 
 pub(super) fn batch(
@@ -23,6 +29,7 @@ pub(super) fn batch(
     let mut applier = Applier {
         machine,
         auth: machine.auth.state(),
+        restrictions: machine.restrictions.borrow().clone(),
         pending: Vec::with_capacity(count),
         replies: Vec::with_capacity(count),
         applied: None,
@@ -42,6 +49,7 @@ pub(super) fn batch(
 struct Applier<'a> {
     machine: &'a KvMachine,
     auth: Arc<AuthState>,
+    restrictions: Restrictions,
     /// Store commands that are not applied yet, with their index and term.
     pending: Vec<(u64, u64, StoreCommand)>,
     /// Unsent replies in log order. `None` stands for a pending command.
@@ -70,23 +78,71 @@ impl Applier<'_> {
             LogCommand::Auth(change) if change.expected_version != self.auth.version => {
                 Reply::Stale
             }
-            LogCommand::Auth(change) => return self.change_auth(at, change.into_store_command()),
+            LogCommand::Auth(change) => return self.apply_now(at, change.into_store_command()),
             LogCommand::Store { command, .. } if is_legacy_change(&command) => {
                 if !self.auth.has_records {
-                    return self.change_auth(at, command);
+                    return self.apply_now(at, command);
                 }
                 Reply::Stale // it was in flight while the table was migrated
             }
             LogCommand::Store { guards, command } => {
                 if self.guards_hold(&guards)? {
-                    self.enqueue(at, command);
-                    return Ok(());
+                    return self.push_restricted(at, command);
+                }
+                Reply::Stale
+            }
+            LogCommand::Import { guards, request } => {
+                if self.guards_hold(&guards)? {
+                    return self.import(at, *request);
                 }
                 Reply::Stale
             }
         };
         self.replies.push(Some(reply));
         Ok(())
+    }
+
+    /// Enqueues a command, unless an alarm or an import forbids it.
+    fn push_restricted(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
+        let mut allowed = self.restrictions.check_alarms(&command).map(|()| command);
+        if self.restrictions.is_importing() {
+            self.flush()?;
+            allowed = allowed.and_then(|it| restrictions::during_import(&self.machine.store, it));
+        }
+        match allowed {
+            Ok(command @ StoreCommand::Metadata(_)) => return self.apply_now(at, command),
+            Ok(command) => self.enqueue(at, command),
+            Err(Failure(status)) => self.replies.push(Some(Reply::Rejected(status))),
+        }
+        Ok(())
+    }
+
+    fn import(&mut self, at: EntryId, request: ImportRequest) -> io::Result<()> {
+        self.flush()?;
+        let store = &self.machine.store;
+        let reply = match import::plan(store, &self.restrictions.import, request) {
+            Ok(step) if step.resets => {
+                let at = (at.index.get(), at.term.get());
+                store.reset(at, &step.command.metadata).map_err(restore_failed)?;
+                self.reload_restrictions();
+                Reply::Store(Ok(Outcome::Metadata { revision: 1 }))
+            }
+            Ok(step) => {
+                let command = StoreCommand::Import(step.command);
+                match self.restrictions.check_alarms(&command) {
+                    Err(Failure(status)) if command.needs_space() => Reply::Rejected(status),
+                    _ => return self.apply_now(at, command),
+                }
+            }
+            Err(Failure(status)) => Reply::Rejected(status),
+        };
+        self.replies.push(Some(reply));
+        Ok(())
+    }
+
+    fn reload_restrictions(&mut self) {
+        self.machine.reload_restrictions();
+        self.restrictions.clone_from(&self.machine.restrictions.borrow());
     }
 
     fn guards_hold(&mut self, guards: &[Guard]) -> io::Result<bool> {
@@ -101,7 +157,8 @@ impl Applier<'_> {
         self.replies.push(None);
     }
 
-    fn change_auth(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
+    /// Applies a command that later decisions depend on.
+    fn apply_now(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
         self.enqueue(at, command);
         self.flush()
     }
@@ -117,6 +174,13 @@ impl Applier<'_> {
         let began = Instant::now();
         let outcomes = store.apply_commands(&self.pending, upto).map_err(io::Error::other)?;
         applied.note(&self.pending, &outcomes, began.elapsed());
+        let may_restrict = |command: &StoreCommand| {
+            matches!(command, StoreCommand::Metadata(_) | StoreCommand::Import(_))
+        };
+        // Such a command is always flushed immediately, so it is the last one.
+        if self.pending.last().is_some_and(|(_, _, command)| may_restrict(command)) {
+            self.reload_restrictions();
+        }
         for (_, _, command) in self.pending.drain(..) {
             if let StoreCommand::Lease(command) = &command {
                 leases.on_applied(store, command);

@@ -9,6 +9,7 @@
 //! | `0xa4` | length-delimited [`Guards`], then a store command | 4 |
 //! | `0xa5` | an [`AuthChange`] | 4 |
 //! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
+//! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
 //! | other | a store command; the byte is the version of its encoding | |
 
 use std::error::Error;
@@ -18,7 +19,10 @@ use kontiki_store::StoreCommand;
 use prost::Message;
 
 use crate::{
-    proto::etcdserverpb as pb,
+    proto::{
+        etcdserverpb as pb,
+        kontikipb::{ImportAction, ImportRequest},
+    },
     state::{
         auth::{AuthChange, Guard},
         leases::LeaseDeadline,
@@ -33,6 +37,7 @@ const ANONYMOUS: u8 = 0xa3;
 const GUARDED: u8 = 0xa4;
 const AUTH_CHANGE: u8 = 0xa5;
 const LEASE_DEADLINE: u8 = 0xa6;
+const IMPORT: u8 = 0xa7;
 
 /// A decoded log entry.
 pub(super) enum LogCommand {
@@ -48,6 +53,10 @@ pub(super) enum LogCommand {
     },
     Auth(AuthChange),
     Deadline(LeaseDeadline),
+    Import {
+        guards: Vec<Guard>,
+        request: Box<ImportRequest>,
+    },
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -95,6 +104,10 @@ impl LogCommand {
             }
             Some(AUTH_CHANGE) => Self::Auth(AuthChange::decode(content)?),
             Some(LEASE_DEADLINE) => Self::Deadline(LeaseDeadline::decode(content)?),
+            Some(IMPORT) => {
+                let guards = Guards::decode_length_delimited(&mut content)?.all;
+                Self::Import { guards, request: Box::new(ImportRequest::decode(content)?) }
+            }
             _ => Self::Store { guards: Vec::new(), command: StoreCommand::decode(data)? },
         })
     }
@@ -105,6 +118,7 @@ impl LogCommand {
             Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => false,
             Self::Store { command, .. } => command.needs_space(),
             Self::Auth(change) => change.needs_space,
+            Self::Import { request, .. } => request.action() != ImportAction::Finish,
         }
     }
 }
@@ -151,4 +165,9 @@ pub(crate) fn auth_change(change: &AuthChange) -> Vec<u8> {
 
 pub(crate) fn lease_deadline(deadline: &LeaseDeadline) -> Vec<u8> {
     encode(LEASE_DEADLINE, deadline)
+}
+
+pub(crate) fn import(guard: Guard, request: &ImportRequest) -> Vec<u8> {
+    let guards = Guards { all: vec![guard] }.encode_length_delimited_to_vec();
+    [&[IMPORT], &guards[..], &request.encode_to_vec()].concat()
 }

@@ -28,6 +28,7 @@ use crate::{
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
         readiness::Readiness,
+        restrictions::Restrictions,
     },
     storage::{repair, reserve::Reserve},
     telemetry::apply_counts::ApplyCounts,
@@ -49,6 +50,8 @@ pub enum Reply {
     Done,
     /// The command had no effect, because the auth table has changed since it was prepared.
     Stale,
+    /// The command had no effect, because of an alarm or an import.
+    Rejected(tonic::Status),
 }
 
 /// Applies committed entries to the store, the member registry, leases and auth state.
@@ -62,6 +65,7 @@ pub(crate) struct KvMachine {
     pub(crate) auth: Arc<AuthStore>,
     pub(crate) applied: Arc<ApplyCounts>,
     pub(crate) readiness: Arc<Readiness>,
+    pub(crate) restrictions: watch::Sender<Restrictions>,
 }
 
 /// Notifications from the state machine to the rest of the server.
@@ -123,6 +127,7 @@ impl StateMachine for KvMachine {
         is_restoring.store(false, Ordering::Relaxed);
         restored.map_err(restore_failed)?;
         self.leases.reload(&self.store);
+        self.reload_restrictions();
         self.signals.restored.notify_one();
         self.registry.on_snapshot_restored();
         Ok(())
@@ -176,7 +181,7 @@ impl StateMachine for KvMachine {
 
 /// Converts a restore error for Raft. Preserves the error kind so that a full disk is recognized,
 /// and wraps [`Fatal`] directly so that it can be downcast.
-fn restore_failed(error: RestoreError) -> io::Error {
+pub(super) fn restore_failed(error: RestoreError) -> io::Error {
     let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
     let kind = match &fatal {
         Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
@@ -207,6 +212,7 @@ impl KvMachine {
             auth: Arc::new(AuthStore::new(Arc::clone(&store), tokens)),
             applied: Arc::new(ApplyCounts::new(settings.timing.slow_apply)),
             readiness: Arc::new(readiness),
+            restrictions: watch::Sender::new(Restrictions::load(&store)),
             store,
         }
     }
@@ -221,6 +227,16 @@ impl KvMachine {
         }
         let corrupt = self.readiness.is_repairing();
         self.registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
+    }
+
+    /// Reads the restrictions from the store, and notifies subscribers if they changed.
+    pub(super) fn reload_restrictions(&self) {
+        let loaded = Restrictions::load(&self.store);
+        self.restrictions.send_if_modified(|current| {
+            let is_changed = *current != loaded;
+            *current = loaded;
+            is_changed
+        });
     }
 
     /// Applies an announcement. An undecodable one comes from a later version and is safe to

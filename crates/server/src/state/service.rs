@@ -28,6 +28,7 @@ use crate::{
         members::MemberRegistry,
         readiness::Readiness,
         renewals::Renewals,
+        restrictions::Restrictions,
         wakeups::Wakeups,
     },
     status::{self, Failure, Refusal},
@@ -58,6 +59,7 @@ pub(crate) struct Service {
     pub(crate) env: Env,
     started_at: Duration,
     pub(crate) readiness: Arc<Readiness>,
+    pub(crate) restrictions: watch::Receiver<Restrictions>,
     pub(crate) shutdown: Shutdown,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) signals: Arc<Signals>,
@@ -91,11 +93,13 @@ impl Service {
         settings: Settings,
         shutdown: Shutdown,
     ) -> Self {
+        let restrictions = machine.restrictions.subscribe();
         let KvMachine { store, registry, signals, leases, auth, applied, readiness, .. } = machine;
         Self {
             soft_state: raft.watch(),
             started_at: env.now(),
             readiness,
+            restrictions,
             // One CPU is left for everything else.
             bcrypt_slots: Arc::new(Semaphore::new(env.parallelism().saturating_sub(1).max(1))),
             telemetry: Arc::new(Telemetry::new(&settings.timing, applied, raft.clone())),
@@ -174,6 +178,7 @@ impl Service {
         match proposed.inspect_err(|_| meters.proposal_failed())?.response {
             Reply::Store(outcome) => Ok(Some(outcome?)),
             Reply::Stale => Ok(None),
+            Reply::Rejected(status) => Err(status.into()),
             Reply::Done => unreachable!("the command involves the store"),
         }
     }
@@ -258,6 +263,15 @@ impl Service {
             self.signals.store_fault.send_replace(Some(fatal.clone()));
         }
         answer
+    }
+
+    /// All alarms of all members, automatic and manual.
+    pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
+        let mut alarms = self.registry.alarms();
+        let restrictions = self.restrictions.borrow();
+        alarms.retain(|alarm| !restrictions.alarms.contains(alarm));
+        alarms.extend(&restrictions.alarms);
+        alarms
     }
 
     /// This member's view of its role, the term and the leader.

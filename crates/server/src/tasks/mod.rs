@@ -1,6 +1,7 @@
 //! The background tasks of a server.
 
 mod auto_compaction;
+pub(crate) mod certificates;
 mod leases;
 mod membership;
 mod scrub;

@@ -7,7 +7,14 @@ pub(crate) mod slow_log;
 pub(crate) mod top;
 pub(crate) mod trace;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use tokio::sync::watch;
 
 use crate::{config::settings::Timing, environment::NodeInfo, proto::API};
 use apply_counts::ApplyCounts;
@@ -21,6 +28,8 @@ pub(crate) struct Telemetry {
     pub(crate) slow_log: SlowLog,
     pub(crate) top: Top,
     pub(crate) applied: Arc<ApplyCounts>,
+    /// The side (`client` or `peer`), path and expiry time of each certificate file.
+    pub(crate) certificates: watch::Sender<BTreeSet<(&'static str, PathBuf, SystemTime)>>,
     node: Arc<dyn NodeInfo>,
     election_timeout: Duration,
 }
@@ -32,6 +41,7 @@ impl Telemetry {
             slow_log: SlowLog::new(timing.slow_request, timing.slow_apply),
             top: Top::new(),
             applied,
+            certificates: watch::Sender::default(),
             node,
             election_timeout: timing.election_timeout,
         }

@@ -103,10 +103,11 @@ fn tokens_are_jwt_where_there_are_keys() {
         let cluster = Cluster::configured(2, |_| {});
         let key = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name);
         let mut servers = Vec::new();
-        for private_key_file in [Some(key("jwt.key")), None] {
+        // The first server derives the public key that the second one is given.
+        for private_key_file in [Some(key("jwt-sec1.key")), None] {
             let mut jwt = JwtOptions::default();
             jwt.sign_method = "ES256".to_owned();
-            jwt.public_key_file = Some(key("jwt.pub"));
+            jwt.public_key_file = private_key_file.is_none().then(|| key("jwt.pub"));
             jwt.private_key_file = private_key_file;
             let mut options = ServerOptions::default();
             options.jwt = Some(jwt);
@@ -198,5 +199,18 @@ fn watchers_end_with_the_permission() {
         let more = time::timeout(Duration::from_millis(200), watching.message()).await;
         assert!(more.is_err(), "{more:?}");
         cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn passwords_have_up_to_72_bytes_and_the_root_role_covers_all_keys() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let mut client = Client::connect([cluster.endpoint(0)], None).await.unwrap();
+        client.user_add("fits", "x".repeat(72), None).await.unwrap();
+        assert!(client.user_add("long", "x".repeat(73), None).await.is_err());
+        client.role_add("root").await.unwrap();
+        let permissions = client.role_get("root").await.unwrap().permissions();
+        assert!(matches!(&permissions[..], [all] if all.get_type() == 2 && all.key().is_empty()));
     });
 }

@@ -559,15 +559,32 @@ fn servers_that_differ_without_a_quorum_raise_an_alarm_and_serve() {
 }
 
 #[test]
-fn an_alarm_is_not_raised_by_hand_and_one_that_is_not_there_is_disarmed() {
+fn a_manual_alarm_rejects_writes_until_it_is_disarmed() {
     run(async {
         let mut cluster = Cluster::start(1).await;
-        let mut client = client(&cluster, 0).await;
-        let raise = client.alarm(AlarmAction::Activate, AlarmType::Corrupt, None).await;
-        let text = "alarms cannot be activated manually";
-        assert!(raise.unwrap_err().to_string().contains(text));
-        let none = client.alarm(AlarmAction::Deactivate, AlarmType::Corrupt, None).await.unwrap();
+        let mut first = client(&cluster, 0).await;
+        let none = first.alarm(AlarmAction::Deactivate, AlarmType::Corrupt, None).await.unwrap();
         assert!(none.alarms().is_empty());
+        first.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
+        cluster.stop(0).await;
+        cluster.launch(0).await;
+        cluster.ready(0).await;
+
+        let mut client = client(&cluster, 0).await;
+        assert!(
+            client.put("a", "1", None).await.unwrap_err().to_string().contains("space exceeded")
+        );
+        client.delete("a", None).await.unwrap();
+        client.alarm(AlarmAction::Activate, AlarmType::Corrupt, None).await.unwrap();
+        assert!(
+            client.delete("a", None).await.unwrap_err().to_string().contains("corrupt cluster")
+        );
+        assert_eq!(client.status().await.unwrap().errors().len(), 2);
+        for kind in [AlarmType::Corrupt, AlarmType::Nospace] {
+            let disarmed = client.alarm(AlarmAction::Deactivate, kind, None).await.unwrap();
+            assert_eq!(disarmed.alarms().len(), 1);
+        }
+        client.put("a", "1", None).await.unwrap();
         cluster.stop_all().await;
     });
 }

@@ -7,6 +7,7 @@ use std::{
 
 use kontiki_server::{Server, ServerOptions};
 use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::{WebSocket, protocol::Role};
 
 use crate::harness::{Cluster, PATIENCE, runtime};
 
@@ -238,5 +239,60 @@ fn the_error_that_ends_a_stream_has_its_code() {
         let line = answer.lines().map_while(Result::ok).find(|line| line.starts_with('{')).unwrap();
         let error = &serde_json::from_str::<Value>(&line).unwrap()["error"];
         assert_eq!((&error["code"], &error["grpc_code"]), (&json!(14), &json!(14)));
+    });
+}
+
+#[test]
+fn metadata_headers_apply_under_the_beta_path() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::configured(2, |_| {});
+        cluster.launch(0).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let asked = tokio::task::spawn_blocking(move || {
+            let (status, answer) =
+                begin(to, "/v3beta/watch", "Grpc-Metadata-Hasleader: true\r\n", "{}");
+            (status, std::io::read_to_string(answer).unwrap())
+        });
+        let (status, text) = asked.await.unwrap();
+        assert!(status == 503 && text.contains("no leader"), "{status} {text}");
+    });
+}
+
+#[test]
+fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
+    let upgrade = |to: SocketAddr, origin: &str| {
+        let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
+        stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+        // The key and its accept value are the example of RFC 6455.
+        let request = format!(
+            "GET /v3/watch HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\
+             Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+        );
+        stream.get_mut().write_all(request.as_bytes()).unwrap();
+        let mut head = String::new();
+        while 2 < stream.read_line(&mut head).unwrap() {}
+        (head, stream.into_inner())
+    };
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let client = tokio::task::spawn_blocking(move || {
+            assert!(upgrade(to, "https://elsewhere.example").0.starts_with("HTTP/1.1 403"));
+            let (head, stream) = upgrade(to, &format!("http://{to}"));
+            assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");
+            let mut socket = WebSocket::from_raw_socket(stream, Role::Client, None);
+            let mut exchange = |request: &str| -> Value {
+                socket.send(request.into()).unwrap();
+                serde_json::from_str(socket.read().unwrap().to_text().unwrap()).unwrap()
+            };
+            assert_eq!(
+                exchange(r#"{"create_request": {"key": "YQ=="}}"#)["result"]["created"],
+                true
+            );
+            assert_eq!(exchange(r#"{"cancel_request": {}}"#)["result"]["canceled"], true);
+            assert_eq!(exchange("{")["code"], 3);
+        });
+        client.await.unwrap();
     });
 }

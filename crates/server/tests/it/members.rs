@@ -1,7 +1,7 @@
 //! Changes of the members, as etcd's clients ask for them.
 
 use kontiki_server::{
-    Server,
+    Server, ServerOptions,
     proto::{etcdserverpb as pb, kontikipb},
 };
 use tokio::time::{self, Instant};
@@ -378,5 +378,35 @@ fn a_member_keeps_its_vote_until_its_replacement_has_caught_up() {
         let answer: Result<pb::MemberAddResponse, _> = client.call(path, unknown).await;
         assert_eq!(answer.unwrap_err().message(), "etcdserver: member not found");
         cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn voters_and_learners_are_limited() {
+    crate::harness::runtime().block_on(async {
+        let mut options = ServerOptions::default();
+        options.max_learners = Some(2);
+        let cluster = Cluster::configured(1, |_| {});
+        let server = Server::start_with(cluster.config(0), options).await.unwrap();
+        assert!(server.ready().await);
+        let endpoint = server.client_addresses()[0].to_string();
+        let mut client = etcd_client::Client::connect([endpoint], None).await.unwrap();
+        // The new members never start, so they all remain learners.
+        let mut ports = kontiki_test_support::free_ports(10).into_iter();
+        for (is_learner, accepted, error) in
+            [(false, 6, "at most 7 voting"), (true, 2, "too many learner")]
+        {
+            for count in 0..=accepted {
+                let url = format!("http://127.0.0.1:{}", ports.next().unwrap());
+                let options =
+                    is_learner.then(|| etcd_client::MemberAddOptions::new().with_is_learner());
+                match client.member_add([url], options).await {
+                    Ok(_) => assert!(count < accepted),
+                    Err(why) => {
+                        assert!(count == accepted && why.to_string().contains(error), "{why}")
+                    }
+                }
+            }
+        }
     });
 }

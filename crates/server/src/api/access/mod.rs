@@ -107,7 +107,7 @@ pub(crate) async fn admit_unary<M: Guarded>(
     let permit = admit(service, caller, &message).await?;
     let is_replicated =
         matches!(permit.needs.access, Access::Write | Access::Change | Access::Public);
-    if is_replicated && service.settings.limits.request_bytes_max < bytes {
+    if is_replicated && service.settings.limits.request_bytes_max + M::OVERHEAD_BYTES < bytes {
         return Err(Refusal::RequestTooLarge.into());
     }
     if let Some(memory) = &permit.memory {

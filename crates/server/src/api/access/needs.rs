@@ -33,6 +33,9 @@ impl Access {
 
 /// A request that is subject to access control.
 pub(crate) trait Guarded {
+    /// How far the request may exceed `--max-request-bytes`.
+    const OVERHEAD_BYTES: usize = 0;
+
     fn needs(&self) -> Needs;
 
     /// What the request is about, for the slow request log and `kontiki top`.
@@ -224,6 +227,15 @@ impl Guarded for pb::AlarmRequest {
         } else {
             Change.needs([Need::admin()])
         }
+    }
+}
+
+impl Guarded for kontikipb::ImportRequest {
+    /// The largest put must fit together with its revisions.
+    const OVERHEAD_BYTES: usize = 256;
+
+    fn needs(&self) -> Needs {
+        Change.needs([Need::admin()])
     }
 }
 

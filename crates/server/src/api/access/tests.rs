@@ -189,7 +189,11 @@ async fn each_method_asks_for_what_it_needs() {
 
     let dir = tempfile::tempdir().unwrap();
     let (server, root, user) = start(&dir).await;
-    let own = ["/kontikipb.Cluster/MemberReplace", "/kontikipb.Maintenance/Top"];
+    let own = [
+        "/kontikipb.Cluster/MemberReplace",
+        "/kontikipb.Maintenance/Import",
+        "/kontikipb.Maintenance/Top",
+    ];
     let mut paths = own.map(|path| (path.to_owned(), Root)).to_vec();
     for (service, rows) in ROWS {
         paths.extend(rows.iter().map(|(name, required)| (format!("/{service}/{name}"), *required)));

@@ -24,11 +24,24 @@ pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
     write_store(service, out)?;
     write_watchers(service, out)?;
     write_applied(service, out)?;
+    write_certificates(service, out)?;
     service.telemetry.meters.write(out)?;
     process::write(out)?;
     if let Some(recorder) = recorder::installed() {
         recorder.write(out)?;
         peer_metrics::write(recorder, &service.registry, out)?;
+    }
+    Ok(())
+}
+
+fn write_certificates(service: &Service, out: &mut String) -> fmt::Result {
+    let name = "kontiki_tls_certificate_expiry_timestamp_seconds";
+    head(out, name, "gauge", "Unix time at which a loaded certificate file expires.")?;
+    for (side, path, expires) in &*service.telemetry.certificates.borrow() {
+        let file =
+            path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let seconds = expires.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs();
+        sample(out, name, &format!("side=\"{side}\",file=\"{file}\""), seconds)?;
     }
     Ok(())
 }
@@ -44,7 +57,7 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     gauge(out, "etcd_server_is_learner", "Whether or not this member is a learner.", is_learner)?;
     let what = "Number of members with this alarm active, as seen by this member.";
     head(out, "kontiki_alarms", "gauge", what)?;
-    let alarms = service.registry.alarms();
+    let alarms = service.alarms();
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
         let count = alarms.iter().filter(|alarm| alarm.alarm() == kind).count();
         sample(out, "kontiki_alarms", &format!("alarm=\"{}\"", kind.as_str_name()), count)?;

@@ -20,7 +20,10 @@ use tokio::time::{self, Instant};
 
 use crate::{
     net::grpc::{self, Body, Response},
-    proto::API_VERSION,
+    proto::{
+        API_VERSION,
+        etcdserverpb::{AlarmMember, AlarmType},
+    },
     state::{alarms::Alarms, service::Service},
     status::{Failure, Refusal},
 };
@@ -43,6 +46,9 @@ pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Re
         // CORS preflight. As in etcd, it succeeds for any path.
         _ if *request.method() == Method::OPTIONS => text(StatusCode::OK, ""),
         _ if !is_known(&path) => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        "/metrics" if *request.method() == Method::HEAD => {
+            metrics_text(service).await.map(|_| Body::Done)
+        }
         _ if *request.method() != Method::GET => {
             let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
@@ -136,14 +142,16 @@ impl Query<'_> {
 /// `GET /health`: whether this server can serve linearizable reads, or local reads with
 /// `serializable=true`.
 ///
-/// Its own alarms fail the check unless listed in `exclude`. Unlike in etcd, other members' alarms
-/// do not, because this server keeps serving. Neither does a state conflict, which affects all
-/// members.
+/// Its own alarms and manual ones fail the check unless listed in `exclude`. Unlike in etcd, other
+/// members' automatic alarms do not, because this server keeps serving. Neither does a state
+/// conflict, which affects all members.
 async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
     let is_local = query.all("serializable").any(|value| value == "true");
     let mut own = Alarms { conflict: false, ..service.registry.own_alarms() };
     own.corrupt &= !is_local; // used as a liveness probe, which must not interrupt a repair
-    let mut alarms = own.kinds().map(|kind| kind.as_str_name());
+    let manual = service.restrictions.borrow().alarms.clone();
+    let alarms = own.kinds().chain(manual.iter().map(AlarmMember::alarm));
+    let mut alarms = alarms.map(|kind| kind.as_str_name());
     let alarm = alarms.find(|name| query.all("exclude").all(|excluded| excluded != *name));
     let reason = if let Some(name) = alarm {
         Some(format!("ALARM {name}"))
@@ -229,6 +237,9 @@ impl Check {
             }
             "data_corruption" if service.readiness.is_repairing() => {
                 Err("the store was corrupt and is being resynchronized from peers".into())
+            }
+            "data_corruption" if service.restrictions.borrow().has_alarm(AlarmType::Corrupt) => {
+                Err("alarm activated: CORRUPT".into())
             }
             "data_corruption" => service.store.check().map_err(|fatal| fatal.to_string()),
             _ => Ok(()),

@@ -45,6 +45,7 @@ pub(super) enum Lists {
     None,
     Txn,
     PeerUrls,
+    Events,
 }
 
 impl Lists {
@@ -57,6 +58,7 @@ impl Lists {
         match TypeId::of::<M>() {
             id if id == TypeId::of::<pb::TxnRequest>() => Self::Txn,
             id if with_urls.contains(&id) => Self::PeerUrls,
+            id if id == TypeId::of::<kontikipb::ImportRequest>() => Self::Events,
             _ => Self::None,
         }
     }
@@ -71,6 +73,14 @@ impl Lists {
         match self {
             Self::None => {}
             Self::Txn => count_txn(message, 0, limits, &mut elements)?,
+            Self::Events => {
+                while next_delimited(&mut message)?.is_some() {
+                    elements += 1;
+                    if limits.elements_max() < elements {
+                        return Err(Refusal::TooManyOperations.into());
+                    }
+                }
+            }
             Self::PeerUrls => {
                 while next_delimited(&mut message)?.is_some() {
                     elements += 1;
@@ -139,7 +149,7 @@ pub(super) mod tests {
     use super::*;
 
     pub(crate) const LIMITS: Limits =
-        Limits { request_bytes_max: 3 << 19, txn_ops_max: 128, quota_bytes: None };
+        Limits { request_bytes_max: 3 << 19, txn_ops_max: 128, quota_bytes: None, learners_max: 1 };
 
     pub(crate) fn field(number: u32, content: &[u8]) -> Vec<u8> {
         let mut field = Vec::new();

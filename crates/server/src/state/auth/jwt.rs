@@ -18,7 +18,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header,
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-use super::{AuthState, jwt_signatures};
+use super::{AuthState, jwt_keys, jwt_signatures};
 use crate::{
     ConfigError, JwtOptions,
     proto::authpb::User,
@@ -34,9 +34,10 @@ const CACHED_MIN: usize = 1_000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Claims {
     username: String,
-    /// External issuers may encode this as a float, as Go does.
+    /// External issuers may encode numbers as floats, as Go does.
     #[serde(deserialize_with = "whole")]
     revision: u64,
+    #[serde(deserialize_with = "whole")]
     exp: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<f64>,
@@ -49,7 +50,7 @@ fn whole<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "a revision is a small whole number; another one is no revision of ours"
+        reason = "the cast rounds down and saturates, which errs towards rejecting the token"
     )]
     f64::deserialize(from).map(|number| number as u64)
 }
@@ -83,34 +84,27 @@ impl JwtTokens {
             let signs = EncodingKey::from_secret(&secret).ok();
             return Ok(Self { algorithm, signs, checks, ttl: *ttl, checked: Mutex::default() });
         }
-        let Some(public_path) = public_key_file.as_deref() else {
-            let how = "generate it with: openssl pkey -in PRIVATE -pubout";
-            return Err(wrong(format!("{sign_method} requires pub-key (a PEM file); {how}")));
-        };
-        let public = read(public_path, "pub-key")?;
-        let (from_public, from_private): (FromPem<DecodingKey>, FromPem<EncodingKey>) =
-            match algorithm.family() {
-                AlgorithmFamily::Ec => (DecodingKey::from_ec_pem, EncodingKey::from_ec_pem),
-                AlgorithmFamily::Ed => (DecodingKey::from_ed_pem, EncodingKey::from_ed_pem),
-                _ => (DecodingKey::from_rsa_pem, EncodingKey::from_rsa_pem),
-            };
         let unfit = |flag: &str, path: &Path, kind: &str| {
-            let path = path.display();
-            let how = if kind == "private" {
-                "; convert the key with: openssl pkcs8 -topk8 -nocrypt"
-            } else {
-                ""
-            };
             wrong(format!(
-                "{flag}: {path} contains no PEM (PKCS #8) {kind} key for {sign_method}{how}"
+                "{flag}: {} contains no PEM {kind} key for {sign_method}",
+                path.display()
             ))
         };
-        let checks = from_public(&public).map_err(|_| unfit("pub-key", public_path, "public"))?;
-        let signs = match (private, private_key_file.as_deref()) {
-            (Some(private), Some(path)) => {
-                Some(from_private(&private).map_err(|_| unfit("priv-key", path, "private"))?)
+        let pair = private.zip(private_key_file.as_deref()).map(|(text, path)| {
+            jwt_keys::load(algorithm, &text).ok_or_else(|| unfit("priv-key", path, "private"))
+        });
+        let (signs, derived) = pair.transpose()?.unzip();
+        let from_pem: FromPem<DecodingKey> = match algorithm.family() {
+            AlgorithmFamily::Ec => DecodingKey::from_ec_pem,
+            AlgorithmFamily::Ed => DecodingKey::from_ed_pem,
+            _ => DecodingKey::from_rsa_pem,
+        };
+        let checks = match public_key_file.as_deref() {
+            Some(path) => {
+                from_pem(&read(path, "pub-key")?).map_err(|_| unfit("pub-key", path, "public"))?
             }
-            _ => None,
+            None => derived
+                .ok_or_else(|| wrong(format!("{sign_method} requires priv-key or pub-key")))?,
         };
         let tokens = Self { algorithm, signs, checks, ttl: *ttl, checked: Mutex::default() };
         tokens.check_pair()?;
@@ -135,6 +129,7 @@ impl JwtTokens {
 
     fn decode(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
+        validation.required_spec_claims.clear(); // `Claims` requires `exp`, and accepts fractions
         validation.validate_aud = false; // any audience is accepted
         validation.validate_exp = false; // checked on every use, together with `nbf`
         Some(jsonwebtoken::decode(token, &self.checks, &validation).ok()?.claims)

@@ -7,6 +7,7 @@
 mod change;
 mod guard;
 mod jwt;
+mod jwt_keys;
 mod jwt_signatures;
 mod policy;
 pub(crate) mod spans;

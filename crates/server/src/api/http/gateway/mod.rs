@@ -10,14 +10,16 @@
 mod json;
 mod lines;
 mod request;
+pub(crate) mod websocket;
 
 use std::{
     pin::pin,
     sync::{Arc, LazyLock},
+    time::Duration,
 };
 
 use http::{
-    HeaderValue, Method, StatusCode,
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
     header::{CONTENT_TYPE, HOST, ORIGIN},
 };
 use prost_reflect::{DescriptorPool, MethodDescriptor};
@@ -102,12 +104,20 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 /// Whether a path belongs to the gateway.
 pub(crate) fn is_for(path: &str) -> bool {
-    path.starts_with("/v3/")
+    relative(path).is_some()
+}
+
+/// The path below `/v3`, or below `/v3beta`, which older clients use.
+fn relative(path: &str) -> Option<&str> {
+    let rest = path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3"))?;
+    rest.starts_with('/').then_some(rest)
 }
 
 /// Whether a request for this path must be canceled when its client disconnects.
 pub(crate) fn ends_with_connection(path: &str) -> bool {
-    path == "/v3/watch" || path.starts_with("/v3/lock/") || path.starts_with("/v3/election/")
+    relative(path).is_some_and(|path| {
+        path == "/watch" || path.starts_with("/lock/") || path.starts_with("/election/")
+    })
 }
 
 /// Handles one request.
@@ -117,12 +127,7 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
         Ok(response) => response,
         Err(Failure(status)) => {
             trace::failed(&status);
-            let body = json!({
-                "code": i32::from(status.code()),
-                "message": status.message(),
-                "details": [],
-            });
-            respond(http_status(status.code()), Body::Plain(body.to_string().into()))
+            respond(http_status(status.code()), Body::Plain(error_body(&status).into()))
         }
     };
     if let Some(page) = page {
@@ -131,10 +136,15 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
     response
 }
 
+fn error_body(status: &Status) -> String {
+    json!({ "code": i32::from(status.code()), "message": status.message(), "details": [] })
+        .to_string()
+}
+
 async fn serve(
     service: &Arc<Service>,
     share: &Arc<Share>,
-    call: Request,
+    mut call: Request,
 ) -> Result<Response, Failure> {
     if *call.method() == Method::OPTIONS {
         return Ok(respond(StatusCode::OK, Body::Done)); // CORS preflight
@@ -146,37 +156,85 @@ async fn serve(
         )
         .into());
     }
-    let path = call.uri().path().strip_prefix("/v3").unwrap_or_default();
-    let method = method_at(path).ok_or_else(|| Status::not_found("Not Found"))?;
-    if *call.method() != Method::POST {
+    let method = relative(call.uri().path()).and_then(method_at);
+    let method = method.ok_or_else(|| Status::not_found("Not Found"))?;
+    let is_upgrade = *call.method() == Method::GET && websocket::is_upgrade(&call);
+    if *call.method() != Method::POST && !is_upgrade {
         return Err(Status::unimplemented("Method Not Allowed").into());
     }
-    let caller = Caller::of(call.headers(), None, false);
+    unwrap_metadata(call.headers_mut());
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let deadline = routes::lock_deadline(&path, call.headers());
-    let messages = request::read(service, share, &method, call).await?;
-    let is_one = messages.len() == 1;
-    let message = Call::Messages(messages);
-    if let Some(rpc) = StreamingRpc::from_path(&path) {
-        let (answers, answered) = grpc::answers();
-        let (service, share) = (Arc::clone(service), Arc::clone(share));
-        let client = routes::Client { service, caller, share, needs_leader: false };
-        tokio::spawn(client.stream(rpc, path, message, answers));
-        let lines = Lines::new(answered, method.output());
-        return Ok(respond(StatusCode::OK, Body::Stream(tonic::body::Body::new(lines))));
+    routes::check_metadata(service, &path, call.headers())?;
+    let mut invocation = Invocation {
+        service: Arc::clone(service),
+        share: Arc::clone(share),
+        caller: Caller::of(call.headers(), None, false),
+        needs_leader: routes::needs_leader(call.headers()),
+        deadline: routes::lock_deadline(&path, call.headers()),
+        method,
+        path,
+    };
+    if is_upgrade {
+        invocation.caller.token =
+            websocket::token(&call).map(Into::into).or(invocation.caller.token);
+        return websocket::accept(invocation, call);
     }
-    if !is_one {
+    let messages = request::read(service, share, &invocation.method, call).await?;
+    if invocation.is_streaming() {
+        return Ok(respond(StatusCode::OK, invocation.run(Call::Messages(messages)).await?));
+    }
+    if messages.len() != 1 {
         return Err(Status::invalid_argument("request body contains multiple requests").into());
     }
-    trace::begin(&service.telemetry, &path, None);
-    let handler = pin!(routes::unary(service, &caller, share, &path, message));
-    let answer = routes::within(service, deadline, handler).await?;
-    let Body::Message(frame) = answer.into_body() else {
-        return Err(Status::internal("response contains no message").into());
-    };
+    trace::begin(&service.telemetry, &invocation.path, None);
+    let body = invocation.run(Call::Messages(messages)).await?;
     trace::answered();
-    let json = Json::of(method.output(), frame.slice(grpc::HEADER_LEN..));
-    Ok(respond(StatusCode::OK, json::body(service, json)?))
+    Ok(respond(StatusCode::OK, body))
+}
+
+/// Copies each `Grpc-Metadata-NAME` header to `NAME`, where a gRPC client would have sent it.
+fn unwrap_metadata(headers: &mut HeaderMap) {
+    for name in ["token", "authorization", "hasleader", "client-api-version"] {
+        if let Some(value) = headers.get(format!("grpc-metadata-{name}")).cloned() {
+            headers.insert(HeaderName::from_static(name), value);
+        }
+    }
+}
+
+/// A method and its caller.
+struct Invocation {
+    service: Arc<Service>,
+    share: Arc<Share>,
+    caller: Caller,
+    method: MethodDescriptor,
+    /// The gRPC path of the method.
+    path: String,
+    needs_leader: bool,
+    deadline: Option<Duration>,
+}
+
+impl Invocation {
+    fn is_streaming(&self) -> bool {
+        self.method.is_server_streaming()
+    }
+
+    /// Calls the method, and returns its JSON response.
+    async fn run(&self, call: Call) -> Result<Body, Failure> {
+        let Self { service, share, caller, method, path, .. } = self;
+        if let Some(rpc) = StreamingRpc::from_path(path) {
+            let (answers, answered) = grpc::answers();
+            let (service, share, caller) = (Arc::clone(service), Arc::clone(share), caller.clone());
+            let client = routes::Client { service, caller, share, needs_leader: self.needs_leader };
+            tokio::spawn(client.stream(rpc, path.clone(), call, answers));
+            return Ok(Body::Stream(tonic::body::Body::new(Lines::new(answered, method.output()))));
+        }
+        let handler = pin!(routes::unary(service, caller, share, path, call));
+        let answer = routes::within(service, self.deadline, handler).await?;
+        let Body::Message(frame) = answer.into_body() else {
+            return Err(Status::internal("response contains no message").into());
+        };
+        json::body(service, Json::of(method.output(), frame.slice(grpc::HEADER_LEN..)))
+    }
 }
 
 fn method_at(path: &str) -> Option<MethodDescriptor> {
@@ -272,6 +330,11 @@ mod tests {
         assert_eq!(encode(&put, b"").unwrap(), [Bytes::new()]);
         assert_eq!(encode(&put, b"{}\n{}").unwrap().len(), 2);
         assert!(encode(&put, b"{").is_err());
+        let txn = method_at("/kv/txn").unwrap();
+        assert_eq!(
+            encode(&txn, br#"{"success": [{"requestPut": {"key": "Zm\r\n9v\n"}}]}"#).unwrap(),
+            encode(&txn, br#"{"success": [{"request_put": {"key": "Zm9v"}}]}"#).unwrap(),
+        );
         assert!(encode(&put, br#"{"key": 1}"#).is_err());
 
         let range = method_at("/kv/range").unwrap().output();

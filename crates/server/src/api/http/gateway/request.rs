@@ -5,7 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body::Body as _;
 use prost::Message as _;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
+use prost_reflect::{
+    DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
+};
+use serde_json::Value;
 use tonic::Status;
 
 use crate::{
@@ -40,6 +43,17 @@ pub(super) async fn read(
     let bytes_max = limits.message_bytes_max() * JSON_FACTOR;
     let length = request.body().size_hint().exact().and_then(|length| length.try_into().ok());
     let text = grpc::read_all(request, length.unwrap_or(bytes_max).min(bytes_max), share).await?;
+    translate(service, share, method, text).await
+}
+
+/// Returns the messages in `text`.
+pub(super) async fn translate(
+    service: &Arc<Service>,
+    share: &Share,
+    method: &MethodDescriptor,
+    text: Bytes,
+) -> Result<Vec<Bytes>, Failure> {
+    let limits = &service.settings.limits;
     if text.len() <= SMALL_BYTES_MAX {
         return Ok(encode(method, &text)?);
     }
@@ -95,6 +109,41 @@ fn count_elements(text: &[u8], list_max: usize, total_max: usize) -> Option<usiz
 
 /// Translates a sequence of JSON objects. As in etcd, unknown fields are ignored.
 pub(super) fn encode(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
+    encode_strictly(method, text).or_else(|status| {
+        let text = without_line_breaks(&method.input(), text).ok_or(status)?;
+        encode_strictly(method, text.as_bytes())
+    })
+}
+
+/// Removes the line breaks from base64 fields, which `base64` inserts by default and Go ignores.
+/// Returns `None` if there are none.
+fn without_line_breaks(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
+    fn strip(kind: &Kind, value: &mut Value) {
+        match (kind, value) {
+            (_, Value::Array(items)) => items.iter_mut().for_each(|item| strip(kind, item)),
+            (Kind::Bytes, Value::String(text)) => text.retain(|it| !matches!(it, '\r' | '\n')),
+            (Kind::Message(message), Value::Object(fields)) => {
+                for (name, value) in fields {
+                    let field = message
+                        .get_field_by_json_name(name)
+                        .or_else(|| message.get_field_by_name(name));
+                    field.iter().for_each(|field| strip(&field.kind(), value));
+                }
+            }
+            _ => {}
+        }
+    }
+    text.windows(2).find(|pair| matches!(*pair, b"\\n" | b"\\r"))?;
+    let values = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
+    let stripped = values.map(|value| {
+        let mut value = value.ok()?;
+        strip(&Kind::Message(kind.clone()), &mut value);
+        Some(value.to_string())
+    });
+    stripped.collect()
+}
+
+fn encode_strictly(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
     let text = if text.iter().all(u8::is_ascii_whitespace) { b"{}" } else { text };
     let mut reader = serde_json::Deserializer::from_slice(text);
     let options = DeserializeOptions::new().deny_unknown_fields(false);

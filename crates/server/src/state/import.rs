@@ -1,0 +1,90 @@
+//! The state transitions of an import that preserves revisions.
+//!
+//! Each request names the version of the [`ImportState`] that it follows, and increments it. A
+//! delayed or repeated request, or one from a superseded importer, therefore has no effect.
+
+use bytes::Bytes;
+use kontiki_store::{ImportCommand, KeyValue, MetadataCommand, Store};
+use prost::Message as _;
+
+use crate::{
+    proto::{
+        kontikipb::{ImportAction, ImportRequest, ImportState},
+        mvccpb,
+    },
+    state::restrictions::IMPORT_KEY,
+    status::{self, Failure},
+};
+
+/// The metadata key of the importer's own bookkeeping.
+const NOTES_KEY: Bytes = Bytes::from_static(b"import/notes");
+
+/// The metadata key of the password hash that an import gave the root user.
+const ROOT_KEY: Bytes = Bytes::from_static(b"import/root");
+
+/// What the store must do for a request.
+pub(super) struct Step {
+    /// Whether to discard all keys and history. The command then has only metadata.
+    pub(super) resets: bool,
+    pub(super) command: ImportCommand,
+}
+
+/// Validates `request` against the current state. `store` must have applied all earlier commands.
+pub(super) fn plan(
+    store: &Store,
+    current: &ImportState,
+    request: ImportRequest,
+) -> Result<Step, Failure> {
+    if request.version != current.version {
+        return Err(status::import_superseded().into());
+    }
+    let is_active = current.importer != 0;
+    let mut next = ImportState { version: current.version + 1, ..*current };
+    let (mut command, mut resets, mut notes) = (ImportCommand::default(), false, None);
+    match request.action() {
+        ImportAction::Begin if request.importer != 0 => {
+            if !is_active && store.key_count() != 0 {
+                return Err(status::import_needs_empty_cluster().into());
+            }
+            if !is_active || request.reset || request.source != current.source {
+                resets = 1 < store.revision() || 0 <= store.compact_revision();
+                next.is_contiguous = false;
+            }
+            (next.importer, next.source) = (request.importer, request.source);
+        }
+        ImportAction::Write if is_active && request.importer == current.importer => {
+            command.events = request.events.into_iter().map(from_wire).collect();
+            (command.revision, command.compacts) = (request.revision, request.compact);
+            next.is_contiguous |= request.compact;
+            notes = request.notes.map(Some);
+        }
+        ImportAction::Finish => {
+            next = ImportState { version: next.version, ..ImportState::default() };
+            notes = Some(None);
+        }
+        _ => return Err(status::import_superseded().into()),
+    }
+    command.metadata.push((IMPORT_KEY, Some(next.encode_to_vec().into())));
+    command.metadata.extend(notes.map(|notes| (NOTES_KEY, notes)));
+    Ok(Step { resets, command })
+}
+
+fn from_wire(event: mvccpb::KeyValue) -> KeyValue {
+    let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } = event;
+    KeyValue { key, create_revision, mod_revision, version, value, lease }
+}
+
+/// The notes of the import in progress.
+pub(crate) fn notes(store: &Store) -> Bytes {
+    store.metadata(&NOTES_KEY).pop().map(|(_, notes)| notes).unwrap_or_default()
+}
+
+/// The command that records root's imported password hash.
+pub(crate) fn set_root_hash(hash: Bytes) -> Vec<u8> {
+    MetadataCommand::new(vec![(ROOT_KEY, Some(hash))]).encode()
+}
+
+/// The password hash that an import gave the root user, if any.
+pub(crate) fn root_hash(store: &Store) -> Option<Bytes> {
+    store.metadata(&ROOT_KEY).pop().map(|(_, hash)| hash)
+}
