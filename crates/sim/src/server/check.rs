@@ -26,7 +26,7 @@ use kontiki_store::{Outcome, RangeRequest, Response, Store};
 use super::{Coverage, coverage::Covered, executor::RpcId};
 use crate::world::{Checked, application::open_envelope};
 
-pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT};
+pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT, Restriction};
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
@@ -37,7 +37,11 @@ pub(crate) struct State {
     pub(super) revision: i64,
     pub(super) leases: BTreeSet<i64>,
     keys: Rc<Keys>,
-    has_guards: bool,
+    pub(super) has_guards: bool,
+    is_importing: bool,
+    /// The number of import steps that were applied.
+    import_version: u64,
+    has_alarm: bool,
     hash: (u64, u64),
 }
 
@@ -166,7 +170,25 @@ impl Model {
     pub(super) fn commit(&mut self, entry: &Entry, now: Duration) -> Checked {
         let applied = self.apply(entry)?;
         let mut next = self.current().clone();
+        let restriction = match &applied {
+            Some((Proposal { rpc: Some(rpc), .. }, Reply::Store(Ok(_)))) => {
+                match self.rpcs[*rpc].intent {
+                    Intent::Restrict(restriction, is_set) => Some((restriction, is_set)),
+                    _ => None,
+                }
+            }
+            _ => None,
+        };
+        if let Some((restriction, is_set)) = restriction {
+            self.on_restriction(&mut next, restriction, is_set)?;
+        }
         let changes = self.record_revisions(&mut next, entry.id.index)?;
+        if next.is_importing && !changes.is_empty() {
+            return Err(format!("entry {} created a revision during an import", entry.id));
+        }
+        if next.has_alarm && changes.iter().any(|kv| kv.version != 0) {
+            return Err(format!("entry {} wrote a key despite a NOSPACE alarm", entry.id));
+        }
         let leases = self.store.leases();
         next.leases = leases.iter().map(|lease| lease.id).collect();
         next.has_guards = self.machine.has_level(GUARDS_LEVEL);
@@ -188,6 +210,39 @@ impl Model {
         self.locks.check(&next)?;
         self.states.push(next);
         Ok(())
+    }
+
+    fn on_restriction(
+        &mut self,
+        next: &mut State,
+        restriction: Restriction,
+        is_set: bool,
+    ) -> Checked {
+        if restriction == Restriction::Alarm {
+            next.has_alarm = is_set;
+            return Ok(());
+        }
+        if is_set && !next.is_importing && !next.keys.is_empty() {
+            return Err("an import began in a cluster with keys".to_owned());
+        }
+        (next.is_importing, next.import_version) = (is_set, next.import_version + 1);
+        // An import sets the revision and the keys directly. `check_imported` verifies them.
+        if is_set {
+            (next.revision, next.keys) = (self.store.revision(), Rc::new(keys_at(&self.store, 0)?));
+            self.revisions.clear();
+        }
+        Ok(())
+    }
+
+    /// Checks the keys after the acknowledged import step that produced `version`.
+    pub(super) fn check_imported(&self, version: u64, expected: &Keys) -> Checked {
+        match self.states.iter().find(|state| state.import_version == version) {
+            Some(state) if *state.keys == *expected => Ok(()),
+            Some(state) => {
+                Err(format!("an import produced {:?} instead of {expected:?}", state.keys))
+            }
+            None => Err("an acknowledged import step was not applied".to_owned()),
+        }
     }
 
     fn apply(&mut self, entry: &Entry) -> Checked<Option<(Proposal, Reply)>> {

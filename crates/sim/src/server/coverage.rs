@@ -28,6 +28,8 @@ events! {
     WatchRevoked "watches revoked",
     Backup "backups downloaded",
     Restore "clusters restored",
+    Import "imports completed",
+    RestrictedWrite "writes rejected during an import",
     Upgrade "members upgraded",
     Probe "members probed after the faults",
 }

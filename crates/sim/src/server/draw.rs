@@ -16,6 +16,8 @@ const RNG_KEY: u64 = 1_000;
 pub(super) struct Parameters {
     /// The cluster starts from a backup of another one.
     pub(super) is_restored: bool,
+    /// The clients import data and raise alarms, instead of running the ordinary workload.
+    pub(super) is_maintenance: bool,
     /// The longest delay of blocking work, such as password hashing.
     pub(super) blocking_micros_max: u64,
     pub(super) token_ttl: Duration,
@@ -28,12 +30,15 @@ pub(super) struct Parameters {
 impl Parameters {
     pub(super) fn draw(seed: u64) -> Self {
         let mut rng = Draws::new(Dice::new(seed), Stream::Shape, RNG_KEY);
+        let is_restored = rng.percent(15);
         Self {
-            is_restored: rng.percent(15),
+            is_restored,
             blocking_micros_max: rng.log_uniform(1_000..=400_000),
             token_ttl: Duration::from_secs(*rng.pick(&[2, 300])),
             auth_pause_millis: rng.log_uniform(300..=8_000),
             wall_clock_speed: *rng.pick(&[1, 20]),
+            // Not drawn, so that any range of seeds includes such runs.
+            is_maintenance: !is_restored && seed % 11 == 5,
         }
     }
 }
@@ -95,6 +100,10 @@ fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {
     setup.config.uncommitted_bytes_max = defaults.uncommitted_bytes_max;
     setup.config.unapplied_bytes_max = defaults.unapplied_bytes_max;
     setup.config.pending_reads_max = defaults.pending_reads_max;
+    // A server writes periodically while it has leases. If the log cannot hold what is written
+    // during one snapshot transfer, a follower needs snapshots forever and never completes a repair.
+    setup.config.log_bytes_max = setup.config.log_bytes_max.max(8_000);
+    setup.chunk_bytes = setup.chunk_bytes.max(1_024);
     if rng.percent(50) {
         // Joining members then replay the whole log instead of installing a snapshot.
         setup.config.log_keep_bytes = defaults.log_keep_bytes;

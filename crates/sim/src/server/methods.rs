@@ -62,5 +62,6 @@ methods! {
     "/v3electionpb.Election/Proclaim": election::ProclaimRequest => election::ProclaimResponse,
     "/v3electionpb.Election/Resign": election::ResignRequest => election::ResignResponse,
     "/v3electionpb.Election/Observe": election::LeaderRequest => election::LeaderResponse,
+    "/kontikipb.Maintenance/Import": kontikipb::ImportRequest => kontikipb::ImportResponse,
     "/kontikipb.Cluster/MemberReplace": kontikipb::MemberReplaceRequest => pb::MemberAddResponse,
 }

@@ -102,6 +102,10 @@ impl Simulation {
     pub(super) fn start_clients(&self, count: u64) {
         self.spawn(workload::administer);
         self.spawn(workload::detect_outages);
+        if self.cluster.parameters.is_maintenance {
+            (0..count.min(2)).for_each(|_| self.spawn(workload::import));
+            return self.spawn(workload::interfere);
+        }
         self.spawn(workload::observe);
         for _ in 0..count {
             self.spawn(workload::read_and_write);

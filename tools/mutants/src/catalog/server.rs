@@ -138,4 +138,19 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[("track_availability", "service.leases.needs_tick()", "false")],
     },
+    Mutant {
+        name: "apply a client's write during an import",
+        krate: "server",
+        patches: &[("push_restricted", "if self.restrictions.is_importing() {", "if false {")],
+    },
+    Mutant {
+        name: "apply a delayed import step",
+        krate: "server",
+        patches: &[("plan", "if request.version != current.version {", "if false {")],
+    },
+    Mutant {
+        name: "apply a put despite a manual NOSPACE alarm",
+        krate: "server",
+        patches: &[("check_alarms", "&& command.needs_space()", "&& false")],
+    },
 ];

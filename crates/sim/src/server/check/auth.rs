@@ -35,7 +35,16 @@ pub(crate) enum Intent {
     /// Joins the queue of a lock or an election.
     Acquire(Bytes),
     Administer,
+    /// Sets or lifts a restriction. Every step of an import but the last sets it.
+    Restrict(Restriction, bool),
     Edit(AuthEdit),
+}
+
+/// A condition under which the cluster rejects writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Restriction {
+    Import,
+    Alarm,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -126,7 +135,7 @@ impl Auth {
             Intent::Read(key) => has(key, Type::Read),
             Intent::Write(key) => has(key, Type::Write),
             Intent::ReadWrite(key) | Intent::Acquire(key) => has(key, Type::Readwrite),
-            Intent::Administer | Intent::Edit(_) => false,
+            Intent::Administer | Intent::Restrict(..) | Intent::Edit(_) => false,
         }
     }
 }

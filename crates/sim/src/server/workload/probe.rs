@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki::NodeId;
 use kontiki_server::{proto::etcdserverpb as pb, simulation::Status};
 
-use super::{auth, kv, leases, locks, watch::Watcher};
+use super::{auth, kv, leases, locks, maintenance, watch::Watcher};
 use crate::server::{
     check::{Intent, ROOT},
     client::Client,
@@ -34,6 +34,9 @@ pub(crate) async fn probe(client: Client, member: NodeId) {
 
 async fn use_every_service(client: &Client, member: NodeId) -> Result<(), Status> {
     client.use_root_certificate();
+    if client.cluster.parameters.is_maintenance && client.model().current().has_guards {
+        maintenance::lift_restrictions(client, member).await?;
+    }
     while !client.model().current().auth.is_enabled
         && let Some(edit) = auth::next_setup_step(client)
     {
