@@ -113,6 +113,8 @@ spec:
               value: "http://$(POD_NAME).kontiki-peers.$(POD_NAMESPACE).svc:2379"
             - {name: KONTIKI_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380"}
             - {name: KONTIKI_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(POD_NAME).kontiki-peers:2380"}
+            # Without compaction, the history grows until the volume is full.
+            - {name: KONTIKI_AUTO_COMPACTION_RETENTION, value: 1h}
             # Used when a member starts with an empty volume. Add new pods here before scaling up.
             - name: KONTIKI_INITIAL_CLUSTER
               value: "kontiki-0=http://kontiki-0.kontiki-peers:2380,\

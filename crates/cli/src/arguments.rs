@@ -1,167 +1,197 @@
-//! The command line before clap sees it.
+//! Rewrites a command line in the style of etcd's tools to the form that clap parses.
 //!
-//! Three habits of etcd's tools that clap does not know: flags with a single dash (`-name n1`,
-//! Go's flag package), a second environment variable for each flag, and the client's flags
-//! before the command (`kontiki --endpoints … get k`). Everything else is clap's.
+//! Go programs accept client flags before the command and `--flag=BOOL` for every switch, and
+//! etcdctl also reads its flags from `ETCDCTL_*` variables. The flags of the server are handled in
+//! [`serve::Settings`].
 
-use std::{env, ffi::OsString, path::PathBuf};
+use std::ffi::OsString;
 
-use clap::{
-    Command,
-    error::{ContextKind, ContextValue, ErrorKind},
-};
+use clap::{Arg, Args as _, Command};
 
-use crate::serve;
+use crate::{client::ClientArgs, program::Program, serve};
 
-/// The client's flags that may stand before the command; true if a value follows.
-const CLIENT_FLAGS: &[(&str, bool)] = &[
-    ("--endpoints", true),
-    ("--write-out", true),
-    ("-w", true),
-    ("--command-timeout", true),
-    ("--dial-timeout", true),
-    ("--hex", false),
-    ("--user", true),
-    ("--password", true),
-    ("--cacert", true),
-    ("--cert", true),
-    ("--key", true),
-    ("--insecure-skip-tls-verify", false),
-];
-
-/// Rewrites `args` (the program's name included) to the form that clap parses.
-pub(crate) fn normalized(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut args: Vec<OsString> = args.into_iter().collect();
-    let moved = leading_client_flags(&args);
-    if 0 < moved && 1 + moved < args.len() {
-        // `kontiki FLAGS command …` becomes `kontiki command FLAGS …`.
-        let command = args.remove(1 + moved);
-        args.insert(1, command);
+/// Returns the arguments for `root`, starting with the command. `args` excludes the program name.
+pub(crate) fn normalized(
+    program: Program,
+    root: &Command,
+    mut args: Vec<OsString>,
+    variable: &dyn Fn(&str) -> Option<OsString>,
+) -> Vec<OsString> {
+    if program == Program::Etcd {
+        args.insert(0, "serve".into());
+        return args;
     }
-    if args.get(1).is_some_and(|command| command == "serve") {
-        for arg in args.iter_mut().skip(2) {
-            if has_single_dash(arg) {
-                let mut with_two = OsString::from("-");
-                with_two.push(&*arg);
-                *arg = with_two;
-            }
+    let client = ClientArgs::augment_args(Command::new("client"));
+    let leading = leading_flags(&[root, &client], &args);
+    if leading < args.len() {
+        args[..=leading].rotate_right(1);
+    }
+    if program == Program::Etcdctl {
+        if args.first().is_some_and(|command| command == "help") {
+            args.remove(0);
+            args.push("--help".into());
         }
+        let command = args.first().and_then(|command| root.find_subcommand(command));
+        if command.is_some_and(|command| find(&[command], "--write-out").is_some()) {
+            args.splice(1..1, from_variables(&client, &args, variable));
+        }
+    }
+    if args.first().is_none_or(|command| command != "serve") {
+        args = with_plain_switches(root, args);
     }
     args
 }
 
-/// The same with the settings of a file instead of all others, and the file, if `serve` is given one.
-pub(crate) fn with_config_file(
-    args: &[OsString],
-) -> Result<Option<(Vec<OsString>, PathBuf)>, String> {
-    if args.get(1).is_none_or(|command| command != "serve") {
-        return Ok(None);
+/// Finds the flag that `word` names, such as `--hex`, `--hex=true` or `-wjson`.
+fn find<'a>(commands: &[&'a Command], word: &str) -> Option<&'a Arg> {
+    let mut flags = commands.iter().rev().flat_map(|command| command.get_arguments());
+    if let Some(long) = word.strip_prefix("--") {
+        return flags.find(|flag| flag.get_long() == long.split('=').next());
     }
-    let named = env::var_os(variable("config-file", &[])).filter(|path| !path.is_empty());
-    serve::with_config_file(args, named)
+    let short = word.strip_prefix('-')?.chars().next()?;
+    flags.find(|flag| flag.get_short() == Some(short))
 }
 
-/// How many arguments after the program's name are client flags and their values.
-fn leading_client_flags(args: &[OsString]) -> usize {
+fn is_switch(flag: &Arg) -> bool {
+    !flag.get_action().takes_values() || flag.is_require_equals_set()
+}
+
+/// Whether the value of `flag`, written as `word`, is the next argument.
+fn takes_next(flag: &Arg, word: &str) -> bool {
+    !is_switch(flag) && !word.contains('=') && (word.starts_with("--") || word.len() == 2)
+}
+
+/// The number of arguments before the command that are flags or their values.
+fn leading_flags(commands: &[&Command], args: &[OsString]) -> usize {
     let mut count = 0;
-    while let Some(arg) = args.get(1 + count).and_then(|arg| arg.to_str()) {
-        let (name, inline) = arg.split_once('=').map_or((arg, false), |(name, _)| (name, true));
-        match CLIENT_FLAGS.iter().find(|(flag, _)| *flag == name) {
-            Some((_, has_value)) => count += if *has_value && !inline { 2 } else { 1 },
+    while let Some(word) = args.get(count).and_then(|arg| arg.to_str()) {
+        count += match find(commands, word) {
+            Some(flag) if takes_next(flag, word) => 2,
+            Some(_) => 1,
+            // A flag of the command is unambiguous if it includes its value.
+            None if word.starts_with("--") && word.contains('=') => 1,
             None => break,
-        }
+        };
     }
     count
 }
 
-/// True for `-name`, false for `--name`, `-w`, `-1` and plain words.
-fn has_single_dash(arg: &OsString) -> bool {
-    let bytes = arg.as_encoded_bytes();
-    bytes.len() > 2
-        && bytes.first() == Some(&b'-')
-        && bytes.get(1).is_some_and(u8::is_ascii_alphabetic)
-}
-
-/// Gives every flag of `serve` its environment variable: `KONTIKI_X` if that is set, else `ETCD_X`.
-///
-/// A flag on the command line wins over both. One that is set to nothing counts as not set, as in
-/// etcd: so manifests and unit files leave out a setting.
-pub(crate) fn with_environment(command: Command) -> Command {
-    command.mut_subcommand("serve", |serve| {
-        serve.mut_args(|arg| match arg.get_long() {
-            Some(long) if !serve::is_ours_alone(long) => {
-                let aliases = arg.get_all_aliases().unwrap_or_default();
-                let variable = variable(long, &aliases);
-                let is_empty = env::var_os(&variable).is_some_and(|value| value.is_empty());
-                if is_empty { arg } else { arg.env(variable).hide_env_values(true) }
-            }
-            _ => arg,
-        })
-    })
-}
-
-/// The environment variable that stands for a flag, which may have had other names.
-fn variable(long: &str, aliases: &[&str]) -> String {
-    let upper = |name: &str| name.replace('-', "_").to_uppercase();
-    let ours = format!("KONTIKI_{}", upper(long));
-    let etcds = [long]
-        .into_iter()
-        .chain(aliases.iter().copied())
-        .map(|name| format!("ETCD_{}", upper(name)));
-    let is_set = |name: &String| env::var_os(name).is_some_and(|value| !value.is_empty());
-    [ours.clone()].into_iter().chain(etcds).find(is_set).unwrap_or(ours)
-}
-
-/// The environment variable that a wrong value came from, if it did.
-pub(crate) fn environment_at_fault(error: &clap::Error, args: &[OsString]) -> Option<String> {
-    let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return None };
-    let long = flag.strip_prefix("--")?.split([' ', '=']).next()?;
-    let is_given = args.iter().filter_map(|arg| arg.to_str()).any(|arg| {
-        let rest = arg.strip_prefix("--").and_then(|arg| arg.strip_prefix(long));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
-    });
-    let variable = variable(long, &[]);
-    if is_given || env::var_os(&variable).is_none() { None } else { Some(variable) }
-}
-
-/// What to do about flags that `serve` does not know, if they are what is wrong.
-pub(crate) fn advice(error: &clap::Error, args: &[OsString]) -> Option<String> {
-    let is_serve = args.get(1).is_some_and(|command| command == "serve");
-    if !is_serve || error.kind() != ErrorKind::UnknownArgument {
-        return None;
+/// The arguments that `ETCDCTL_*` variables stand for. Flags take precedence.
+fn from_variables(
+    client: &Command,
+    args: &[OsString],
+    variable: &dyn Fn(&str) -> Option<OsString>,
+) -> Vec<OsString> {
+    let read = |name: &str| {
+        variable(&format!("ETCDCTL_{}", name.replace('-', "_").to_uppercase()))
+            .filter(|it| !it.is_empty())
+    };
+    let words = args.iter().filter_map(|arg| arg.to_str()).take_while(|word| *word != "--");
+    let given: Vec<&str> = words.filter_map(|word| find(&[client], word)?.get_long()).collect();
+    let has_user = given.contains(&"user") || read("user").is_some();
+    let names = client.get_arguments().filter_map(Arg::get_long);
+    let names = names.filter(|name| !given.contains(name) && (has_user || *name != "password"));
+    let mut added: Vec<OsString> = names
+        .filter_map(|name| Some([format!("--{name}=").into(), read(name)?].into_iter().collect()))
+        .collect();
+    if args.first().is_some_and(|command| command == "watch") {
+        added.extend(["watch-key", "watch-range-end"].into_iter().map_while(read));
     }
-    serve::advice(args.iter().skip(2).filter_map(|arg| arg.to_str()))
+    added
+}
+
+/// Replaces `--switch=BOOL` with `--switch` or nothing, or with a spelling that clap accepts.
+fn with_plain_switches(root: &Command, args: Vec<OsString>) -> Vec<OsString> {
+    let (mut path, mut positionals) = (vec![root], 0);
+    let (mut args, mut rewritten) = (args.into_iter(), Vec::new());
+    while let Some(arg) = args.next() {
+        let (command, word) = (path[path.len() - 1], arg.to_string_lossy().into_owned());
+        rewritten.push(arg);
+        if let Some(flag) = find(&path, &word) {
+            let assigned = word.split_once('=').filter(|_| is_switch(flag));
+            match assigned.and_then(|(name, value)| Some((name, serve::parse_bool(value)?))) {
+                Some((name, value)) if flag.is_require_equals_set() => {
+                    rewritten.pop();
+                    rewritten.push(format!("{name}={value}").into());
+                }
+                Some((name, value)) => {
+                    rewritten.retain(|earlier| *earlier != *word && *earlier != *name);
+                    rewritten.extend(value.then(|| name.into()));
+                }
+                None if takes_next(flag, &word) => rewritten.extend(args.next()),
+                None => {}
+            }
+        } else if let Some(subcommand) = command.find_subcommand(&word).filter(|_| positionals == 0)
+        {
+            path.push(subcommand);
+        } else if word == "--"
+            || command.get_positionals().nth(positionals).is_some_and(Arg::is_trailing_var_arg_set)
+        {
+            break; // the rest belongs to another program
+        } else {
+            positionals += 1;
+        }
+    }
+    rewritten.extend(args);
+    rewritten
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use clap::CommandFactory as _;
 
-    fn normalize(line: &str) -> String {
-        let args = normalized(line.split(' ').map(OsString::from));
+    use super::*;
+    use crate::Cli;
+
+    fn normalize(program: Program, line: &str) -> String {
+        let variable = |name: &str| match name {
+            "ETCDCTL_ENDPOINTS" => Some("e:1".into()),
+            "ETCDCTL_HEX" => Some("0".into()),
+            "ETCDCTL_PASSWORD" => Some("secret".into()),
+            _ => None,
+        };
+        let args = line.split(' ').map(OsString::from).collect();
+        let args = normalized(program, &Cli::command(), args, &variable);
         args.iter().map(|arg| arg.to_str().unwrap()).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn client_flags_may_stand_before_the_command() {
-        assert_eq!(
-            normalize("kontiki --endpoints a:1,b:2 -w json get k"),
-            "kontiki get --endpoints a:1,b:2 -w json k"
-        );
-        assert_eq!(
-            normalize("kontiki --endpoints=a:1 --hex get k"),
-            "kontiki get --endpoints=a:1 --hex k"
-        );
-        assert_eq!(normalize("kontiki get k -w json"), "kontiki get k -w json");
-        assert_eq!(normalize("kontiki --endpoints"), "kontiki --endpoints");
+    fn client_flags_may_precede_the_command() {
+        for (given, expected) in [
+            ("--endpoints a:1,b:2 -w json get k", "get --endpoints a:1,b:2 -w json k"),
+            ("--endpoints=a:1 --hex -wjson get k", "get --endpoints=a:1 --hex -wjson k"),
+            ("--insecure-transport --limit=1 get k", "get --insecure-transport --limit=1 k"),
+            ("get k -w json", "get k -w json"),
+            ("--endpoints", "--endpoints"),
+        ] {
+            assert_eq!(normalize(Program::Kontiki, given), expected);
+        }
     }
 
     #[test]
-    fn serve_takes_flags_with_one_dash() {
-        assert_eq!(
-            normalize("kontiki serve -name n1 -data-dir=/d --threads 1 -1"),
-            "kontiki serve --name n1 --data-dir=/d --threads 1 -1"
-        );
-        assert_eq!(normalize("kontiki put -abc d"), "kontiki put -abc d");
+    fn switches_accept_go_booleans() {
+        for (given, expected) in [
+            ("get k --prefix=True --keys-only=0", "get k --prefix"),
+            ("get k --prefix --prefix=false", "get k"),
+            ("txn -i=false", "txn"),
+            ("user add u --interactive=F", "user add u --interactive=false"),
+            ("put k --user --hex=1 -- --hex=1", "put k --user --hex=1 -- --hex=1"),
+            ("lock l --hex=t -- job --hex=t", "lock l --hex -- job --hex=t"),
+            ("get k --prefix=maybe", "get k --prefix=maybe"),
+        ] {
+            assert_eq!(normalize(Program::Kontiki, given), expected);
+        }
+    }
+
+    #[test]
+    fn only_etcdctl_reads_its_variables() {
+        for (given, expected) in [
+            ("member list", "member --endpoints=e:1 list"),
+            ("get k --endpoints f:1 --user u", "get --password=secret k --endpoints f:1 --user u"),
+            ("version", "version"),
+        ] {
+            assert_eq!(normalize(Program::Etcdctl, given), expected);
+            assert_eq!(normalize(Program::Kontiki, given), given);
+        }
     }
 }

@@ -6,8 +6,10 @@ mod client;
 mod dev;
 mod duration;
 mod failure;
+mod health;
 mod job;
 mod opener;
+mod program;
 mod rebuild;
 mod serve;
 mod shell;
@@ -18,6 +20,7 @@ mod text_file;
 
 use std::{
     env,
+    ffi::OsString,
     io::{self, Write as _},
     process::ExitCode,
 };
@@ -25,8 +28,9 @@ use std::{
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use mimalloc::MiMalloc;
 
-use client::ClientCommand;
+use client::{ClientCommand, Etcdutl};
 use failure::Failure;
+use program::Program;
 use simulator::{labs, sim};
 
 #[global_allocator]
@@ -46,7 +50,7 @@ Examples:
 /// A Raft-replicated key-value store compatible with the etcd v3 API
 #[derive(Debug, Parser)]
 #[command(name = "kontiki", version = VERSION, after_help = SESSION, subcommand_required = true)]
-#[command(arg_required_else_help = true, disable_help_subcommand = true)]
+#[command(arg_required_else_help = true, args_override_self = true, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -58,6 +62,10 @@ enum Command {
     Dev(dev::DevArgs),
     /// Run a server
     Serve(Box<serve::ServeArgs>),
+    /// List the settings of an etcd member that would be rejected or behave differently
+    Preflight(serve::PreflightArgs),
+    /// Check that the local server is alive, through its health socket
+    Health(health::HealthArgs),
     /// Benchmark a Kontiki or etcd cluster
     Bench(Box<bench::BenchArgs>),
     /// Run the lab scenarios of the Raft course in the deterministic simulator
@@ -77,34 +85,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let args = arguments::normalized(env::args_os());
-    let (command, args, file) = match arguments::with_config_file(&args) {
-        Ok(Some((args, file))) => (Cli::command(), args, Some(file)),
-        Ok(None) => (arguments::with_environment(Cli::command()), args, None),
-        Err(why) => {
-            complain(&why);
-            return ExitCode::from(2);
-        }
-    };
-    let parsed =
-        command.try_get_matches_from(&args).and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = match parsed {
-        Ok(cli) => cli,
-        Err(error) => {
-            // Printing fails only if nobody can see it.
-            drop(error.print());
-            if let Some(file) = file {
-                complain(&format!("the settings were read from {}", file.display()));
-            } else if let Some(origin) = arguments::environment_at_fault(&error, &args) {
-                complain(&format!("the value was read from the environment variable {origin}"));
-            }
-            if let Some(advice) = arguments::advice(&error, &args) {
-                complain(&advice);
-            }
-            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
-        }
-    };
-    match run(cli.command) {
+    match parse_and_run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if let Some(message) = failure.message() {
@@ -115,11 +96,49 @@ fn main() -> ExitCode {
     }
 }
 
+fn parse_and_run() -> Result<(), Failure> {
+    let program = Program::current();
+    let given: Vec<OsString> = env::args_os().skip(1).collect();
+    let root = match program {
+        Program::Etcdutl => Etcdutl::command(),
+        _ => program.describe(Cli::command()),
+    };
+    let mut args = arguments::normalized(program, &root, given, &|name| env::var_os(name));
+    let mut stdout = io::stdout();
+    if let Some(text) = program.builtin(&args)? {
+        return Ok(stdout.write_all(text.as_bytes())?);
+    }
+    let mut settings = None;
+    if args.first().is_some_and(|command| command == "serve") {
+        let gathered = serve::Settings::gather(program, &args[1..], &serve::environment());
+        let gathered = settings.insert(gathered.map_err(Failure::usage)?);
+        args.splice(1.., gathered.arguments());
+    }
+    let explain = |error: clap::Error| {
+        // Printing fails only if nobody can see it.
+        drop(error.print());
+        settings.iter().flat_map(|it| it.explain(&error)).for_each(|note| complain(&note));
+        Failure::with_code(u8::try_from(error.exit_code()).unwrap_or(2))
+    };
+    let matches = root.no_binary_name(true).try_get_matches_from(args).map_err(explain)?;
+    if program == Program::Etcdutl {
+        return Etcdutl::from_arg_matches(&matches).map_err(explain)?.run(&mut stdout);
+    }
+    client::warn_of_unused_endpoints(&matches);
+    let mut command = Cli::from_arg_matches(&matches).map_err(explain)?.command;
+    if let (Command::Serve(args), Some(settings)) = (&mut command, settings) {
+        args.warnings = settings.warnings;
+    }
+    run(command)
+}
+
 fn run(command: Command) -> Result<(), Failure> {
     let mut stdout = io::stdout();
     match command {
         Command::Dev(args) => one_thread()?.block_on(dev::run(args)),
         Command::Serve(args) => serve::run(&args),
+        Command::Preflight(args) => serve::preflight(&args, &mut stdout),
+        Command::Health(args) => health::run(&args),
         Command::Labs(args) => labs::run(args, &mut stdout),
         Command::Sim(args) => sim::run(&args, &mut stdout),
         Command::Rebuild(args) => rebuild::run(args, &mut stdout),
@@ -143,9 +162,9 @@ fn one_thread() -> Result<tokio::runtime::Runtime, Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::new)
 }
 
-#[expect(clippy::print_stderr, reason = "where a program says why it failed")]
+/// A failed write is ignored, because there is nowhere left to report it.
 fn complain(message: &str) {
-    eprintln!("Error: {message}");
+    drop(writeln!(io::stderr(), "Error: {message}"));
 }
 
 #[cfg(test)]

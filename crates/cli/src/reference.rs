@@ -11,7 +11,6 @@ use crate::{Cli, client::ClientArgs};
 const MARKER: &str =
     "<!-- Generated below this line: UPDATE_GOLDENFILES=1 cargo test --bin kontiki reference -->\n";
 
-/// The command tree, without the environment variables of `serve`, which depend on the caller.
 fn root() -> Command {
     let mut root = Cli::command();
     root.build();
@@ -195,7 +194,7 @@ fn configuration_page() -> String {
     }
     text += "\n## Unsupported etcd flags\n\n| Flags | Behavior |\n| --- | --- |\n";
     let unsupported = serve.get_arguments().filter(|arg| {
-        arg.is_hide_set() && arg.get_long().is_some_and(|long| !crate::serve::is_ours_alone(long))
+        arg.is_hide_set() && arg.get_long().is_some_and(|long| long != "stop-with-stdin")
     });
     for (behavior, arguments) in grouped(unsupported, |arg| sentence(arg.get_help())) {
         let flags = arguments.iter().map(|arg| format!("`--{}`", arg.get_long().unwrap()));

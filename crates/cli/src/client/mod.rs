@@ -11,14 +11,20 @@ mod migration;
 mod output;
 mod transport;
 
-use std::{io, sync::OnceLock, time::Duration};
+use std::{
+    env,
+    io::{self, Write as _},
+    sync::OnceLock,
+    time::Duration,
+};
 
-use clap::Args;
+use clap::{ArgMatches, Args, parser::ValueSource};
 
 use crate::duration;
 use output::Output;
+use transport::TransportArgs;
 
-pub(crate) use commands::ClientCommand;
+pub(crate) use commands::{ClientCommand, Etcdutl};
 pub(crate) use output::Format;
 pub(crate) use transport::{Connection, TlsArgs, connect, describe};
 
@@ -43,7 +49,7 @@ pub(crate) struct ClientArgs {
     )]
     write_out: Format,
 
-    /// Print keys and values as hexadecimal escapes (with `-w simple`)
+    /// Print keys and values as hexadecimal escapes, or member IDs in hexadecimal with `-w json`
     #[arg(long, global = true)]
     hex: bool,
 
@@ -63,11 +69,18 @@ pub(crate) struct ClientArgs {
     #[arg(long, global = true, value_name = "PASSWORD", requires = "user")]
     password: Option<String>,
 
+    /// JWT to authenticate with, instead of a password
+    #[arg(long, global = true, value_name = "TOKEN", conflicts_with = "user")]
+    auth_jwt_token: Option<String>,
+
     #[arg(skip)]
     asked: OnceLock<String>,
 
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
+
+    #[command(flatten)]
+    transport: TransportArgs,
 }
 
 impl ClientArgs {
@@ -83,6 +96,26 @@ impl ClientArgs {
         password: Option<String>,
         tls: TlsArgs,
     ) -> Self {
-        Self { endpoints, user, password, tls, asked: OnceLock::new(), ..self.clone() }
+        let (auth_jwt_token, asked) = (None, OnceLock::new());
+        Self { endpoints, user, password, auth_jwt_token, tls, asked, ..self.clone() }
+    }
+}
+
+/// Warns if `ETCDCTL_ENDPOINTS` names other servers than those that a command uses by default.
+/// Only `etcdctl` reads that variable, so the command may reach another cluster than intended.
+pub(crate) fn warn_of_unused_endpoints(root: &ArgMatches) {
+    let Some((_, matches)) = root.subcommand() else { return };
+    let Ok(Some(used)) = matches.try_get_many::<String>("endpoints") else { return };
+    let used = used.map(String::as_str).collect::<Vec<_>>().join(",");
+    let is_offline = matches!(matches.subcommand_name(), Some("restore" | "hashkv"));
+    if !is_offline
+        && matches.value_source("endpoints") != Some(ValueSource::CommandLine)
+        && env::var("ETCDCTL_ENDPOINTS").is_ok_and(|set| !set.is_empty() && set != used)
+    {
+        drop(writeln!(
+            io::stderr(),
+            "Warning: ETCDCTL_ENDPOINTS is ignored, and this command uses {used}; set \
+             KONTIKI_ENDPOINTS, or run this program as etcdctl"
+        ));
     }
 }

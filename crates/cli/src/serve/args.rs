@@ -1,9 +1,6 @@
 //! The flags of `kontiki serve`: etcd's, where the meaning is the same.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgAction, Args, ValueEnum};
 use kontiki_server::{ServerConfig, ServerOptions, page::WebPage};
@@ -25,7 +22,8 @@ use crate::{duration, size};
 const HELP: &str = "\
 Every flag can also be set with an environment variable: --name is KONTIKI_NAME or ETCD_NAME. Flags
 take precedence over KONTIKI_* variables, which take precedence over ETCD_* variables. Flags can
-be written with one dash or two.
+be written with one dash or two. Values are parsed as in etcd, and an empty value selects the
+default.
 
 Exit codes:
   0  stopped by SIGTERM or SIGINT, or removed from the cluster
@@ -69,7 +67,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     wal_dir: Option<PathBuf>,
 
-    /// URLs to listen on for client requests
+    /// URLs to listen on for client requests; unix://PATH and unixs://PATH are Unix sockets
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     #[arg(default_value = "http://localhost:2379", help_heading = NETWORK)]
     listen_client_urls: Vec<String>,
@@ -89,12 +87,17 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = NETWORK)]
     listen_metrics_urls: Vec<String>,
 
+    /// Unix socket for `kontiki health`; it serves the same paths as --listen-metrics-urls, and also
+    /// applies with --config-file
+    #[arg(long, value_name = "PATH", help_heading = NETWORK)]
+    health_socket: Option<PathBuf>,
+
     /// URLs to listen on for peer traffic
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     #[arg(default_value = "http://localhost:2380", help_heading = NETWORK)]
     listen_peer_urls: Vec<String>,
 
-    /// Peer URLs to advertise to the other members (default: --listen-peer-urls)
+    /// Peer URL to advertise to the other members (default: the first of --listen-peer-urls)
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     #[arg(help_heading = NETWORK)]
     initial_advertise_peer_urls: Vec<String>,
@@ -113,6 +116,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     #[arg(help_heading = CLUSTER)]
     initial_cluster_token: String,
+
+    /// Maximum number of learners that await manual promotion
+    #[arg(long, value_name = "COUNT", default_value_t = 1)]
+    #[arg(alias = "experimental-max-learners", help_heading = CLUSTER)]
+    max_learners: usize,
 
     /// Interval between leader heartbeats, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 100)]
@@ -163,7 +171,7 @@ pub(crate) struct ServeArgs {
     cache_bytes: Option<usize>,
 
     /// Interval between progress notifications for idle watchers that request them
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = progress_interval)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
     #[arg(alias = "experimental-watch-progress-notify-interval")]
     #[arg(help_heading = NETWORK)]
     watch_progress_notify_interval: Duration,
@@ -288,7 +296,7 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = LOGGING)]
     log_format: LogFormat,
 
-    /// Log destinations: `stderr`, `stdout` or file paths; `default` means stderr
+    /// Log destinations: `stderr`, `stdout`, `systemd/journal` or file paths; `default` means stderr
     #[arg(long, value_name = "OUTPUTS", value_delimiter = ',', default_value = "default")]
     #[arg(help_heading = LOGGING)]
     log_outputs: Vec<String>,
@@ -323,6 +331,10 @@ pub(crate) struct ServeArgs {
     /// Stop when stdin is closed, so that the server does not outlive its parent process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
+
+    /// Warnings about how the settings were given.
+    #[arg(skip)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// etcd's log levels.
@@ -330,17 +342,11 @@ pub(crate) struct ServeArgs {
 enum LogLevel {
     Debug,
     Info,
+    #[value(alias = "warning")]
     Warn,
     Error,
     #[value(alias = "dpanic", alias = "panic", hide = true)]
     Fatal,
-}
-
-fn progress_interval(text: &str) -> Result<Duration, String> {
-    match duration::parse(text)? {
-        interval if Duration::from_millis(100) <= interval => Ok(interval),
-        _ => Err("must be at least 100ms".to_owned()),
-    }
 }
 
 fn threads(text: &str) -> Result<usize, String> {
@@ -406,7 +412,12 @@ impl ServeArgs {
         options.bcrypt_cost = Some(self.bcrypt_cost);
         options.wal_dir.clone_from(&self.wal_dir);
         options.listen_client_http_urls = named(&self.listen_client_http_urls);
-        options.grpc_keepalive_interval = Some(self.grpc_keepalive_interval);
+        // As in etcd, a zero in either setting disables pings.
+        let is_disabled = self.grpc_keepalive_timeout.is_zero();
+        options.grpc_keepalive_interval =
+            Some(if is_disabled { Duration::ZERO } else { self.grpc_keepalive_interval });
+        options.max_learners = Some(self.max_learners);
+        options.health_socket.clone_from(&self.health_socket);
         options.grpc_keepalive_timeout = Some(self.grpc_keepalive_timeout);
         options.has_no_gateway = !self.enable_grpc_gateway;
         options.warning_unary_request_duration = Some(self.warning_unary_request_duration);
@@ -417,31 +428,30 @@ impl ServeArgs {
         feature_gates::read(&self.feature_gates)
             .map_err(|why| format!("--feature-gates: {why}"))?;
         self.tls.apply(&mut options)?;
+        Outputs::check(&self.log_outputs, self.rotation()?)?;
         Ok(options)
     }
 
-    pub(super) fn config_file(&self) -> Option<&Path> {
-        self.config_file.as_deref()
+    fn rotation(&self) -> Result<Option<Rotation>, String> {
+        let rotation =
+            self.enable_log_rotation.then(|| Rotation::parse(&self.log_rotation_config_json));
+        rotation.transpose().map_err(|why| format!("--log-rotation-config-json: {why}"))
     }
 
     /// Begins to log, until the guard is dropped.
     pub(super) fn log(&self) -> Result<WorkerGuard, String> {
-        let rotation = self.enable_log_rotation.then(|| {
-            let rotation = Rotation::parse(&self.log_rotation_config_json);
-            rotation.map_err(|why| format!("--log-rotation-config-json: {why}"))
-        });
-        let outputs = Outputs::open(&self.log_outputs, rotation.transpose()?)?;
+        let outputs = Outputs::open(&self.log_outputs, self.rotation()?)?;
         Ok(log::to(outputs, self.log_level(), self.log_format))
     }
 
-    /// Says which settings do nothing, and why.
-    pub(super) fn tell_ignored(&self) {
-        for (flag, why) in self.of_etcd.ignored() {
-            tracing::info!("--{flag} has no effect: {why}");
-        }
-        for (gate, why) in feature_gates::read(&self.feature_gates).unwrap_or_default() {
-            tracing::info!("--feature-gates {gate} has no effect: {why}");
-        }
+    /// Describes each setting that has no effect.
+    pub(super) fn ignored(&self) -> Vec<String> {
+        let flags =
+            self.of_etcd.ignored().map(|(flag, why)| format!("--{flag} has no effect: {why}"));
+        let gates = feature_gates::read(&self.feature_gates).unwrap_or_default().into_iter();
+        flags
+            .chain(gates.map(|(gate, why)| format!("--feature-gates {gate} has no effect: {why}")))
+            .collect()
     }
 
     pub(super) const fn locks_memory(&self) -> bool {
@@ -482,6 +492,7 @@ fn web_page(text: &str) -> Result<WebPage, String> {
 
 /// As a browser names it: one that it would never send matches nothing.
 fn origin(text: &str) -> Result<String, String> {
+    let text = text.trim().trim_end_matches('/');
     let rest = text.split_once("://").map(|(_, rest)| rest);
     let is_origin = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains('/'));
     let refused =
@@ -491,6 +502,7 @@ fn origin(text: &str) -> Result<String, String> {
 
 /// A name or an address, without a port.
 fn host(text: &str) -> Result<String, String> {
+    let text = text.trim();
     let has_port = text.matches(':').count() == 1; // an IPv6 address has more
     let refused = || "expected a host name or IP address without a scheme or port".to_owned();
     if text.is_empty() || has_port || text.contains('/') {

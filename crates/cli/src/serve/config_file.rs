@@ -2,22 +2,22 @@
 //!
 //! As in etcd, a server that is given one looks at no other flag and no variable.
 
-use std::{
-    ffi::{OsStr, OsString},
-    fs,
-    path::{Path, PathBuf},
+use std::{fmt, fs, path::Path};
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{MapAccess, Visitor},
 };
+use yaml_serde::Value;
 
-use yaml_serde::{Mapping, Value};
-
-use super::variables;
 use crate::text_file;
 
 /// Names and values, as flags have them.
-pub(super) type Settings = Vec<(String, String)>;
+type Settings = Vec<(String, String)>;
 
 /// What etcd groups in its file, and what the flags in it begin with.
-const GROUPS: [(&str, &str); 3] = [
+const GROUPS: [(&str, &str); 4] = [
+    ("discovery-config", "discovery-"),
     ("client-transport-security", ""),
     ("peer-transport-security", "peer-"),
     ("socket-options", "socket-"),
@@ -31,58 +31,30 @@ const RENAMED: [(&str, &str); 4] = [
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
 
-/// Times, which are numbers of nanoseconds in the file.
-const TIMES: [&str; 5] = [
-    "grpc-keepalive-interval",
-    "grpc-keepalive-timeout",
-    "warning-apply-duration",
-    "warning-unary-request-duration",
-    "watch-progress-notify-interval",
-];
+/// A YAML mapping in file order. Go accepts duplicate keys, which `yaml_serde::Mapping` rejects.
+#[derive(Default)]
+struct Entries(Vec<(Value, Value)>);
 
-/// The command line of `serve` with the settings of the file that it names, and the file. `None` if
-/// it names none.
-///
-/// # Errors
-///
-/// What is wrong with the file.
-pub(crate) fn expanded(
-    args: &[OsString],
-    variable: Option<OsString>,
-) -> Result<Option<(Vec<OsString>, PathBuf)>, String> {
-    let (program, given) = args.split_at(2.min(args.len()));
-    let Some(path) = named(given).or(variable).map(PathBuf::from) else { return Ok(None) };
-    let mut expanded = program.to_vec();
-    let own = given.iter().filter(|arg| {
-        let long = arg.to_str().and_then(|arg| arg.strip_prefix("--"));
-        long.is_some_and(|long| variables::is_ours_alone(long) || long == "help")
-    });
-    expanded.extend(own.cloned());
-    let mut flag = OsString::from("--config-file=");
-    flag.push(&path);
-    expanded.push(flag);
-    for (name, value) in read(&path)? {
-        if variables::is_known(&name) && name != "config-file" {
-            expanded.push(format!("--{name}={value}").into());
-        }
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self::default())
     }
-    Ok(Some((expanded, path)))
 }
 
-fn named(args: &[OsString]) -> Option<OsString> {
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let Some(rest) = arg.as_encoded_bytes().strip_prefix(b"--config-file") else { continue };
-        match rest {
-            [] => return args.next().cloned(),
-            [b'=', ..] => {
-                let arg = arg.to_str()?;
-                return arg.split_once('=').map(|(_, path)| OsStr::new(path).to_owned());
-            }
-            _ => {}
-        }
+impl<'de> Visitor<'de> for Entries {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a mapping")
     }
-    None
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry()? {
+            self.0.retain(|(earlier, _)| *earlier != name);
+            self.0.push((name, value));
+        }
+        Ok(self)
+    }
 }
 
 /// All settings of the file that say something.
@@ -93,7 +65,7 @@ pub(super) fn read(path: &Path) -> Result<Settings, String> {
 }
 
 fn parse(text: &str) -> Result<Settings, String> {
-    let parsed: Option<Mapping> = yaml_serde::from_str(text).map_err(|error| {
+    let parsed: Option<Entries> = yaml_serde::from_str(text).map_err(|error| {
         let tab = text.lines().position(|line| line.trim_start_matches(' ').starts_with('\t'));
         match tab {
             Some(line) => format!("line {} is indented with a tab; YAML requires spaces", line + 1),
@@ -101,19 +73,21 @@ fn parse(text: &str) -> Result<Settings, String> {
         }
     })?;
     let mut settings = Vec::new();
-    for (name, value) in parsed.unwrap_or_default() {
+    for (name, value) in parsed.unwrap_or_default().0 {
         let name = text_of(&name)?;
         let group = GROUPS.iter().find(|(group, _)| *group == name);
         match (group, value) {
             (Some((_, prefix)), Value::Mapping(members)) => {
-                for (member, value) in members {
-                    let name = format!("{prefix}{}", text_of(&member)?);
+                // Only the client settings of discovery are nested further.
+                let members = members.iter().flat_map(|(member, value)| match value {
+                    Value::Mapping(nested) => nested.iter().collect(),
+                    _ => vec![(member, value)],
+                });
+                for (member, value) in members.filter(|(_, value)| !value.is_mapping()) {
+                    let name = format!("{prefix}{}", text_of(member)?);
                     let renamed = RENAMED.iter().find(|(of, _)| *of == name).map(|it| it.1);
-                    settings.push((renamed.map_or(name, str::to_owned), text_of(&value)?));
+                    settings.push((renamed.map_or(name, str::to_owned), text_of(value)?));
                 }
-            }
-            (_, Value::Number(number)) if TIMES.contains(&&*name) => {
-                settings.push((name, format!("{number}ns")));
             }
             (_, value) => {
                 let value = text_of(&value).map_err(|why| format!("{name}: {why}"))?;
@@ -155,6 +129,7 @@ mod tests {
     #[test]
     fn the_file_of_an_etcd_is_understood() {
         let text = "# This is the configuration file for the etcd server.\r\n\
+                    name: overridden\r\n\
                     name: 'n1'\r\n\
                     data-dir:\r\n\
                     heartbeat-interval: 100\r\n\
@@ -175,7 +150,7 @@ mod tests {
             "listen-client-urls=http://a:1,http://b:1",
             "log-outputs=stderr,x",
             "initial-cluster-token=007",
-            "watch-progress-notify-interval=600000000000ns",
+            "watch-progress-notify-interval=600000000000",
             "peer-cert-file=c",
             "peer-auto-tls=false",
             "peer-cert-allowed-cn=a,b",
@@ -201,23 +176,5 @@ mod tests {
             let error = parse(text).unwrap_err();
             assert!(error.contains(why), "{text:?}: {error}");
         }
-    }
-
-    #[test]
-    fn only_the_file_counts() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("etcd.yml");
-        fs::write(&path, "name: a\nno-such-thing: /x\n").unwrap();
-        let path = path.to_str().unwrap();
-        for flag in [&["--config-file", path][..], &[&*format!("--config-file={path}")]] {
-            let args: Vec<OsString> =
-                ["kontiki", "serve", "--name=b"].iter().chain(flag).map(OsString::from).collect();
-            let (expanded, _) = expanded(&args, None).unwrap().unwrap();
-            let expected = ["kontiki", "serve", &format!("--config-file={path}"), "--name=a"];
-            assert_eq!(expanded, expected);
-        }
-        let args = ["kontiki", "serve"].map(OsString::from);
-        assert!(expanded(&args, None).unwrap().is_none());
-        assert!(expanded(&args, Some("/no/where".into())).unwrap_err().contains("/no/where"));
     }
 }

@@ -104,12 +104,7 @@ const FLAGS: &[EtcdFlag] = &[
     value("corrupt-check-time", COMPARED),
     value("compact-hash-check-time", COMPARED),
     value("compaction-batch-limit", STEPS),
-    switch(
-        "peer-skip-client-san-verification",
-        Nothing("a peer's source address is never checked against its certificate"),
-    ),
     value("bootstrap-defrag-threshold-megabytes", NO_DEFRAG),
-    value("max-learners", Nothing("the number of learners is not limited")),
     value("compaction-sleep-interval", STEPS),
     value("downgrade-check-time", Nothing("use --feature-level-max to keep a downgrade possible")),
     value("snapshot-catchup-entries", BYTES),
@@ -153,7 +148,7 @@ const FLAGS: &[EtcdFlag] = &[
 ];
 
 /// Flags that were experimental once, and have a name without that now. Both are taken.
-const RENAMED: [&str; 15] = [
+const RENAMED: [&str; 13] = [
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
     "compact-hash-check-time",
@@ -166,8 +161,6 @@ const RENAMED: [&str; 15] = [
     "distributed-tracing-service-name",
     "downgrade-check-time",
     "enable-distributed-tracing",
-    "max-learners",
-    "peer-skip-client-san-verification",
     "snapshot-catchup-entries",
 ];
 
@@ -250,9 +243,10 @@ mod tests {
 
     #[test]
     fn what_does_nothing_says_why() {
-        let args = parse(&["--max-wals", "-1", "--pre-vote", "--experimental-max-learners=2"]);
+        let args =
+            parse(&["--max-wals", "-1", "--pre-vote", "--experimental-compaction-batch-limit=2"]);
         let named: Vec<_> = args.ignored().map(|(name, _)| name).collect();
-        assert_eq!(named, ["max-wals", "pre-vote", "max-learners"]);
+        assert_eq!(named, ["max-wals", "pre-vote", "compaction-batch-limit"]);
         assert_eq!(args.refusal(), None);
     }
 

@@ -3,12 +3,15 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::{fs::OpenOptionsExt as _, net::UnixDatagram},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
 use serde::Deserialize;
+
+const JOURNAL: &str = "systemd/journal";
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 const MIB: u64 = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -38,25 +41,31 @@ pub(super) struct Outputs(Vec<Output>);
 enum Output {
     Stderr,
     Stdout,
+    Journal(UnixDatagram),
     File(LogFile),
 }
 
 impl Outputs {
-    /// Those that are named: `stderr`, `stdout`, `default`, which is stderr, or files.
+    /// Validates the combination, without opening anything.
+    pub(super) fn check(names: &[String], rotation: Option<Rotation>) -> Result<(), String> {
+        let is_file =
+            |name: &&String| !["", "default", "stderr", "stdout", JOURNAL].contains(&name.trim());
+        if rotation.is_some() && names.iter().filter(is_file).count() != 1 {
+            return Err("--enable-log-rotation requires a single file in --log-outputs".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Opens `stderr`, `stdout`, `default` (stderr), `systemd/journal`, or files.
     ///
     /// # Errors
     ///
-    /// Which cannot be written to.
+    /// Names the output that cannot be written to.
     pub(super) fn open(names: &[String], rotation: Option<Rotation>) -> Result<Self, String> {
-        let names: Vec<&str> =
-            names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()).collect();
-        let is_file = |name: &&str| !["default", "stderr", "stdout"].contains(name);
-        if rotation.is_some() && !(names.len() == 1 && names.iter().all(is_file)) {
-            return Err(
-                "--enable-log-rotation requires --log-outputs to be a single file".to_owned()
-            );
-        }
-        let outputs = names.iter().map(|&name| match name {
+        Self::check(names, rotation)?;
+        let names = names.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
+        let outputs = names.map(|name| match name {
+            JOURNAL => Ok(UnixDatagram::unbound().map_or(Output::Stderr, Output::Journal)),
             "default" | "stderr" => Ok(Output::Stderr),
             "stdout" => Ok(Output::Stdout),
             path => LogFile::open(path.into(), rotation)
@@ -75,6 +84,13 @@ impl Write for Outputs {
             drop(match output {
                 Output::Stderr => io::stderr().write_all(line),
                 Output::Stdout => io::stdout().write_all(line),
+                // As in etcd, lines go to stderr while the journal is unavailable.
+                Output::Journal(socket) => {
+                    match socket.send_to(&journal_entry(line), JOURNAL_SOCKET) {
+                        Ok(_) => Ok(()),
+                        Err(_) => io::stderr().write_all(line),
+                    }
+                }
                 Output::File(file) => file.write_all(line),
             });
         }
@@ -84,6 +100,23 @@ impl Write for Outputs {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Encodes a log line, which has no inner line breaks, in journald's native protocol.
+fn journal_entry(line: &[u8]) -> Vec<u8> {
+    let text = String::from_utf8_lossy(line);
+    let level = match text.strip_prefix("{\"level\":\"") {
+        Some(json) => json.split('"').next(),
+        None => text.split('\t').nth(1),
+    };
+    let priority = match level {
+        Some("error") => 3,
+        Some("warn") => 4,
+        Some("debug") => 7,
+        _ => 6,
+    };
+    let name = crate::program::Program::current().name();
+    format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={name}\nMESSAGE={}\n", text.trim_end()).into()
 }
 
 struct LogFile {
@@ -189,6 +222,17 @@ mod tests {
     }
 
     #[test]
+    fn journal_entries_carry_the_level() {
+        for (line, priority) in
+            [("{\"level\":\"warn\",\"msg\":\"error\"}", 4), ("now\terror\tm", 3)]
+        {
+            let expected =
+                format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=kontiki\nMESSAGE={line}\n");
+            assert_eq!(journal_entry(format!("{line}\n").as_bytes()), expected.as_bytes());
+        }
+    }
+
+    #[test]
     fn what_cannot_be_written_to_is_named() {
         let open = |names: &[&str], rotates| {
             let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
@@ -197,6 +241,7 @@ mod tests {
         assert_eq!(open(&["default"], None), Ok(1));
         assert_eq!(open(&["stderr", "stdout"], None), Ok(2));
         assert_eq!(open(&[""], None), Ok(1));
+        assert_eq!(open(&["stderr", "/dev/null"], Some(Rotation::default())), Ok(2));
         assert!(open(&["/dev/null/nowhere"], None).unwrap_err().contains("/dev/null/nowhere"));
         assert!(
             open(&["stderr"], Some(Rotation::default())).unwrap_err().contains("a single file")

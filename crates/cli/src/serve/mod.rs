@@ -10,11 +10,12 @@ mod free_memory;
 mod log;
 mod log_outputs;
 mod memory_lock;
+mod preflight;
+mod settings;
 mod tls;
-mod variables;
+mod values;
 
 use std::{
-    env,
     io::{self, BufRead as _},
     thread,
     time::Duration,
@@ -35,8 +36,9 @@ use crate::{
 };
 
 pub(crate) use args::ServeArgs;
-pub(crate) use config_file::expanded as with_config_file;
-pub(crate) use variables::{advice, is_ours_alone};
+pub(crate) use preflight::{PreflightArgs, preflight};
+pub(crate) use settings::{Settings, environment};
+pub(crate) use values::parse_bool;
 
 /// Runs a server until it has been stopped in order, or cannot go on.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
@@ -45,27 +47,9 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         .validate()
         .map_err(|error| Failure::usage(format!("{error}; see `kontiki serve --help`")))?;
     let mut options = args.options().map_err(Failure::usage)?;
-    let (ignored, renamed) = match args.config_file() {
-        Some(path) => {
-            let settings = config_file::read(path).map_err(Failure::usage)?;
-            let flags = settings.iter().map(|(name, _)| format!("--{name}")).collect::<Vec<_>>();
-            let ignored = variables::unknown(variables::as_variables(settings));
-            (ignored, variables::renamed(flags.into_iter()))
-        }
-        None => {
-            let flags = env::args_os().filter_map(|flag| flag.into_string().ok());
-            let given = flags.chain(environment().map(|(name, _)| name));
-            (variables::unknown(environment()), variables::renamed(given))
-        }
-    };
     let _lines = args.log().map_err(Failure::usage)?;
-    for name in ignored {
-        tracing::warn!("ignoring unknown setting {name}");
-    }
-    for (old, new) in renamed {
-        tracing::warn!("{old} is deprecated and may be removed in a future release; use {new}");
-    }
-    args.tell_ignored();
+    args.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    args.ignored().iter().for_each(|ignored| tracing::info!("{ignored}"));
     if args.locks_memory() {
         memory_lock::lock();
     }
@@ -97,13 +81,6 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         // The last line of the log says it, and nothing else does.
         tracing::error!("{failure}");
         failure.into_told()
-    })
-}
-
-/// All variables that are text.
-fn environment() -> impl Iterator<Item = (String, String)> {
-    env::vars_os().filter_map(|(name, value)| {
-        Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
     })
 }
 

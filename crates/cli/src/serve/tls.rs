@@ -25,7 +25,7 @@ pub(super) struct TlsArgs {
     trusted_ca_file: Option<PathBuf>,
 
     /// Use the common name of a client certificate as the user name (default: true if
-    /// --trusted-ca-file is set); setting it to false does not make certificates optional
+    /// --trusted-ca-file is set, or false when run as `etcd`); setting it to false does not make certificates optional
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     client_cert_auth: Option<bool>,
@@ -81,6 +81,13 @@ pub(super) struct TlsArgs {
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     peer_cert_allowed_hostname: Vec<String>,
 
+    /// Do not check that a peer connects from an address in its certificate (default: true, or false
+    /// when run as `etcd`)
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "true", default_missing_value = "true", hide_default_value = true)]
+    #[arg(alias = "experimental-peer-skip-client-san-verification")]
+    peer_skip_client_san_verification: bool,
+
     /// Generate a peer certificate and do not verify peers; ignored with --peer-cert-file
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
@@ -91,7 +98,7 @@ pub(super) struct TlsArgs {
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     peer_allow_plain_text: bool,
 
-    /// Allowed cipher suites, by IANA name (default: all supported suites)
+    /// Allowed TLS 1.2 cipher suites, by IANA name (default: all supported suites)
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     cipher_suites: Vec<String>,
 
@@ -134,7 +141,8 @@ impl TlsArgs {
             }
         }
         let mut common = TlsOptions::default();
-        common.cipher_suites.clone_from(&self.cipher_suites);
+        let suites = self.cipher_suites.iter().map(|suite| suite.trim().to_owned());
+        common.cipher_suites = suites.filter(|suite| !suite.is_empty()).collect();
         common.min_version = Some(self.tls_min_version);
         common.max_version = self.tls_max_version;
         let mut peer = common.clone();
@@ -157,6 +165,7 @@ impl TlsArgs {
         peer.crl_file.clone_from(&self.peer_crl_file);
         peer.allowed_common_names.clone_from(&self.peer_cert_allowed_cn);
         peer.allowed_hosts.clone_from(&self.peer_cert_allowed_hostname);
+        peer.verifies_client_address = !self.peer_skip_client_san_verification;
         peer.allows_plain_text = self.peer_allow_plain_text;
         options.peer_tls = peer;
         options.peer_auto_tls = self.peer_auto_tls;

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use etcd_client::{Client, PutOptions, Txn, TxnOp};
+use etcd_client::{Client, PutOptions, Txn, TxnOp, WatchOptions};
 use http::{Request, Response};
 use http_body_util::{Either, Empty};
 use hyper::{
@@ -96,10 +96,16 @@ impl Server {
 
     /// Keys, values and leases.
     fn content(&self) -> String {
+        self.fields(&["\"Key\"", "\"Value\"", "\"Lease\""])
+    }
+
+    fn content_with_revisions(&self) -> String {
+        self.fields(&["\"Key\"", "\"Value\"", "\"Lease\"", "Revision\"", "\"Version\""])
+    }
+
+    fn fields(&self, names: &[&str]) -> String {
         let fields = self.says("get --prefix -w fields ");
-        let is_content = |line: &&str| {
-            ["\"Key\"", "\"Value\"", "\"Lease\""].iter().any(|name| line.starts_with(name))
-        };
+        let is_content = |line: &&str| names.iter().any(|name| line.contains(name));
         fields.lines().filter(is_content).collect::<Vec<_>>().join("\n")
     }
 }
@@ -208,12 +214,8 @@ fn a_cluster_in_use_is_copied_and_followed() {
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: "), "{told}");
         assert!(told.contains(" and 3 leases at revision "), "{told}");
-        assert!(
-            told.contains("`kontiki user passwd NAME` for each of these users: ann\n"),
-            "{told}"
-        );
-        assert!(told.contains("The root user is not copied"), "{told}");
-        let (theirs, ours) = (from.content(), to.content());
+        assert!(told.ends_with("All revisions were preserved.\n"), "{told}");
+        let (theirs, ours) = (from.content_with_revisions(), to.content_with_revisions());
         assert!(theirs == ours && 10_000 < ours.len(), "{}, {}", theirs.len(), ours.len());
         assert!(!ours.contains("kontiki-import"));
         for (lease, ttl) in [(short, 5), (long, 600), (unused, 700)] {
@@ -222,17 +224,37 @@ fn a_cluster_in_use_is_copied_and_followed() {
         }
         assert_eq!(to.says("user get ann"), from.says("user get ann"));
         assert_eq!(to.says("role get app"), from.says("role get app"));
-        assert_eq!(to.says("user passwd ann:b"), "Password updated\n");
+        assert_eq!(to.says("auth enable"), "Authentication Enabled\n");
+        for user in ["root:r", "ann:a"] {
+            assert_eq!(to.says(&format!("put old/x y --user {user}")), "OK\n");
+        }
     });
 }
 
 #[test]
 fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
-    let _alone = alone();
+    // At level 3, the destination cannot preserve revisions.
+    resumes_and_survives_compaction(
+        &["--feature-level-max=3"],
+        "1 of 2999 keys were copied, 1 deleted",
+    );
+}
+
+#[test]
+fn an_import_with_revisions_resumes_and_survives_compaction() {
+    resumes_and_survives_compaction(&[], "Resuming the import at revision");
+}
+
+fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str) {
+    let _shared = shared();
     run(async {
         let dir = directory();
         let mut from = Server::start(dir.path().join("from"), &[]).await;
-        let to = Server::start(dir.path().join("to"), &[]).await;
+        let to = Server::start(dir.path().join("to"), flags).await;
+        for line in ["user add gone:g", "role add gone"] {
+            from.says(line);
+        }
+        to.says("user add local:l");
         fill(&mut from.client().await, "k/", 3000).await;
         let mut import = Running::import(&from, &to, &[]);
         import.until_it_follows().await;
@@ -240,7 +262,9 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         assert!(second.contains("another import into the destination is in progress"), "{second}");
         import.child.kill().unwrap();
         import.child.wait().unwrap();
-        from.says("del k/000007");
+        for line in ["user delete gone", "role delete gone", "del k/000007"] {
+            from.says(line);
+        }
         from.says("put k/000008 other");
 
         // The same command goes on, and no other takes what it has begun.
@@ -252,11 +276,7 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         .await;
         let import = Running::import(&from, &to, &[]);
         import.until_it_follows().await;
-        assert!(
-            import.read("err").contains("1 of 2999 keys were copied, 1 deleted"),
-            "{}",
-            import.read("err")
-        );
+        assert!(import.read("err").contains(resumed), "{}", import.read("err"));
 
         // What is written while it sleeps is compacted before it asks for it.
         signal(&import.child, Signal::STOP);
@@ -272,6 +292,8 @@ fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: 2999 keys"), "{told}");
         assert_eq!(from.content(), to.content());
+        assert_eq!(from.content_with_revisions() == to.content_with_revisions(), flags.is_empty());
+        assert_eq!([to.says("user list"), to.says("role list")], ["local\n", ""]);
     });
 }
 
@@ -385,13 +407,12 @@ fn an_older_source_asks_for_users_too() {
         .await;
         assert!(told.contains("Authentication is enabled at the source"), "{told}");
 
-        // Nobody could log in.
-        let refused = to.says("auth enable");
-        assert!(refused.contains("kontiki user add root"), "{refused}");
+        // The imported root user does not prevent the released procedure, which adds its own.
         for line in ["user add root:new", "auth enable", "auth disable --user root:new"] {
             let told = to.says(line);
             assert!(!told.contains("Error"), "{line}: {told}");
         }
+        assert!(to.says("user add root:again").contains("already exists"));
     });
 }
 
@@ -425,5 +446,94 @@ fn a_mirror_repeats_what_is_written() {
         })
         .await;
         assert_eq!(from.says("get --prefix --print-value-only "), "b\ne\nc\n");
+    });
+}
+
+#[test]
+fn a_watcher_resumes_at_the_destination() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let mut client = from.client().await;
+        fill(&mut client, "k/", 9000).await;
+        let start = client.delete("k/000001", None).await.unwrap().header().unwrap().revision();
+        let import = Running::import(&from, &to, &["--require-revisions"]);
+        import.until_it_follows().await;
+        assert!(to.says("put a b").contains("an import is in progress"));
+        assert_eq!(from.says("put k/000002 again"), "OK\n");
+        // One revision that needs several requests.
+        assert_eq!(from.says("del k/ --prefix"), "8999\n");
+        from.says("put last 1");
+        import.change_over().await;
+
+        let events = async |server: &Server, start| {
+            let options = WatchOptions::new().with_all_keys().with_start_revision(start);
+            let mut watch = server.client().await.watch("", Some(options)).await.unwrap();
+            let mut events = Vec::new();
+            while events.len() < 9002 {
+                let response = watch.message().await.unwrap().unwrap();
+                if response.canceled() {
+                    return Err(response.compact_revision());
+                }
+                events.extend(response.events().iter().map(|event| format!("{event:?}")));
+            }
+            Ok(events)
+        };
+        assert!(events(&to, start).await.unwrap() == events(&from, start).await.unwrap());
+        assert_eq!(events(&to, start - 1).await, Err(start));
+    });
+}
+
+#[test]
+fn an_aborted_import_releases_the_destination() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let mut import = Running::import(&from, &to, &[]);
+        import.until_it_follows().await;
+        assert!(to.says("import --abort").starts_with("The import was aborted"));
+        assert_eq!(to.says("put mine 1"), "OK\n");
+        from.says("put theirs 1");
+        assert!(!end_of(&mut import.child, "the import").await.success());
+        assert!(import.read("err").contains("this one was aborted"), "{}", import.read("err"));
+        let line = format!("import --overwrite --require-revisions --from {}", from.endpoint());
+        assert!(to.says(&line).contains("cannot preserve revisions"));
+        assert_eq!(to.says("get --prefix "), "mine\n1\n");
+    });
+}
+
+/// Locks rank their holder and waiters by create revision.
+#[test]
+fn new_revisions_keep_the_order_of_creation() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        for line in ["put q/c 1", "put q/a 1", "put q/b 1", "put q/c 2"] {
+            from.says(line);
+        }
+        for line in ["put q/a 1", "put q/b 1", "put q/c 2"] {
+            to.says(line);
+        }
+        let import = Running::import(&from, &to, &["--prefix=q/", "--overwrite"]);
+        import.until_it_follows().await;
+        signal(&import.child, Signal::STOP);
+        let mut client = from.client().await;
+        for key in ["q/f", "q/e", "q/d"] {
+            client.put(key, "1", None).await.unwrap();
+        }
+        signal(&import.child, Signal::CONT);
+        import.change_over().await;
+        let mut client = to.client().await;
+        let mut created = Vec::new();
+        for key in ["q/c", "q/a", "q/b", "q/f", "q/e", "q/d"] {
+            created.push(client.get(key, None).await.unwrap().kvs()[0].create_revision());
+        }
+        assert!(created.is_sorted_by(|a, b| a < b), "{created:?}");
     });
 }

@@ -18,6 +18,7 @@ mod chaos_store;
 mod cluster;
 mod commands;
 mod dev;
+mod drop_in;
 mod failing_disk;
 mod flags;
 mod full_cluster;

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use console::Term;
 use kontiki_server::proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
@@ -13,10 +13,11 @@ use tonic::Status;
 use super::kv::prefix_end;
 use crate::{
     client::{
-        ClientArgs,
+        ClientArgs, Connection,
         output::{Answer, OnePermission, quoted, visible},
     },
     failure::Failure,
+    program::Program,
 };
 
 /// The role that has all permissions.
@@ -59,6 +60,8 @@ enum UserAction {
         /// Add a user that can only authenticate with a certificate
         #[arg(long)]
         no_password: bool,
+        #[command(flatten)]
+        prompt: Prompt,
     },
     /// Delete a user
     Delete {
@@ -69,6 +72,9 @@ enum UserAction {
     Get {
         /// User name
         name: String,
+        /// Also show the permissions of each role
+        #[arg(long)]
+        detail: bool,
     },
     /// List all users
     List,
@@ -77,6 +83,8 @@ enum UserAction {
         /// User name, optionally followed by a colon and the password
         #[arg(value_name = "NAME[:PASSWORD]")]
         name: String,
+        #[command(flatten)]
+        prompt: Prompt,
     },
     /// Grant a role to a user
     GrantRole {
@@ -139,6 +147,27 @@ enum RoleAction {
     },
 }
 
+/// How a new password is read.
+#[derive(Args, Debug)]
+struct Prompt {
+    /// Prompt for the password on a terminal; set to false to read it from stdin
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "true", default_missing_value = "true")]
+    interactive: bool,
+}
+
+impl Prompt {
+    fn read(&self, user: &str) -> Result<String, Failure> {
+        if self.interactive { ask_password(user, true) } else { read_line() }
+    }
+}
+
+fn read_line() -> Result<String, Failure> {
+    let mut line = String::new();
+    io::stdin().lock().read_line(&mut line)?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
 /// A permission type. The variants have no docs, so that clap's help stays short.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Kind {
@@ -180,9 +209,7 @@ impl Keys {
 pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String, Failure> {
     let term = Term::stderr();
     if !term.features().is_attended() {
-        let mut line = String::new();
-        io::stdin().lock().read_line(&mut line)?;
-        return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
+        return read_line();
     }
     let ask = |text: String| -> io::Result<String> {
         term.write_str(&text)?;
@@ -246,6 +273,7 @@ pub(super) async fn auth(
             let (enabled, revision) = (status.enabled, status.auth_revision);
             let words = format!("Authentication Status: {enabled}\nAuthRevision: {revision}");
             let answer = Answer::new(status.header, words)
+                .with_message(&status)
                 .with("enabled", &enabled)
                 .with("authRevision", &revision)
                 .with_line("Enabled", enabled)
@@ -263,12 +291,15 @@ pub(super) async fn user(
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
     let answer = match args.action {
-        UserAction::Add { name, new_user_password, no_password } => {
-            let (name, given) = name_and_password(name);
+        UserAction::Add { name, new_user_password, no_password, prompt } => {
+            // In etcdctl, these flags let the name contain a colon.
+            let is_verbatim = Program::current() == Program::Etcdctl
+                && (no_password || new_user_password.is_some());
+            let (name, given) = if is_verbatim { (name, None) } else { name_and_password(name) };
             let password = match given.or(new_user_password) {
                 _ if no_password => String::new(),
                 Some(password) => not_empty(password, ADD_ADVICE)?,
-                None => not_empty(ask_password(&name, true)?, ADD_ADVICE)?,
+                None => not_empty(prompt.read(&name)?, ADD_ADVICE)?,
             };
             let add = pb::AuthUserAddRequest {
                 name: name.clone(),
@@ -284,20 +315,16 @@ pub(super) async fn user(
             let done = client.with_timeout(server.user_delete(delete)).await?;
             Answer::new(done.header, format!("User {} deleted", visible(&name)))
         }
-        UserAction::Get { name } => {
-            let get = pb::AuthUserGetRequest { name: name.clone() };
-            let user = client.with_timeout(server.user_get(get)).await?;
-            let words = format!("User: {}\nRoles: {}", visible(&name), listed(&user.roles, " "));
-            named(Answer::new(user.header, words), ("roles", "Roles"), &user.roles)
-        }
+        UserAction::Get { name, detail } => get_user(&mut server, client, &name, detail).await?,
         UserAction::List => {
             let list = client.with_timeout(server.user_list(pb::AuthUserListRequest {})).await?;
-            let answer = Answer::new(list.header, listed(&list.users, "\n"));
+            let answer = Answer::new(list.header, listed(&list.users, "\n")).with_message(&list);
             named(answer, ("users", "Users"), &list.users)
         }
-        UserAction::Passwd { name } => {
-            let (name, given) = name_and_password(name);
-            let password = given.map_or_else(|| ask_password(&name, true), Ok)?;
+        UserAction::Passwd { name, prompt } => {
+            let is_verbatim = Program::current() == Program::Etcdctl;
+            let (name, given) = if is_verbatim { (name, None) } else { name_and_password(name) };
+            let password = given.map_or_else(|| prompt.read(&name), Ok)?;
             let password = not_empty(password, PASSWD_ADVICE)?;
             let hashed_password = String::new();
             let change = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
@@ -324,6 +351,27 @@ pub(super) async fn user(
     Ok(client.output(stdout).answer(&answer)?)
 }
 
+async fn get_user(
+    server: &mut Connection,
+    client: &ClientArgs,
+    name: &str,
+    is_detailed: bool,
+) -> Result<Answer, Failure> {
+    let get = pb::AuthUserGetRequest { name: name.to_owned() };
+    let user = client.with_timeout(server.user_get(get)).await?;
+    let mut words = format!("User: {}", visible(name));
+    if is_detailed {
+        for role in &user.roles {
+            let get = pb::AuthRoleGetRequest { role: role.clone() };
+            let permissions = client.with_timeout(server.role_get(get)).await?.perm;
+            words += &format!("\n\n{}", shown(role, &permissions));
+        }
+    } else {
+        words += &format!("\nRoles: {}", listed(&user.roles, " "));
+    }
+    Ok(named(Answer::new(user.header, words).with_message(&user), ("roles", "Roles"), &user.roles))
+}
+
 pub(super) async fn role(
     args: RoleArgs,
     client: &ClientArgs,
@@ -344,11 +392,14 @@ pub(super) async fn role(
         RoleAction::Get { name } => {
             let get = pb::AuthRoleGetRequest { role: name.clone() };
             let role = client.with_timeout(server.role_get(get)).await?;
-            allowed(Answer::new(role.header, shown(&name, &role.perm)), &role.perm)
+            allowed(
+                Answer::new(role.header, shown(&name, &role.perm)).with_message(&role),
+                &role.perm,
+            )
         }
         RoleAction::List => {
             let list = client.with_timeout(server.role_list(pb::AuthRoleListRequest {})).await?;
-            let answer = Answer::new(list.header, listed(&list.roles, "\n"));
+            let answer = Answer::new(list.header, listed(&list.roles, "\n")).with_message(&list);
             named(answer, ("roles", "Roles"), &list.roles)
         }
         RoleAction::GrantPermission { name, kind, keys } => {
@@ -420,7 +471,7 @@ fn shown(name: &str, permissions: &[Permission]) -> String {
         for permission in permissions.iter().filter(|it| it.perm_type() != other) {
             let Permission { key, range_end, .. } = permission;
             let shown = range(key, range_end).replace("key ", "").replace("range ", "");
-            let is_prefix = 1 < range_end.len() && prefix_end(key) == range_end[..];
+            let is_prefix = !key.is_empty() && prefix_end(key) == range_end[..];
             text += &format!("\n\t{shown}");
             if is_prefix {
                 text += &format!(" (prefix {})", String::from_utf8_lossy(key));

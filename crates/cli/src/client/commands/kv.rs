@@ -216,6 +216,10 @@ pub(crate) struct DelArgs {
     #[arg(long)]
     from_key: bool,
 
+    /// Accepted for etcdctl, where it confirms that END is intended
+    #[arg(long, hide = true)]
+    range: bool,
+
     /// Print the deleted key-value pairs
     #[arg(long)]
     prev_kv: bool,

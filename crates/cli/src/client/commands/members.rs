@@ -6,8 +6,9 @@ use clap::{Args, Subcommand};
 use http::Uri;
 use kontiki_server::proto::{
     etcdserverpb::{
-        Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-        MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
+        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+        StatusRequest,
     },
     kontikipb::MemberReplaceRequest,
 };
@@ -16,6 +17,7 @@ use super::status::status_of;
 use crate::{
     client::{ClientArgs, Connection, Format, output::visible},
     failure::Failure,
+    program::Program,
     shell,
 };
 
@@ -56,7 +58,12 @@ pub(crate) struct MembersArgs {
 #[command(disable_help_subcommand = true)]
 enum Action {
     /// List the members (the default)
-    List,
+    List {
+        /// `l` for a linearizable read, or `s` for the local state (default: `s`, or `l` when run
+        /// as `etcdctl`)
+        #[arg(long, value_name = "LEVEL", value_parser = ["l", "s"])]
+        consistency: Option<String>,
+    },
     /// Add a member
     #[command(after_help = ADD_HELP)]
     Add {
@@ -121,26 +128,23 @@ pub(super) async fn members(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let mut server = client.connect().await?;
-    let before = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
-    let said = match args.action.unwrap_or(Action::List) {
-        Action::List => return Ok(client.output(stdout).members(&before)?),
+    let is_etcdctl = Program::current() == Program::Etcdctl;
+    let action = args.action.unwrap_or(Action::List { consistency: None });
+    let linearizable = matches!(&action, Action::List { consistency }
+        if consistency.as_ref().map_or(is_etcdctl, |level| level == "l"));
+    let before =
+        client.read_with_timeout(server.member_list(MemberListRequest { linearizable })).await?;
+    let said = match action {
+        Action::List { .. } => return Ok(client.output(stdout).members(&before)?),
         Action::Add { name, peer_urls, learner } => {
             refuse_used_name(&before, &name, None)?;
             let urls = split(&peer_urls);
-            let add = MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: learner };
+            let add = MemberAddRequest { peer_ur_ls: urls, is_learner: learner };
             let added = client.with_timeout(server.member_add(add)).await?;
-            let id = added.member.map_or(0, |member| member.id);
-            let fate = if learner {
-                "The member remains a learner until you run `kontiki members promote`."
-            } else {
-                "The member joins as a learner and is promoted automatically once it has caught \
-                 up."
-            };
-            let text = told(&before, id, "added to");
-            let start = start_command(&before, None, &name, &urls, client);
-            format!(
-                "{text}\n{fate}\n{start}\nTo undo this change, run: kontiki members remove {id:x}"
-            )
+            if client.write_out != Format::Simple {
+                return Ok(client.output(stdout).member_added(&added)?);
+            }
+            describe_added(&before, &added, &name, learner, client)
         }
         Action::Replace { old, peer_urls, name, force } => {
             let old = find(&before, &old)?;
@@ -182,6 +186,39 @@ pub(super) async fn members(
     }
     let after = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     Ok(client.output(stdout).members(&after)?)
+}
+
+/// Describes a new member and how to start it.
+fn describe_added(
+    before: &MemberListResponse,
+    added: &MemberAddResponse,
+    name: &str,
+    is_learner: bool,
+    client: &ClientArgs,
+) -> String {
+    let Member { id, peer_ur_ls: urls, .. } = added.member.clone().unwrap_or_default();
+    if Program::current() == Program::Etcdctl {
+        // Scripts evaluate these variables.
+        let cluster = added.members.iter().flat_map(|member| {
+            let name = if member.id == id { name } else { &member.name };
+            member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
+        });
+        return format!(
+            "{}\n\nETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\n\
+             ETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"",
+            told(before, id, if is_learner { "added as learner to" } else { "added to" }),
+            cluster.collect::<Vec<_>>().join(","),
+            urls.join(","),
+        );
+    }
+    let fate = if is_learner {
+        "The member remains a learner until you run `kontiki members promote`."
+    } else {
+        "The member joins as a learner and is promoted automatically once it has caught up."
+    };
+    let text = told(before, id, "added to");
+    let start = start_command(before, None, name, &urls, client);
+    format!("{text}\n{fate}\n{start}\nTo undo this change, run: kontiki members remove {id:x}")
 }
 
 /// Matches etcdctl's output.

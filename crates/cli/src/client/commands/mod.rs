@@ -5,6 +5,7 @@ pub(super) mod auth;
 mod check;
 mod downgrade;
 mod endpoint;
+mod etcdutl;
 pub(super) mod kv;
 pub(super) mod lease;
 mod lock;
@@ -27,6 +28,8 @@ use super::{
     migration::{import, make_mirror},
 };
 use crate::failure::Failure;
+
+pub(crate) use etcdutl::Etcdutl;
 
 /// The client commands.
 #[derive(Debug, Subcommand)]

@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_server::{Restore, ServerConfig};
 
 use super::snapshot::told;
-use crate::failure::Failure;
+use crate::{failure::Failure, program::Program};
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {
@@ -50,7 +50,7 @@ pub(super) struct RestoreArgs {
 
     /// Amount to add to the revision, so that it exceeds any revision that clients saw after the
     /// backup
-    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
+    #[arg(long, value_name = "COUNT", default_value_t = default_bump())]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
     bump_revision: i64,
 
@@ -58,9 +58,18 @@ pub(super) struct RestoreArgs {
     #[arg(long, hide = true)]
     mark_compacted: bool,
 
+    /// Has no effect, because the store is not memory-mapped
+    #[arg(long, hide = true)]
+    initial_memory_map_size: Option<u64>,
+
     /// Skip the checksum verification, for a file copied from an etcd data directory
     #[arg(long)]
     skip_hash_check: bool,
+}
+
+/// etcd's tools keep the revision.
+fn default_bump() -> i64 {
+    if Program::current() == Program::Kontiki { 1_000_000_000 } else { 0 }
 }
 
 impl RestoreArgs {
@@ -68,7 +77,7 @@ impl RestoreArgs {
     fn servers(&self) -> Result<Vec<ServerConfig>, Failure> {
         if !self.all {
             let dir =
-                self.data_dir.clone().unwrap_or_else(|| format!("{}.kontiki", self.name).into());
+                self.data_dir.clone().unwrap_or_else(|| Program::current().data_dir(&self.name));
             return Ok(vec![self.server(&self.name, &self.initial_advertise_peer_urls, dir)]);
         }
         let dir = self.data_dir.clone().unwrap_or_default();
@@ -133,7 +142,8 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
         b"Restore the same file for every other member of --initial-cluster, then start them all:\n"
     })?;
     for (server, dir) in servers.iter().zip(dirs) {
-        writeln!(stdout, "  kontiki serve --name {} --data-dir {dir} \u{2026}", server.name)?;
+        let serve = if Program::current() == Program::Kontiki { "kontiki serve" } else { "etcd" };
+        writeln!(stdout, "  {serve} --name {} --data-dir {dir} \u{2026}", server.name)?;
     }
     Ok(())
 }

@@ -9,12 +9,15 @@ use std::{
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use kontiki_server::{BackupError, BackupSummary, proto::etcdserverpb::SnapshotRequest};
+use kontiki_server::{
+    BackupError, BackupHash, BackupSummary, proto::etcdserverpb::SnapshotRequest,
+};
 
 use super::restore::{RestoreArgs, restore};
 use crate::{
-    client::{ClientArgs, describe},
+    client::{ClientArgs, describe, output::Output},
     failure::{Failure, with_causes},
+    program::Program,
 };
 
 const EXAMPLES: &str = "\
@@ -42,6 +45,13 @@ enum Action {
         /// Path of the backup file to write
         file: PathBuf,
     },
+    #[command(flatten)]
+    Offline(Offline),
+}
+
+/// The commands that need no cluster.
+#[derive(Debug, Subcommand)]
+pub(super) enum Offline {
     /// Verify a backup and summarize its contents
     Status {
         /// Path of the backup file
@@ -53,6 +63,18 @@ enum Action {
     },
     /// Restore a backup into the data directories of a new cluster
     Restore(Box<RestoreArgs>),
+    /// Print the hash of the key history in a backup, as computed by etcd
+    Hashkv(HashArgs),
+}
+
+#[derive(Args, Debug)]
+pub(super) struct HashArgs {
+    /// Path of the backup file
+    file: PathBuf,
+
+    /// Last revision to include (default: the latest)
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    rev: i64,
 }
 
 pub(super) async fn snapshot(
@@ -62,16 +84,28 @@ pub(super) async fn snapshot(
 ) -> Result<(), Failure> {
     match args.action {
         Action::Save { file } => save(&file, client, stdout).await,
-        Action::Status { file, skip_hash_check } => {
-            let read = if skip_hash_check {
-                BackupSummary::allowing_no_checksum
-            } else {
-                BackupSummary::of
-            };
-            let summary = read(&file).map_err(|error| told(&error))?;
-            Ok(client.output(stdout).backup(&summary)?)
+        Action::Offline(command) => command.run(client.output(stdout)),
+    }
+}
+
+impl Offline {
+    pub(super) fn run(self, mut output: Output<'_>) -> Result<(), Failure> {
+        match self {
+            Self::Status { file, skip_hash_check } => {
+                // etcd's tools do not require a checksum here.
+                let read = if skip_hash_check || Program::current() != Program::Kontiki {
+                    BackupSummary::allowing_no_checksum
+                } else {
+                    BackupSummary::of
+                };
+                Ok(output.backup(&read(&file).map_err(|error| told(&error))?)?)
+            }
+            Self::Restore(args) => restore(&args, output.stdout),
+            Self::Hashkv(HashArgs { file, rev }) => {
+                Ok(output
+                    .backup_hash(&BackupHash::of(&file, rev).map_err(|error| told(&error))?)?)
+            }
         }
-        Action::Restore(args) => restore(&args, stdout),
     }
 }
 

@@ -1,6 +1,8 @@
 //! The `import` command: copies a live etcd or Kontiki cluster into this one.
 
-use std::{collections::BTreeSet, io, path::PathBuf, rc::Rc};
+mod start;
+
+use std::{io, path::PathBuf, rc::Rc};
 
 use clap::Args;
 use kontiki_server::proto::etcdserverpb as pb;
@@ -10,13 +12,12 @@ use tokio::{
 };
 
 use super::copy::{
-    Compared, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Scope, Side, Stop, Task,
-    Users, Writer, below, copy_users, is_alive,
+    Compared, Copied, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Stop, Task,
+    UserCopier, Users, below,
 };
 use crate::{
     client::{
         ClientArgs, TlsArgs,
-        commands::kv::prefix_end,
         output::{Answer, visible},
     },
     failure::Failure,
@@ -26,6 +27,10 @@ pub(in crate::client) const EXAMPLES: &str = "\
 Copies keys, leases, users and roles from the source, then replicates new key changes continuously.
 To cut over, stop all writers and press Ctrl-C. The import copies the remaining changes and verifies
 every key. You can then point the clients at the new cluster.
+
+A full import into an empty Kontiki cluster preserves all revisions. That cluster rejects other
+writes and all watches until the import ends. Any other import assigns new revisions in the original
+order of creation.
 
 To resume an interrupted import, rerun the same command.
 
@@ -57,12 +62,25 @@ pub(crate) struct ImportArgs {
     /// Accept a non-empty destination, and delete keys that the source does not have
     #[arg(long)]
     overwrite: bool,
+
+    /// Fail instead of assigning new revisions; use this for Kubernetes
+    #[arg(long, conflicts_with = "prefix")]
+    require_revisions: bool,
+
+    /// End an unfinished import, so that the destination accepts writes with its incomplete data
+    #[arg(long, conflicts_with_all = ["from", "prefix", "once", "overwrite", "require_revisions"])]
+    abort: bool,
 }
 
 #[derive(Args, Debug)]
 struct SourceArgs {
     /// Comma-separated endpoints of the source cluster
-    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
+    #[arg(
+        long,
+        required_unless_present = "abort",
+        value_delimiter = ',',
+        value_name = "HOST[:PORT]"
+    )]
     from: Vec<String>,
 
     /// CA certificate for verifying the source
@@ -112,29 +130,38 @@ pub(in crate::client) async fn import(
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
-    let interrupts = signal(SignalKind::interrupt())?;
     let progress = Rc::new(Progress::new());
+    if args.abort {
+        return Ok(writeln!(stdout, "{}", Box::pin(start::abort(client, progress)).await?)?);
+    }
+    let interrupts = signal(SignalKind::interrupt())?;
     let work = Box::pin(async {
-        let import = Import::begin(args, client, Rc::clone(&progress)).await?;
-        let done = import.run(interrupts).await;
+        let (import, users) = Box::pin(Import::begin(args, client, Rc::clone(&progress))).await?;
+        let done = Box::pin(import.run(users, interrupts)).await;
         import.heartbeat.end().await;
         done
     });
     let done = LocalSet::new().run_until(work).await;
     progress.end();
-    let Done { header, compared, leases, users } = done?;
-    let Compared { revision, keys, sums: [sum, _], .. } = compared;
+    let Done { header, compared, leases, users, has_revisions } = done?;
+    let Compared { revision, keys, sum, .. } = compared;
     let mut words = format!(
         "The clusters match: {keys} keys and {leases} leases at revision {revision} of the \
          source\n\
          SHA-256 of keys, values and leases: {sum}"
     );
+    words += if has_revisions {
+        "\nAll revisions were preserved."
+    } else {
+        "\nThe keys have new revisions. Restart the clients that store revisions."
+    };
     words += &users.map(|users| what_users_need(&users)).unwrap_or_default();
     let answer = Answer::new(Some(header), words)
         .with("keys", &keys)
         .with("leases", &leases)
         .with("revision", &revision)
         .with("sha256", &sum)
+        .with("revisions_preserved", &has_revisions)
         .with_line("Keys", keys)
         .with_line("Leases", leases)
         .with_line("Revision", revision)
@@ -145,11 +172,11 @@ pub(in crate::client) async fn import(
 /// The manual steps that remain before authentication can be enabled at the destination.
 fn what_users_need(users: &Users) -> String {
     let mut words = String::new();
-    if !users.made.is_empty() {
+    if !users.without_password.is_empty() {
         words += &format!(
             "\n\
              Passwords are not copied. Run `kontiki user passwd NAME` for each of these users: {}",
-            users.made.iter().map(|name| visible(name)).collect::<Vec<_>>().join(", ")
+            users.without_password.iter().map(|name| visible(name)).collect::<Vec<_>>().join(", ")
         );
     }
     if users.is_without_root {
@@ -168,6 +195,7 @@ struct Done {
     compared: Compared,
     leases: usize,
     users: Option<Users>,
+    has_revisions: bool,
 }
 
 struct Import {
@@ -176,68 +204,25 @@ struct Import {
     leases: Rc<Leases>,
     /// Excludes concurrent imports.
     heartbeat: Heartbeat,
-    /// Whether this resumes an interrupted import.
-    is_continued: bool,
+    /// The ID of the source cluster.
+    source: u64,
+    /// The revision from which an exact import resumes.
+    resume_from: Option<i64>,
 }
 
 impl Import {
-    /// Connects to both clusters, and makes sure that the destination may be written to.
-    async fn begin(
-        args: ImportArgs,
-        client: &ClientArgs,
-        progress: Rc<Progress>,
-    ) -> Result<Self, Failure> {
-        let source = args.source.client(client);
-        let from = Side::connect("the source", "--from-", source, Rc::clone(&progress)).await?;
-        let to =
-            Side::connect("the destination", "--", client.clone(), Rc::clone(&progress)).await?;
-        let prefix = args.prefix.clone().into_bytes();
-        let fence = below(&prefix, FENCE);
-        let cluster = from.header(&fence).await?.cluster_id;
-        let found = read(&to, &prefix, &fence).await?;
-        let is_ours = found.fence.as_ref().is_some_and(|value| value.starts_with(&named(cluster)));
-        if !args.overwrite && !is_ours && 0 < found.keys {
-            return Err(occupied(&found, &args.prefix));
-        }
-        if 0 < found.keys && read(&from, &prefix, &fence).await?.keys == 0 {
-            return Err(nothing_to_copy(&found, &args.prefix));
-        }
-        if let Some(id) = found.fence.as_deref().and_then(lease_of)
-            && is_alive(&to, id).await?
-        {
-            return Err(Failure::new(
-                "another import into the destination is in progress, so nothing was changed; wait \
-                 for it to finish, or interrupt it and retry",
-            ));
-        }
-        let heartbeat = Heartbeat::begin(&to).await?;
-        let leases = Leases::new(Rc::clone(&from), Rc::clone(&to));
-        let writer = Rc::new(Writer::new(Rc::clone(&to), Some(Rc::clone(&leases))));
-        let value = [named(cluster), heartbeat.id.to_string().into()].concat();
-        writer.put_fence(fence.clone().into(), value.clone().into()).await?;
-        if read(&from, &prefix, &fence).await?.fence.is_some_and(|there| there == value) {
-            writer.remove_fence().await?;
-            heartbeat.end().await;
-            return Err(Failure::usage("--from and --endpoints refer to the same cluster"));
-        }
-        let scope = Scope { from: prefix.clone(), to: prefix };
-        let copy = Copy { from, to, scope, writer, is_additive: false, progress };
-        Ok(Self { args, copy, leases, heartbeat, is_continued: is_ours })
-    }
-
-    async fn run(&self, mut interrupts: Signal) -> Result<Done, Failure> {
+    async fn run(&self, mut users: UserCopier, mut interrupts: Signal) -> Result<Done, Failure> {
         let leases = Rc::clone(&self.leases);
         let keeper = task::spawn_local(async move { leases.keep().await });
-        let mut made = BTreeSet::new();
-        let mut mendings = 0;
+        let (mut mendings, mut resume_from) = (0, self.resume_from);
         let compared = loop {
-            let copied = unless_interrupted(&mut interrupts, self.copy_all(&mut made)).await;
-            let revision = match copied {
+            let copied = Box::pin(self.copy_all(&mut users, resume_from.take()));
+            let follower = match unless_interrupted(&mut interrupts, copied).await {
                 Err(Stop::Behind) => continue,
                 Err(Stop::Failed(failure)) => return Err(failure),
-                Ok(revision) => revision,
+                Ok(follower) => follower,
             };
-            match self.follow(revision, &mut interrupts).await {
+            match self.follow(follower, &mut interrupts).await {
                 Err(Stop::Behind) => {}
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(compared) if compared.different == 0 => break compared,
@@ -247,19 +232,50 @@ impl Import {
                 }
             }
         };
-        let users = self.copy_users(&mut made).await?;
+        let users = self.copy_users(&mut users, true).await?;
         self.leases.renew_all().await?;
+        match &self.copy.importer {
+            Some(importer) => {
+                importer.advance(compared.revision, false).await?;
+                importer.finish().await?;
+            }
+            None => self.copy.writer.remove_fence().await?,
+        }
         keeper.abort();
-        self.copy.writer.remove_fence().await?;
         let header = self.copy.to.header(&below(&self.copy.scope.to, FENCE)).await?;
-        Ok(Done { header, compared, leases: self.leases.count(), users })
+        let has_revisions = self.copy.importer.is_some();
+        Ok(Done { header, compared, leases: self.leases.count(), users, has_revisions })
     }
 
-    /// Synchronizes the destination with one revision of the source, and returns that revision.
-    async fn copy_all(&self, made: &mut BTreeSet<String>) -> Result<i64, Stop> {
-        self.copy_users(made).await?;
+    /// Synchronizes the destination with one revision of the source, and returns a follower that
+    /// continues from there.
+    async fn copy_all(
+        &self,
+        users: &mut UserCopier,
+        resume_from: Option<i64>,
+    ) -> Result<Follower<'_>, Stop> {
+        self.copy_users(users, false).await?;
         self.leases.follow(self.args.prefix.is_empty()).await?;
-        self.leases.take_lost();
+        self.copy.has_lost_keys();
+        let Some(importer) = &self.copy.importer else { return self.copy_differences().await };
+        if let Some(revision) = resume_from {
+            self.copy.progress.say(&format!("Resuming the import at revision {revision}"));
+            // That revision may be incomplete.
+            return Ok(Follower::new(&self.copy, revision, OPS_MAX));
+        }
+        importer.begin(true).await.map_err(|status| self.copy.to.failure(&status))?;
+        let (revision, keys) = self.copy.copy_base(importer).await?;
+        let mut follower = Follower::new(&self.copy, revision, OPS_MAX);
+        follower.reach(revision).await?;
+        importer.advance(revision, true).await?;
+        self.copy.progress.say(&format!(
+            "{keys} keys were copied with their revisions; the destination matches revision \
+             {revision} of the source"
+        ));
+        Ok(follower)
+    }
+
+    async fn copy_differences(&self) -> Result<Follower<'_>, Stop> {
         let copied = self.copy.pass(0, Task::Copy, OPS_MAX).await?;
         let Compared { revision, keys, different, surplus, .. } = copied;
         let deleted = if surplus == 0 { String::new() } else { format!(", {surplus} deleted") };
@@ -268,12 +284,15 @@ impl Import {
              of the source",
             different - surplus
         ));
-        Ok(revision)
+        Ok(Follower::new(&self.copy, revision + 1, OPS_MAX))
     }
 
     /// Replicates the source's writes until the cutover, then compares both clusters.
-    async fn follow(&self, revision: i64, interrupts: &mut Signal) -> Result<Compared, Stop> {
-        let mut follower = Follower::new(&self.copy, revision + 1, OPS_MAX);
+    async fn follow(
+        &self,
+        mut follower: Follower<'_>,
+        interrupts: &mut Signal,
+    ) -> Result<Compared, Stop> {
         loop {
             if !self.args.once {
                 self.copy
@@ -306,7 +325,7 @@ impl Import {
             follower.reach(self.newest().await?).await?;
             if follower.changes() == changes || self.args.once {
                 self.leases.follow(self.args.prefix.is_empty()).await?;
-                return if self.leases.take_lost() {
+                return if self.copy.has_lost_keys() {
                     Err(Stop::Behind)
                 } else {
                     Ok(Some(compared))
@@ -337,21 +356,23 @@ impl Import {
         Ok(())
     }
 
-    /// Adds the created users to `made`.
-    async fn copy_users(&self, made: &mut BTreeSet<String>) -> Result<Option<Users>, Failure> {
+    async fn copy_users(
+        &self,
+        copier: &mut UserCopier,
+        is_cutover: bool,
+    ) -> Result<Option<Users>, Failure> {
         if !self.args.prefix.is_empty() {
             return Ok(None);
         }
-        let Some(users) = copy_users(&self.copy.from, &self.copy.to, self.is_continued).await?
-        else {
+        let save = async |copied: &Copied| self.save(copied).await;
+        let users = Box::pin(copier.copy(&self.copy, is_cutover, save)).await?;
+        if users.is_none() {
             self.copy.progress.say(
                 "Skipping users and roles: reading them requires root. Pass --from-user root to \
                  copy them.",
             );
-            return Ok(None);
-        };
-        made.extend(users.made);
-        Ok(Some(Users { made: made.clone(), ..users }))
+        }
+        Ok(users)
     }
 }
 
@@ -366,61 +387,4 @@ async fn unless_interrupted<T>(
             "interrupted before the copy was complete; rerun the same command to resume",
         ))),
     }
-}
-
-/// The prefix of the fence value. The ID of the import's [lease](Heartbeat) follows it.
-fn named(cluster: u64) -> Vec<u8> {
-    format!("copied from cluster {cluster:x}, by import ").into()
-}
-
-/// Parses the lease ID from a fence value.
-fn lease_of(fence: &[u8]) -> Option<i64> {
-    str::from_utf8(fence).ok()?.rsplit(' ').next()?.parse().ok()
-}
-
-struct Found {
-    /// Excludes the fence.
-    keys: i64,
-    fence: Option<Vec<u8>>,
-}
-
-async fn read(side: &Side, prefix: &[u8], fence: &[u8]) -> Result<Found, Failure> {
-    let first = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
-    let all = pb::RangeRequest {
-        key: first.into(),
-        range_end: prefix_end(prefix).into(),
-        count_only: true,
-        ..pb::RangeRequest::default()
-    };
-    let one = pb::RangeRequest { key: fence.to_vec().into(), ..pb::RangeRequest::default() };
-    let [all, one] = [side.range(all).await?, side.range(one).await?];
-    let fence = one.kvs.into_iter().next().map(|pair| pair.value.to_vec());
-    Ok(Found { keys: all.count - i64::from(fence.is_some()), fence })
-}
-
-fn which(prefix: &str) -> String {
-    if prefix.is_empty() { String::new() } else { format!(" under {prefix}") }
-}
-
-/// Guards against a mistyped address, which would delete all keys.
-fn nothing_to_copy(found: &Found, prefix: &str) -> Failure {
-    let (keys, which) = (found.keys, which(prefix));
-    Failure::new(format!(
-        "the source has no keys{which} but the destination has {keys}, so nothing was changed; \
-         check --from, or delete the destination's keys first if it should be empty"
-    ))
-}
-
-fn occupied(found: &Found, prefix: &str) -> Failure {
-    let Found { keys, fence } = found;
-    let which = which(prefix);
-    let whose = match fence {
-        Some(_) => " from an unfinished import of another cluster",
-        None => "",
-    };
-    Failure::new(format!(
-        "the destination already has {keys} keys{which}{whose}, so nothing was changed; use an \
-         empty cluster or an unused --prefix, or pass --overwrite to replace these keys and \
-         delete those that the source does not have"
-    ))
 }

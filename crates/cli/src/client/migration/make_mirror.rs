@@ -131,6 +131,7 @@ pub(in crate::client) async fn make_mirror(
             scope: args.scope(),
             writer,
             is_additive: true,
+            importer: None,
             progress,
         })
     };

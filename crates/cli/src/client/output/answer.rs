@@ -2,7 +2,8 @@
 
 use std::{fmt::Display, io};
 
-use kontiki_server::proto::etcdserverpb::ResponseHeader;
+use kontiki_server::proto::etcdserverpb::{CompactionResponse, ResponseHeader};
+use prost::Message;
 use serde::Serialize;
 
 use super::{Format, Output, fields, json};
@@ -16,12 +17,21 @@ pub(in crate::client) struct Answer {
     json: Vec<String>,
     /// The lines of `fields`.
     lines: String,
+    /// The output of `protobuf`.
+    encoded: Vec<u8>,
 }
 
 impl Answer {
     /// `words`: for people.
     pub(in crate::client) fn new(header: Option<ResponseHeader>, words: impl Into<String>) -> Self {
-        Self { header, words: words.into(), json: Vec::new(), lines: String::new() }
+        // The header has the same field number in every response.
+        let encoded = CompactionResponse { header }.encode_to_vec();
+        Self { header, words: words.into(), json: Vec::new(), lines: String::new(), encoded }
+    }
+
+    /// Sets the response, if it has other fields than the header.
+    pub(in crate::client) fn with_message(self, response: &impl Message) -> Self {
+        Self { encoded: response.encode_to_vec(), ..self }
     }
 
     /// What is empty is left out, as Go's encoder does.
@@ -42,10 +52,11 @@ impl Answer {
 impl Output<'_> {
     /// `table` has no shape of its own here, in etcdctl neither.
     pub(in crate::client) fn answer(&mut self, answer: &Answer) -> io::Result<()> {
-        let Answer { header, words, json: values, lines } = answer;
+        let Answer { header, words, json: values, lines, encoded } = answer;
         match self.format {
             Format::Simple | Format::Table if words.is_empty() => Ok(()),
             Format::Simple | Format::Table => writeln!(self.stdout, "{words}"),
+            Format::Protobuf => self.stdout.write_all(encoded),
             Format::Json => json::headed(self.stdout, header.as_ref(), values),
             Format::Fields => {
                 fields::header(self.stdout, header.as_ref())?;

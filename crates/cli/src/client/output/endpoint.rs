@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use kontiki_server::proto::etcdserverpb::{HashKvResponse, StatusResponse};
 use serde::Serialize;
 
-use super::{Format, Output, fields, json, table, text};
+use super::{Format, Output, fields, json, no_protobuf, table, text};
 
 /// Whether a server can write.
 #[derive(Debug, Serialize)]
@@ -28,6 +28,7 @@ struct Hash<'a> {
 impl Output<'_> {
     pub(in crate::client) fn health(&mut self, rows: &[Health]) -> io::Result<()> {
         match self.format {
+            Format::Protobuf => Err(no_protobuf()),
             Format::Simple => rows.iter().try_for_each(|row| {
                 let Health { endpoint, health, took, error } = row;
                 if *health {
@@ -65,6 +66,7 @@ impl Output<'_> {
                 .map(|(endpoint, status)| in_etcdctls_order(text::status_cells(endpoint, status)))
         };
         match self.format {
+            Format::Protobuf => Err(no_protobuf()),
             Format::Simple => {
                 cells().try_for_each(|cells| writeln!(self.stdout, "{}", cells.join(", ")))
             }
@@ -111,6 +113,7 @@ impl Output<'_> {
             [endpoint.clone(), answer.hash.to_string(), answer.hash_revision.to_string()]
         };
         match self.format {
+            Format::Protobuf => Err(no_protobuf()),
             Format::Simple => {
                 rows.iter().try_for_each(|row| writeln!(self.stdout, "{}", cells(row).join(", ")))
             }

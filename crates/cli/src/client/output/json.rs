@@ -29,11 +29,11 @@ fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 #[derive(Serialize)]
-struct Header {
+struct Header<I: Default + PartialEq = u64> {
     #[serde(skip_serializing_if = "is_zero")]
-    cluster_id: u64,
+    cluster_id: I,
     #[serde(skip_serializing_if = "is_zero")]
-    member_id: u64,
+    member_id: I,
     #[serde(skip_serializing_if = "is_zero")]
     revision: i64,
     #[serde(skip_serializing_if = "is_zero")]
@@ -427,15 +427,31 @@ impl From<&Permission> for OnePermission {
 #[derive(Serialize)]
 pub(super) struct Members<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
+    header: Option<Header<Id>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<OneMember<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<OneMember<'a>>,
+}
+
+/// A cluster or member ID, which `--hex` prints as a string.
+#[derive(PartialEq, Serialize)]
+#[serde(untagged)]
+enum Id {
+    Decimal(u64),
+    Hex(String),
+}
+
+impl Default for Id {
+    fn default() -> Self {
+        Self::Decimal(0)
+    }
 }
 
 #[derive(Serialize)]
 struct OneMember<'a> {
     #[serde(rename = "ID", skip_serializing_if = "is_zero")]
-    id: u64,
+    id: Id,
     #[serde(skip_serializing_if = "str::is_empty")]
     name: &'a str,
     #[serde(rename = "peerURLs", skip_serializing_if = "<[String]>::is_empty")]
@@ -446,16 +462,23 @@ struct OneMember<'a> {
     is_learner: bool,
 }
 
-impl<'a> From<&'a MemberListResponse> for Members<'a> {
-    fn from(answer: &'a MemberListResponse) -> Self {
-        let members = answer.members.iter().map(|member: &Member| OneMember {
-            id: member.id,
+impl<'a> Members<'a> {
+    pub(super) fn new(list: &'a MemberListResponse, added: Option<&'a Member>, hex: bool) -> Self {
+        let id = |id: u64| if hex { Id::Hex(format!("{id:x}")) } else { Id::Decimal(id) };
+        let one = |member: &'a Member| OneMember {
+            id: id(member.id),
             name: &member.name,
             peer_urls: &member.peer_ur_ls,
             client_urls: &member.client_ur_ls,
             is_learner: member.is_learner,
+        };
+        let header = list.header.map(|header| Header {
+            cluster_id: id(header.cluster_id),
+            member_id: id(header.member_id),
+            revision: header.revision,
+            raft_term: header.raft_term,
         });
-        Self { header: Header::of(answer.header.as_ref()), members: members.collect() }
+        Self { header, member: added.map(one), members: list.members.iter().map(one).collect() }
     }
 }
 

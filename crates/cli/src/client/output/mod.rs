@@ -1,4 +1,4 @@
-//! How answers are printed: byte for byte as etcdctl does for `simple`, `json` and `fields`.
+//! How answers are printed: byte for byte as etcdctl does for all formats.
 //! `table` also works for keys, where etcdctl has none.
 
 mod answer;
@@ -12,15 +12,17 @@ mod text;
 use std::io;
 
 use clap::ValueEnum;
-use kontiki_server::BackupSummary;
 use kontiki_server::proto::{
     etcdserverpb::{
         AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-        LeaseLeasesResponse, LeaseTimeToLiveResponse, MemberListResponse, PutResponse,
-        RangeResponse, StatusResponse, TxnResponse, WatchResponse, response_op::Response,
+        LeaseLeasesResponse, LeaseTimeToLiveResponse, MemberAddResponse, MemberListResponse,
+        PutResponse, RangeResponse, StatusResponse, TxnResponse, WatchResponse,
+        response_op::Response,
     },
     mvccpb::{Event, KeyValue, event::EventType},
 };
+use kontiki_server::{BackupHash, BackupSummary};
+use prost::Message;
 
 pub(super) use answer::Answer;
 pub(super) use endpoint::Health;
@@ -59,6 +61,7 @@ pub(crate) enum Format {
     Json,
     Table,
     Fields,
+    Protobuf,
 }
 
 /// Where and how a command prints its answer.
@@ -68,13 +71,24 @@ pub(super) struct Output<'a> {
     pub(super) hex: bool,
 }
 
+/// As in etcdctl, output that is not a single response has no protobuf form.
+fn no_protobuf() -> io::Error {
+    io::Error::other("protobuf is not supported as the output format of this command")
+}
+
 impl Output<'_> {
+    fn protobuf(&mut self, message: &impl Message) -> io::Result<()> {
+        self.stdout.write_all(&message.encode_to_vec())?;
+        self.stdout.flush()
+    }
+
     pub(super) fn put(&mut self, answer: &PutResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::put(self.stdout, answer, self.hex),
             Format::Json => json::line(self.stdout, &json::Put::from(answer)),
             Format::Table => table::put(self.stdout, answer),
             Format::Fields => fields::put(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -84,6 +98,7 @@ impl Output<'_> {
             Format::Json => json::line(self.stdout, &json::Range::from(answer)),
             Format::Table => table::get(self.stdout, answer),
             Format::Fields => fields::get(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -111,6 +126,7 @@ impl Output<'_> {
             Format::Json => json::line(self.stdout, &json::Delete::from(answer)),
             Format::Table => table::del(self.stdout, answer),
             Format::Fields => fields::del(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -120,6 +136,7 @@ impl Output<'_> {
             Format::Json => json::line(self.stdout, &json::Txn::from(answer)),
             Format::Table => table::txn(self.stdout, answer),
             Format::Fields => fields::txn(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -129,6 +146,7 @@ impl Output<'_> {
             Format::Simple | Format::Table => simple::watch(self.stdout, answer, self.hex),
             Format::Json => json::line(self.stdout, &json::Watch::from(answer)),
             Format::Fields => fields::watch(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -140,6 +158,7 @@ impl Output<'_> {
             }
             Format::Json => json::line(self.stdout, &json::Granted::from(answer)),
             Format::Fields => fields::lease_granted(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -151,6 +170,7 @@ impl Output<'_> {
             }
             Format::Json => json::line(self.stdout, &json::Renewed::from(answer)),
             Format::Fields => fields::lease_renewed(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -165,6 +185,7 @@ impl Output<'_> {
             }
             Format::Json => json::line(self.stdout, &json::TimeToLive::from(answer)),
             Format::Fields => fields::lease_time_to_live(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -173,6 +194,7 @@ impl Output<'_> {
             Format::Simple | Format::Table => simple::leases(self.stdout, answer),
             Format::Json => json::line(self.stdout, &json::Leases::from(answer)),
             Format::Fields => fields::leases(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -186,6 +208,7 @@ impl Output<'_> {
             }
             Format::Table => table::status(self.stdout, rows),
             Format::Fields => fields::status(self.stdout, rows),
+            Format::Protobuf => Err(no_protobuf()),
         }
     }
 
@@ -195,6 +218,7 @@ impl Output<'_> {
             Format::Simple | Format::Table => simple::alarms(self.stdout, answer),
             Format::Json => json::line(self.stdout, &json::Alarms::from(answer)),
             Format::Fields => fields::alarms(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 
@@ -217,6 +241,7 @@ impl Output<'_> {
                 }),
             ),
             Format::Table => table::backup(self.stdout, summary),
+            Format::Protobuf => Err(no_protobuf()),
             Format::Fields => {
                 writeln!(self.stdout, "\"Hash\" : {hash}\n\"Revision\" : {revision}")?;
                 writeln!(self.stdout, "\"Keys\" : {total_keys}\n\"Size\" : {total_size}")
@@ -224,12 +249,45 @@ impl Output<'_> {
         }
     }
 
+    /// As in `etcdutl hashkv`.
+    pub(super) fn backup_hash(&mut self, hash: &BackupHash) -> io::Result<()> {
+        let BackupHash { hash, hash_revision: revision, compact_revision: compact, .. } = hash;
+        match self.format {
+            Format::Simple => writeln!(self.stdout, "{hash}, {revision}, {compact}"),
+            Format::Json => writeln!(
+                self.stdout,
+                r#"{{"hash":{hash},"hashRevision":{revision},"compactRevision":{compact}}}"#
+            ),
+            Format::Table => {
+                let cells = [hash.to_string(), revision.to_string(), compact.to_string()];
+                table::draw(self.stdout, ["HASH", "HASH REVISION", "COMPACT REVISION"], &[cells])
+            }
+            Format::Fields => writeln!(
+                self.stdout,
+                "\"Hash\" : {hash}\n\"Hash revision\" : {revision}\n\"Compact revision\" : {compact}"
+            ),
+            Format::Protobuf => Err(no_protobuf()),
+        }
+    }
+
+    pub(super) fn member_added(&mut self, added: &MemberAddResponse) -> io::Result<()> {
+        let list = MemberListResponse { header: added.header, members: added.members.clone() };
+        match self.format {
+            Format::Json => {
+                json::line(self.stdout, &json::Members::new(&list, added.member.as_ref(), self.hex))
+            }
+            Format::Protobuf => self.protobuf(added),
+            _ => self.members(&list),
+        }
+    }
+
     pub(super) fn members(&mut self, answer: &MemberListResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::members(self.stdout, answer),
-            Format::Json => json::line(self.stdout, &json::Members::from(answer)),
+            Format::Json => json::line(self.stdout, &json::Members::new(answer, None, self.hex)),
             Format::Table => table::members(self.stdout, answer),
             Format::Fields => fields::members(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
         }
     }
 }

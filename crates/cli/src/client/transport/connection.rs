@@ -48,6 +48,21 @@ impl Connection {
         self.token.is_some()
     }
 
+    pub(in crate::client) fn set_token(&mut self, token: AsciiMetadataValue) {
+        self.token = Some(token);
+    }
+
+    /// Limits the sizes of requests and responses. Zero selects the default.
+    pub(in crate::client) fn with_limits(
+        self,
+        send: Option<usize>,
+        receive: Option<usize>,
+    ) -> Self {
+        let or = |limit: Option<usize>, default| limit.filter(|it| *it != 0).unwrap_or(default);
+        let grpc = self.grpc.max_encoding_message_size(or(send, usize::MAX));
+        Self { grpc: grpc.max_decoding_message_size(or(receive, ANSWER_BYTES_MAX)), ..self }
+    }
+
     /// Rejects very large responses before buffering them.
     pub(in crate::client) fn with_small_answers(self) -> Self {
         Self { grpc: self.grpc.max_decoding_message_size(SMALL_ANSWER_BYTES_MAX), ..self }
@@ -175,6 +190,7 @@ methods! {
     defragment(pb::DefragmentRequest) -> pb::DefragmentResponse,
         "/etcdserverpb.Maintenance/Defragment";
     hash_kv(pb::HashKvRequest) -> pb::HashKvResponse, "/etcdserverpb.Maintenance/HashKV";
+    import(kontikipb::ImportRequest) -> kontikipb::ImportResponse, "/kontikipb.Maintenance/Import";
     top(kontikipb::TopRequest) -> kontikipb::TopResponse, "/kontikipb.Maintenance/Top";
     move_leader(pb::MoveLeaderRequest) -> pb::MoveLeaderResponse,
         "/etcdserverpb.Maintenance/MoveLeader";

@@ -4,18 +4,69 @@ mod connection;
 pub(super) mod metric;
 mod tls;
 
-use std::{error::Error as _, time::Duration};
+use std::{
+    error::Error as _,
+    io::{self, Write as _},
+    time::Duration,
+};
 
+use clap::{ArgAction, Args};
 use http::{Uri, uri::Authority};
 use kontiki_server::proto::etcdserverpb as pb;
 use tokio::time;
 use tonic::{Code, Status, transport::Endpoint};
 
 use super::{ClientArgs, commands::auth};
-use crate::failure::Failure;
+use crate::{duration, failure::Failure, program::Program};
 
 pub(crate) use connection::Connection;
 pub(crate) use tls::TlsArgs;
+
+/// Connection tuning, with etcdctl's flag names.
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct TransportArgs {
+    /// Interval between keepalive pings; at least 6s, because etcd rejects more frequent pings
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration::parse)]
+    keepalive_time: Option<Duration>,
+
+    /// Time to wait for a keepalive response (default: 3s)
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration::parse)]
+    keepalive_timeout: Option<Duration>,
+
+    /// Maximum size of a request (default: unlimited)
+    #[arg(long, global = true, value_name = "BYTES")]
+    max_request_bytes: Option<usize>,
+
+    /// Maximum size of a response (default: 1 GiB)
+    #[arg(long, global = true, value_name = "BYTES")]
+    max_recv_bytes: Option<usize>,
+
+    /// Set to false to use TLS for endpoints without a scheme
+    #[arg(long, global = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    insecure_transport: Option<bool>,
+
+    /// Log each connection attempt to stderr
+    #[arg(long, global = true)]
+    debug: bool,
+
+    #[arg(long, short, global = true, hide = true)]
+    discovery_srv: Option<String>,
+
+    #[arg(long, global = true, hide = true)]
+    discovery_srv_name: Option<String>,
+
+    #[arg(long, global = true, hide = true)]
+    insecure_discovery: bool,
+}
+
+impl TransportArgs {
+    /// Adds `https` to an endpoint without a scheme, if that is requested.
+    fn secured(&self, endpoint: &str) -> String {
+        let is_secured = self.insecure_transport == Some(false) && !endpoint.contains("://");
+        if is_secured { format!("https://{endpoint}") } else { endpoint.to_owned() }
+    }
+}
 
 impl ClientArgs {
     /// Connects to the first reachable endpoint.
@@ -62,9 +113,34 @@ impl ClientArgs {
 
     /// Connects to one server and logs in if a user is given.
     pub(super) async fn dial(&self, endpoint: &str) -> Result<Connection, Failure> {
-        let mut server = connect(endpoint, self.dial_timeout, &self.tls).await?;
-        let Some(user) = &self.user else { return Ok(server) };
+        let transport = &self.transport;
+        if transport.discovery_srv.as_ref().is_some_and(|domain| !domain.is_empty()) {
+            return Err(Failure::usage("--discovery-srv is not supported; pass --endpoints"));
+        }
+        let endpoint = transport.secured(endpoint);
+        let connected = connect_with(&endpoint, self.dial_timeout, &self.tls, transport).await;
+        if transport.debug {
+            let outcome =
+                connected.as_ref().map_or_else(Failure::to_string, |_| "connected".into());
+            drop(writeln!(io::stderr(), "debug: {endpoint}: {outcome}"));
+        }
+        let mut server =
+            connected?.with_limits(transport.max_request_bytes, transport.max_recv_bytes);
+        if let Some(token) = self.auth_jwt_token.as_ref().filter(|token| !token.is_empty()) {
+            server.set_token(
+                token.parse().map_err(|_| Failure::usage("--auth-jwt-token is malformed"))?,
+            );
+        }
+        let Some(user) = self.user.as_ref().filter(|user| !user.is_empty()) else {
+            return Ok(server);
+        };
         let (name, password) = match (user.split_once(':'), &self.password) {
+            // In etcdctl, --password lets the name contain a colon.
+            (_, Some(password))
+                if Program::current() == Program::Etcdctl && !password.is_empty() =>
+            {
+                (&**user, password.clone())
+            }
             (Some((name, password)), _) => (name, password.to_owned()),
             (None, Some(password)) => (&**user, password.clone()),
             (None, None) => (&**user, self.asked_password(user)?),
@@ -147,7 +223,7 @@ fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
         Some((scheme @ ("http" | "https"), address)) => (scheme, address),
         Some((scheme, _)) => {
             return Err(Failure::usage(format!(
-                "--endpoints {endpoint}: `{scheme}` is not supported; use http or https"
+                "--endpoints {endpoint}: `{scheme}` is not supported; use http, https, unix or unixs"
             )));
         }
     };
@@ -172,23 +248,38 @@ pub(crate) async fn connect(
     dial_timeout: Duration,
     tls: &TlsArgs,
 ) -> Result<Connection, Failure> {
-    let uri = locate(endpoint, tls)?;
+    connect_with(endpoint, dial_timeout, tls, &TransportArgs::default()).await
+}
+
+async fn connect_with(
+    endpoint: &str,
+    dial_timeout: Duration,
+    tls: &TlsArgs,
+    transport: &TransportArgs,
+) -> Result<Connection, Failure> {
+    let (uri, socket) = match endpoint.split_once("://") {
+        Some(("unix", path)) => (Uri::from_static("http://localhost"), Some(path.into())),
+        Some(("unixs", path)) => (Uri::from_static("https://localhost"), Some(path.into())),
+        _ => (locate(endpoint, tls)?, None),
+    };
+    let timeout = transport.keepalive_timeout.filter(|timeout| !timeout.is_zero());
     let patient = |endpoint: Endpoint| {
         endpoint
             .connect_timeout(dial_timeout)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .http2_keep_alive_interval(transport.keepalive_time.unwrap_or_default().max(KEEP_ALIVE))
+            .keep_alive_timeout(timeout.unwrap_or(KEEP_ALIVE_TIMEOUT))
     };
     let failed =
         |why: String| Failure::new(format!("cannot reach {endpoint}: {}", with_advice(why)));
-    if uri.scheme_str() != Some("https") {
+    let uses_tls = uri.scheme_str() == Some("https");
+    if !uses_tls && socket.is_none() {
         let channel = patient(uri.into()).connect().await;
         return Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?));
     }
     // tonic is given a connection that has TLS already, and the URL that the server is asked for.
     let plain = uri.to_string().replacen("https", "http", 1);
     let plain = plain.parse::<Uri>().map_err(Failure::usage)?;
-    let (connector, answered) = tls.connector()?;
+    let (connector, answered) = tls.connector(uses_tls, socket)?;
     let channel = patient(plain.into()).origin(uri).connect_with_connector(connector).await;
     // A silent server is reported by the request that times out.
     if let Ok(Ok(Err(why))) = time::timeout(dial_timeout, answered).await {

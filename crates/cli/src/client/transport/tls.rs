@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, IoSlice},
+    os::fd::OwnedFd,
     path::PathBuf,
     pin::Pin,
     sync::OnceLock,
@@ -14,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_server::tls::{Stream, Tls, TlsOptions};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     sync::oneshot,
 };
 use tower_service::Service;
@@ -71,16 +72,19 @@ impl TlsArgs {
     /// accepted the first connection.
     pub(in crate::client) fn connector(
         &self,
+        uses_tls: bool,
+        socket: Option<PathBuf>,
     ) -> Result<(Connector, oneshot::Receiver<Answered>), Failure> {
         let tls = match self.loaded.get() {
-            Some(tls) => tls.clone(),
+            _ if !uses_tls => None,
+            Some(tls) => Some(tls.clone()),
             None => {
                 let tls = self.load("h2")?;
-                self.loaded.get_or_init(|| tls).clone()
+                Some(self.loaded.get_or_init(|| tls).clone())
             }
         };
         let (first, answered) = oneshot::channel();
-        Ok((Connector { tls, first: Some(first) }, answered))
+        Ok((Connector { tls, socket, first: Some(first) }, answered))
     }
 
     /// For connections that negotiate this protocol.
@@ -101,7 +105,9 @@ pub(in crate::client) type Answered = Result<(), String>;
 /// Opens gRPC connections.
 #[derive(Debug)]
 pub(in crate::client) struct Connector {
-    tls: Tls,
+    tls: Option<Tls>,
+    /// A Unix socket to use instead of the URI's host.
+    socket: Option<PathBuf>,
     /// Used by the first connection only.
     first: Option<oneshot::Sender<Answered>>,
 }
@@ -118,13 +124,24 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Connecting {
-        let (tls, first) = (self.tls.clone(), self.first.take());
+        let (tls, socket, first) = (self.tls.clone(), self.socket.clone(), self.first.take());
         Box::pin(async move {
             let host = to.host().unwrap_or_default();
-            let bare = host.trim_matches(['[', ']']);
-            let stream = TcpStream::connect((bare, to.port_u16().unwrap_or(443))).await?;
-            stream.set_nodelay(true)?;
-            let stream = tls.connect(stream, &[host.to_owned()]).await?;
+            let stream = if let Some(path) = socket {
+                // The I/O calls are the same for every stream socket.
+                TcpStream::from_std(
+                    OwnedFd::from(UnixStream::connect(path).await?.into_std()?).into(),
+                )?
+            } else {
+                let bare = host.trim_matches(['[', ']']);
+                let stream = TcpStream::connect((bare, to.port_u16().unwrap_or(443))).await?;
+                stream.set_nodelay(true)?;
+                stream
+            };
+            let stream = match tls {
+                Some(tls) => tls.connect(stream, &[host.to_owned()]).await?,
+                None => Stream::Left(stream),
+            };
             Ok(TokioIo::new(Observed { stream, first }))
         })
     }

@@ -1,5 +1,6 @@
 //! Groups changes into transactions. The changes of one source revision stay together if they fit
-//! in a request, so readers of the destination see only states that the source had.
+//! in a request, so readers of the destination see only states that the source had. Keys that the
+//! source created at different revisions never share a transaction.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,8 @@ impl Batch {
         }
         let is_full = self.ops_max <= self.changes.len()
             || BYTES_MAX < self.bytes + change.size()
-            || self.keys.contains(&change.key);
+            || self.keys.contains(&change.key)
+            || self.changes.iter().any(|earlier| would_tie(earlier, &change));
         let full = (is_full && !self.changes.is_empty()).then(|| self.take_complete(&change));
         self.bytes += change.size();
         self.keys.insert(change.key.clone());
@@ -48,7 +50,7 @@ impl Batch {
     fn take_complete(&mut self, next: &Change) -> Vec<Change> {
         let rest = self.changes.get(self.complete..).unwrap_or_default();
         let rest_bytes = rest.iter().map(Change::size).sum::<usize>() + next.size();
-        let is_again = rest.iter().any(|change| change.key == next.key);
+        let is_again = rest.iter().any(|change| change.key == next.key || would_tie(change, next));
         if self.complete == 0 || self.ops_max <= rest.len() || BYTES_MAX < rest_bytes || is_again {
             return self.take();
         }
@@ -68,12 +70,17 @@ impl Batch {
     }
 }
 
+/// Whether one transaction would give equal create revisions to keys that have different ones.
+fn would_tie(a: &Change, b: &Change) -> bool {
+    a.created != 0 && b.created != 0 && a.created != b.created
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn put(key: &str) -> Change {
-        Change { key: key.to_owned().into(), put: Some((Bytes::new(), 0)) }
+        Change { key: key.to_owned().into(), put: Some((Bytes::new(), 0)), created: 0 }
     }
 
     fn keys(changes: Option<Vec<Change>>) -> String {
@@ -93,13 +100,27 @@ mod tests {
     }
 
     #[test]
+    fn creations_at_different_revisions_are_not_merged() {
+        let mut batch = Batch::new(128);
+        let create = |key, created| Change { created, ..put(key) };
+        for (change, revision) in
+            [(create("a", 1), 1), (create("b", 1), 1), (put("c"), 2), (put("d"), 3)]
+        {
+            assert!(batch.add(change, revision).is_none());
+        }
+        assert_eq!(keys(batch.add(create("e", 3), 3)), "abc");
+        assert_eq!(keys(Some(batch.take())), "de");
+    }
+
+    #[test]
     fn a_key_is_changed_once_at_a_revision() {
         let mut batch = Batch::new(128);
         assert!(batch.add(put("a"), 1).is_none());
         assert!(batch.add(put("b"), 2).is_none());
         assert_eq!(keys(batch.add(put("a"), 3)), "ab");
         assert_eq!(keys(batch.add(put("a"), 3)), "a");
-        let large = Change { key: Bytes::from("c"), put: Some((vec![0; BYTES_MAX].into(), 0)) };
+        let large =
+            Change { key: Bytes::from("c"), put: Some((vec![0; BYTES_MAX].into(), 0)), created: 0 };
         assert_eq!(keys(batch.add(large, 4)), "a");
         assert_eq!(keys(batch.add(put("d"), 5)), "c");
     }

@@ -1,7 +1,7 @@
 //! Detects concurrent imports.
 //!
-//! The [fence](super::writer) names a lease at the destination that has no keys. The import that
-//! wrote the fence renews the lease, so its expiry shows that the import has died.
+//! The [fence](super::writer), or the state of an [exact](super::exact) import, names a lease at the
+//! destination that has no keys. The import renews the lease, so its expiry shows that the import has died.
 
 use std::{rc::Rc, time::Duration};
 
@@ -40,6 +40,13 @@ impl Heartbeat {
         let side = Rc::clone(to);
         let keeper = task::spawn_local(async move { keep(&side, id).await });
         Ok(Self { to: Rc::clone(to), id, keeper })
+    }
+
+    /// Whether `other` has the lease too, and therefore is the destination itself.
+    pub(in crate::client) async fn is_visible_at(&self, other: &Side) -> Result<bool, Failure> {
+        let request = pb::LeaseTimeToLiveRequest { id: self.id, keys: false };
+        let response = other.ask(async |mut server| server.lease_time_to_live(request).await).await;
+        Ok(0 <= response.map_err(|status| other.failure(&status))?.ttl)
     }
 
     /// Revokes the lease, so that another import can start immediately.

@@ -52,7 +52,7 @@ impl Leases {
     }
 
     /// Whether a lease may have expired prematurely since the last call.
-    pub(in crate::client) fn take_lost(&self) -> bool {
+    pub(super) fn take_lost(&self) -> bool {
         self.is_lost.take()
     }
 

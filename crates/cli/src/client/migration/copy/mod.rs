@@ -4,14 +4,20 @@
 //! replicates later changes in order. If a compaction or a premature lease expiry breaks the watch,
 //! another pass resynchronizes. An interrupted import therefore needs no saved state. The final
 //! pass only verifies that both clusters are equal.
+//!
+//! An import into an empty Kontiki cluster replaces the writing pass with an [`exact`] copy, which
+//! keeps the source's revisions.
 
 mod batch;
+pub(in crate::client) mod exact;
 mod heartbeat;
 mod leases;
+mod ordered;
 mod pages;
 mod pass;
 mod progress;
 mod side;
+mod spool;
 mod users;
 mod watch;
 mod writer;
@@ -31,7 +37,7 @@ pub(in crate::client) use leases::Leases;
 pub(in crate::client) use pass::{Compared, Task};
 pub(in crate::client) use progress::Progress;
 pub(in crate::client) use side::{Side, is_transient};
-pub(in crate::client) use users::{Users, copy_users};
+pub(in crate::client) use users::{Copied, UserCopier, Users};
 pub(in crate::client) use watch::Follower;
 pub(in crate::client) use writer::Writer;
 
@@ -55,6 +61,8 @@ pub(in crate::client) struct Copy {
     pub(in crate::client) writer: Rc<Writer>,
     /// Whether keys that exist only at the destination are kept.
     pub(in crate::client) is_additive: bool,
+    /// Replaces the writer, if revisions are preserved.
+    pub(in crate::client) importer: Option<exact::Importer>,
     pub(in crate::client) progress: Rc<Progress>,
 }
 
@@ -80,7 +88,15 @@ impl Copy {
     /// Maps a source key-value pair to the destination.
     fn change(&self, pair: KeyValue) -> Change {
         let lease = if self.writer.leases.is_some() { pair.lease } else { 0 };
-        Change { key: self.renamed(&pair.key), put: Some((pair.value, lease)) }
+        let created = if pair.version == 1 && !self.is_additive { pair.create_revision } else { 0 };
+        Change { key: self.renamed(&pair.key), put: Some((pair.value, lease)), created }
+    }
+
+    /// Whether keys may have expired at the destination since the last call. They cannot during an
+    /// exact import.
+    pub(in crate::client) fn has_lost_keys(&self) -> bool {
+        self.writer.leases.as_ref().is_some_and(|leases| leases.take_lost())
+            && self.importer.is_none()
     }
 
     fn renamed(&self, key: &Bytes) -> Bytes {
@@ -93,7 +109,9 @@ impl Copy {
 
     /// The fence is never copied.
     fn is_fence(&self, key: &[u8]) -> bool {
-        !self.is_additive && key.strip_prefix(&self.scope.from[..]) == Some(FENCE)
+        !self.is_additive
+            && self.importer.is_none()
+            && key.strip_prefix(&self.scope.from[..]) == Some(FENCE)
     }
 }
 

@@ -11,7 +11,9 @@ use super::{
     Copy, FENCE, Stop,
     batch::Batch,
     below,
+    ordered::Rank,
     pages::Pages,
+    spool::Spool,
     writer::{Change, Writer},
 };
 use crate::failure::Failure;
@@ -33,8 +35,8 @@ pub(in crate::client) struct Compared {
     pub(in crate::client) revision: i64,
     /// Of the source.
     pub(in crate::client) keys: u64,
-    /// SHA-256 of keys, values and leases: at the source, and at the destination as it was before.
-    pub(in crate::client) sums: [String; 2],
+    /// SHA-256 of the source's keys, values and leases.
+    pub(in crate::client) sum: String,
     /// Keys that were not equal, and the first of them.
     pub(in crate::client) different: u64,
     /// How many of them the source does not have.
@@ -115,34 +117,35 @@ impl Copy {
     ) -> Result<Compared, Stop> {
         let of_source = |status| Self::stop(&self.from, &status);
         let of_destination = |status| Self::stop(&self.to, &status);
-        let [fence, their_fence] = [&self.scope.to, &self.scope.from].map(|at| below(at, FENCE));
-        let theirs = Pages::open(&self.from, &self.scope.from, revision, their_fence).await;
+        // An exact import has no fence.
+        let fence =
+            |prefix: &[u8]| if self.importer.is_some() { Vec::new() } else { below(prefix, FENCE) };
+        let theirs =
+            Pages::open(&self.from, &self.scope.from, revision, fence(&self.scope.from)).await;
         let mut theirs = theirs.map_err(of_source)?;
         let mut ours = if self.is_additive {
             Pages::none()
         } else {
-            Pages::open(&self.to, &self.scope.to, 0, fence).await.map_err(of_destination)?
+            Pages::open(&self.to, &self.scope.to, 0, fence(&self.scope.to))
+                .await
+                .map_err(of_destination)?
         };
         let work = if task == Task::Copy { "copying" } else { "comparing" };
         self.progress.begin(work, theirs.count);
 
         let has_leases = self.writer.leases.is_some();
-        let mut sums = [(); 2].map(|()| Sum { context: Context::new(&SHA256), has_leases });
+        let mut sum = Sum { context: Context::new(&SHA256), has_leases };
         let mut writes = Writes {
             writer: Rc::clone(&self.writer),
             batch: Batch::new(ops_max),
             under_way: JoinSet::new(),
         };
+        // A mirror writes in key order, as in etcdctl.
+        let mut spool = (task == Task::Copy && !self.is_additive).then(Spool::new).transpose()?;
         let (mut keys, mut different, mut surplus, mut first) = (0, 0, 0, None);
         let mut here = ours.next().await.map_err(of_destination)?;
         let mut there = theirs.next().await.map_err(of_source)?;
-        loop {
-            let order = match (&there, &here) {
-                (None, None) => break,
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-                (Some(there), Some(here)) => self.name(there).cmp(self.name_here(here)),
-            };
+        while let Some(order) = self.order(there.as_ref(), here.as_ref()) {
             let (mut source, mut destination) = (None, None);
             if order.is_le() {
                 source = std::mem::replace(&mut there, theirs.next().await.map_err(of_source)?);
@@ -151,42 +154,58 @@ impl Copy {
                 destination =
                     std::mem::replace(&mut here, ours.next().await.map_err(of_destination)?);
             }
+            let change = self.difference(source.as_ref(), destination.as_ref());
             if let Some(pair) = &source {
-                sums[0].add(self.name(pair), pair);
+                sum.add(self.name(pair), pair);
                 keys += 1;
                 self.progress.add(1);
+                if let Some(spool) = &mut spool {
+                    let created_here = destination.map_or(0, |pair| pair.create_revision);
+                    spool.add(Rank::of(pair, created_here, change.is_some()), pair)?;
+                }
             }
-            if let Some(pair) = &destination {
-                sums[1].add(self.name_here(pair), pair);
-            }
-            let Some(change) = self.difference(source, destination) else { continue };
+            let Some(change) = change else { continue };
             different += 1;
             surplus += u64::from(change.put.is_none());
             first.get_or_insert_with(|| change.key.clone());
-            if task == Task::Copy {
+            if task == Task::Copy && (spool.is_none() || change.put.is_none()) {
                 writes.add(change).await?;
             }
         }
         writes.finish().await?;
+        if let Some(spool) = spool {
+            different += self.write_in_order(spool, ops_max).await?;
+        }
         self.progress.end();
-        let sums = sums.map(Sum::text);
-        Ok(Compared { revision: theirs.revision, keys, sums, different, surplus, first })
+        Ok(Compared { revision: theirs.revision, keys, sum: sum.text(), different, surplus, first })
+    }
+
+    /// Compares the next keys of both sides. Returns `None` once both have ended.
+    fn order(&self, source: Option<&KeyValue>, destination: Option<&KeyValue>) -> Option<Ordering> {
+        match (source, destination) {
+            (None, None) => None,
+            (Some(_), None) => Some(Ordering::Less),
+            (None, Some(_)) => Some(Ordering::Greater),
+            (Some(there), Some(here)) => Some(self.name(there).cmp(self.name_here(here))),
+        }
     }
 
     /// Returns the change, if any, that makes a destination key match the source.
     fn difference(
         &self,
-        source: Option<KeyValue>,
-        destination: Option<KeyValue>,
+        source: Option<&KeyValue>,
+        destination: Option<&KeyValue>,
     ) -> Option<Change> {
         match (source, destination) {
             (Some(source), destination) => {
-                let change = self.change(source);
-                let is_there =
-                    destination.is_some_and(|pair| change.put == Some((pair.value, pair.lease)));
+                let change = self.change(source.clone());
+                let is_there = destination.is_some_and(|pair| match self.importer {
+                    Some(_) => pair == source,
+                    None => change.put == Some((pair.value.clone(), pair.lease)),
+                });
                 (!is_there).then_some(change)
             }
-            (None, Some(pair)) => Some(Change { key: pair.key, put: None }),
+            (None, Some(pair)) => Some(Change { key: pair.key.clone(), put: None, created: 0 }),
             (None, None) => None,
         }
     }

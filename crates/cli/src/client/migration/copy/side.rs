@@ -65,6 +65,11 @@ impl Side {
         }))
     }
 
+    /// The name that this side logs in with.
+    pub(super) fn user(&self) -> Option<&str> {
+        self.client.user.as_ref()?.split(':').next()
+    }
+
     /// Returns the current connection and its generation.
     pub(super) fn server(&self) -> (Connection, usize) {
         (self.current.borrow().clone(), self.generation.get())
@@ -163,7 +168,7 @@ impl Side {
         in_its_flags(&describe(status), self.flags)
     }
 
-    pub(super) fn failure(&self, status: &Status) -> Failure {
+    pub(in crate::client) fn failure(&self, status: &Status) -> Failure {
         Failure::new(format!("{}: {}", self.name, self.words(status)))
     }
 }

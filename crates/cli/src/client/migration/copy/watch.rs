@@ -13,7 +13,13 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::{Copy, Stop, batch::Batch, side::is_transient, writer::Change};
+use super::{
+    Copy, Stop,
+    batch::Batch,
+    exact::{self, Importer},
+    side::is_transient,
+    writer::Change,
+};
 use crate::client::commands::kv::prefix_end;
 
 /// Interval for polling the source's leases.
@@ -37,6 +43,8 @@ pub(in crate::client) struct Follower<'a> {
     next: i64,
     /// The revision of the last change.
     last: i64,
+    /// Whether the last revision was received only in part.
+    is_partial: bool,
     /// The number of changes.
     changes: u64,
     /// When the source became unreachable.
@@ -59,6 +67,7 @@ impl<'a> Follower<'a> {
             open: None,
             next,
             last: 0,
+            is_partial: false,
             changes: 0,
             missed: None,
             looked: Instant::now(),
@@ -94,10 +103,10 @@ impl<'a> Follower<'a> {
     /// Replicates all changes up to this revision.
     pub(in crate::client) async fn reach(&mut self, revision: i64) -> Result<(), Stop> {
         let mut answers = 0;
-        while self.next <= revision && answers < PROGRESS_ANSWERS {
+        while self.is_partial || (self.next <= revision && answers < PROGRESS_ANSWERS) {
             self.ask_how_far().await?;
             let end = Instant::now() + PROGRESS_PAUSE;
-            while self.next <= revision
+            while (self.is_partial || self.next <= revision)
                 && let Some(answer) = self.answer(end - Instant::now()).await?
             {
                 let header = answer.header.unwrap_or_default();
@@ -188,6 +197,12 @@ impl<'a> Follower<'a> {
     }
 
     async fn repeat(&mut self, answer: pb::WatchResponse) -> Result<(), Stop> {
+        if let Some(importer) = &self.copy.importer {
+            return self.repeat_exactly(importer, answer).await;
+        }
+        if !answer.events.is_empty() {
+            self.is_partial = answer.fragment;
+        }
         for event in answer.events {
             let kind = event.r#type();
             let Some(pair) = event.kv.filter(|pair| !self.copy.is_fence(&pair.key)) else {
@@ -197,7 +212,7 @@ impl<'a> Follower<'a> {
             let change = if kind == EventType::Put {
                 self.copy.change(pair)
             } else {
-                Change { key: self.copy.renamed(&pair.key), put: None }
+                Change { key: self.copy.renamed(&pair.key), put: None, created: 0 }
             };
             if let Some(full) = self.batch.add(change, revision) {
                 self.copy.writer.apply(full).await?;
@@ -207,7 +222,7 @@ impl<'a> Follower<'a> {
             // If this watch ends, a partially received revision is delivered again in full.
             self.next = revision;
         }
-        if !answer.fragment {
+        if !self.is_partial {
             let rest = self.batch.take();
             if !rest.is_empty() {
                 self.copy.writer.apply(rest).await?;
@@ -217,13 +232,37 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
+    /// Writes the events of `answer` and of the responses that have already arrived after it.
+    async fn repeat_exactly(
+        &mut self,
+        importer: &Importer,
+        answer: pb::WatchResponse,
+    ) -> Result<(), Stop> {
+        let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(answer));
+        while let Some(answer) = next.take().filter(|answer| !answer.events.is_empty()) {
+            for event in answer.events.into_iter().filter_map(|event| event.kv) {
+                (self.changes, self.last) = (self.changes + 1, event.mod_revision);
+                bytes += exact::size(&event);
+                events.push(event);
+            }
+            // If the watch ends, a partial revision is delivered again. The destination skips the
+            // events that it has.
+            self.is_partial = answer.fragment;
+            self.next = self.last + i64::from(!answer.fragment);
+            if bytes < exact::BATCH_BYTES / 2 && self.open.is_some() {
+                next = self.answer(Duration::ZERO).await?;
+            }
+        }
+        Ok(importer.write(events).await?)
+    }
+
     async fn look_at_leases(&mut self) -> Result<(), Stop> {
         let Some(leases) = &self.copy.writer.leases else { return Ok(()) };
         if LEASES_PAUSE <= self.looked.elapsed() {
             self.looked = Instant::now();
             leases.follow(self.copy.scope.from.is_empty()).await?;
         }
-        if leases.take_lost() { Err(Stop::Behind) } else { Ok(()) }
+        if self.copy.has_lost_keys() { Err(Stop::Behind) } else { Ok(()) }
     }
 }
 

@@ -35,6 +35,8 @@ pub(super) struct Change {
     pub(super) key: Bytes,
     /// The value and the lease; `None` if it is deleted.
     pub(super) put: Option<(Bytes, i64)>,
+    /// The source's create revision if this creates the key and its order matters, otherwise 0.
+    pub(super) created: i64,
 }
 
 impl Change {
@@ -133,7 +135,7 @@ impl Writer {
         while let Some(mut part) = parts.pop() {
             if let Err(status) = self.apply_at_once(&part).await {
                 if !is_too_large(&status) || part.len() < 2 {
-                    return Err(self.failure(&status, &part));
+                    return Err(failure(&self.to, &status, &part[0].key));
                 }
                 let rest = part.split_off(part.len() / 2);
                 parts.extend([rest, part]);
@@ -142,18 +144,6 @@ impl Writer {
             }
         }
         Ok(())
-    }
-
-    fn failure(&self, status: &Status, part: &[Change]) -> Failure {
-        let failure = self.to.failure(status);
-        let key = part.first().map(|change| String::from_utf8_lossy(&change.key).into_owned());
-        match key {
-            Some(key) if is_too_large(status) => Failure::new(format!(
-                "{failure}; restart the destination servers with a --max-request-bytes large \
-                 enough for the key {key}"
-            )),
-            _ => failure,
-        }
     }
 
     /// Retries until the write is known to be applied.
@@ -264,7 +254,20 @@ fn leases_of(changes: &[Change]) -> impl Iterator<Item = i64> {
     leases.filter(|lease| *lease != 0).collect::<BTreeSet<_>>().into_iter()
 }
 
-fn is_too_large(status: &Status) -> bool {
+/// Describes the failure of a write that starts with `key`.
+pub(super) fn failure(to: &Side, status: &Status, key: &[u8]) -> Failure {
+    let failure = to.failure(status);
+    if !is_too_large(status) {
+        return failure;
+    }
+    Failure::new(format!(
+        "{failure}; restart the destination servers with a --max-request-bytes large enough for the \
+         key {}",
+        String::from_utf8_lossy(key)
+    ))
+}
+
+pub(super) fn is_too_large(status: &Status) -> bool {
     let words = status.message();
     ["request is too large", "too many operations in txn request"]
         .iter()

@@ -1,0 +1,187 @@
+//! Writes to a Kontiki cluster through its `Import` method, which preserves revisions.
+//!
+//! Each request names the version of the import state that it follows, so a delayed or repeated
+//! request has no effect. The destination rejects other writes until the import ends.
+
+use std::{cell::Cell, rc::Rc};
+
+use bytes::Bytes;
+use kontiki_server::proto::{
+    kontikipb::{ImportAction, ImportRequest, ImportResponse, ImportState},
+    mvccpb::KeyValue,
+};
+use tonic::{Code, Status};
+
+use super::{Copy, Stop, leases::Leases, pages::Pages, side::Side, spool::Spool};
+use crate::failure::Failure;
+
+/// Well below the default request size limit.
+pub(super) const BATCH_BYTES: usize = 512 << 10;
+
+/// The approximate encoded size of an event.
+pub(super) fn size(event: &KeyValue) -> usize {
+    event.key.len() + event.value.len() + 64
+}
+
+pub(in crate::client) fn request(action: ImportAction) -> ImportRequest {
+    let mut request = ImportRequest::default();
+    request.set_action(action);
+    request
+}
+
+/// Sends a request, retrying on transient errors.
+pub(in crate::client) async fn send(
+    to: &Side,
+    request: &ImportRequest,
+) -> Result<ImportResponse, Status> {
+    to.ask(async |mut server| server.import(request.clone()).await).await
+}
+
+pub(in crate::client) struct Importer {
+    to: Rc<Side>,
+    leases: Rc<Leases>,
+    /// The ID of this import's heartbeat lease.
+    id: i64,
+    /// The ID of the source cluster.
+    source: u64,
+    version: Cell<u64>,
+}
+
+impl Importer {
+    pub(in crate::client) fn new(
+        to: Rc<Side>,
+        leases: Rc<Leases>,
+        (id, source): (i64, u64),
+        state: ImportState,
+    ) -> Self {
+        Self { to, leases, id, source, version: Cell::new(state.version) }
+    }
+
+    /// Starts or takes over the import. With `reset`, discards what has been imported. Returns the
+    /// destination's revision if the import can resume from there.
+    pub(in crate::client) async fn begin(&self, reset: bool) -> Result<Option<i64>, Status> {
+        let mut begin = request(ImportAction::Begin);
+        (begin.source, begin.reset) = (self.source, reset);
+        let ImportResponse { header, state, .. } = self.step(begin).await?;
+        Ok(header
+            .zip(state)
+            .filter(|(_, state)| state.is_contiguous)
+            .map(|(header, _)| header.revision))
+    }
+
+    /// Appends events, which are ordered by revision.
+    pub(super) async fn write(&self, events: Vec<KeyValue>) -> Result<(), Failure> {
+        let leases = || events.iter().map(|event| event.lease);
+        self.leases.ensure(leases()).await?;
+        let (mut rest, mut bytes_max) = (&events[..], BATCH_BYTES);
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let count = rest.iter().take_while(|event| {
+                bytes += size(event);
+                bytes <= bytes_max
+            });
+            let (batch, after) = rest.split_at(count.count().max(1));
+            let mut write = request(ImportAction::Write);
+            write.events = batch.to_vec();
+            match self.step(write).await {
+                Ok(_) => rest = after,
+                // A lease without keys can expire while this process is suspended.
+                Err(status) if status.code() == Code::NotFound => {
+                    self.leases.restore(leases().collect()).await?;
+                }
+                Err(status) if super::writer::is_too_large(&status) && 1 < batch.len() => {
+                    bytes_max /= 2;
+                }
+                Err(status) => {
+                    return Err(super::writer::failure(&self.to, &status, &batch[0].key));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Raises the destination's revision to one that may have no events. With `compact`, also
+    /// records that the history is complete from there on.
+    pub(in crate::client) async fn advance(
+        &self,
+        revision: i64,
+        compact: bool,
+    ) -> Result<(), Failure> {
+        let mut write = request(ImportAction::Write);
+        (write.revision, write.compact) = (revision, compact);
+        self.run(write).await
+    }
+
+    pub(in crate::client) async fn save_notes(&self, notes: Bytes) -> Result<(), Failure> {
+        let mut write = request(ImportAction::Write);
+        write.notes = Some(notes);
+        self.run(write).await
+    }
+
+    /// Lets the destination accept writes and watches again.
+    pub(in crate::client) async fn finish(&self) -> Result<(), Failure> {
+        self.run(request(ImportAction::Finish)).await
+    }
+
+    async fn run(&self, request: ImportRequest) -> Result<(), Failure> {
+        self.step(request).await.map(drop).map_err(|status| self.to.failure(&status))
+    }
+
+    async fn step(&self, mut step: ImportRequest) -> Result<ImportResponse, Status> {
+        (step.importer, step.version) = (self.id, self.version.get());
+        let response = match send(&self.to, &step).await {
+            // An attempt whose response was lost may have been applied.
+            Err(status) if status.code() == Code::Aborted => {
+                let response = send(&self.to, &request(ImportAction::Get)).await?;
+                let state = response.state.unwrap_or_default();
+                let importer = if step.action() == ImportAction::Finish { 0 } else { self.id };
+                if (state.version, state.importer) != (step.version + 1, importer) {
+                    return Err(Status::aborted(
+                        "another import has taken over, or this one was aborted",
+                    ));
+                }
+                response
+            }
+            response => response?,
+        };
+        self.version.set(step.version + 1);
+        Ok(response)
+    }
+}
+
+impl Copy {
+    /// Copies the keys that were last modified before the source's current revision, in revision
+    /// order. Returns that revision and the number of keys. The events of the revision itself,
+    /// which include deletions, must come from a watch.
+    pub(in crate::client) async fn copy_base(
+        &self,
+        importer: &Importer,
+    ) -> Result<(i64, i64), Stop> {
+        let of_source = |status| Self::stop(&self.from, &status);
+        let mut pages = Pages::open(&self.from, &[], 0, Vec::new()).await.map_err(of_source)?;
+        let mut spool = Spool::new()?;
+        self.progress.begin("reading", pages.count);
+        while let Some(pair) = pages.next().await.map_err(of_source)? {
+            if pair.mod_revision < pages.revision {
+                spool.add(pair.mod_revision, &pair)?;
+            }
+            self.progress.add(1);
+        }
+        spool.sort()?;
+        self.progress.begin("copying", pages.count);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for position in 0..spool.keys().count() {
+            let pair = spool.read(position)?;
+            bytes += size(&pair);
+            if BATCH_BYTES < bytes {
+                importer.write(std::mem::take(&mut batch)).await?;
+                bytes = size(&pair);
+            }
+            batch.push(pair);
+            self.progress.add(1);
+        }
+        importer.write(batch).await?;
+        self.progress.end();
+        Ok((pages.revision, pages.count))
+    }
+}

@@ -1,0 +1,335 @@
+//! Gathers a server's settings from flags, environment variables or a configuration file, and turns
+//! them into one canonical command line.
+//!
+//! A flag overrides `KONTIKI_NAME`, which overrides `ETCD_NAME`. As in etcd, a configuration file
+//! replaces both.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    ffi::{OsStr, OsString},
+    os::unix::ffi::OsStrExt as _,
+    path::PathBuf,
+};
+
+use clap::{
+    Arg, Args as _, Command,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
+
+use super::{
+    ServeArgs, config_file,
+    values::{self, Parsed, Syntax},
+};
+use crate::program::Program;
+
+/// The prefixes of the variables, in order of precedence.
+const PREFIXES: [&str; 2] = ["KONTIKI_", "ETCD_"];
+
+/// The variables of other commands.
+const OF_CLIENTS: [&str; 4] =
+    ["KONTIKI_ENDPOINTS", "KONTIKI_CACERT", "KONTIKI_CERT", "KONTIKI_KEY"];
+
+/// The flags that a supervisor sets, which a configuration file does not replace.
+const OF_SUPERVISOR: [&str; 3] = ["config-file", "health-socket", "stop-with-stdin"];
+
+pub(crate) type Variables = BTreeMap<String, OsString>;
+
+/// The environment of this process.
+pub(crate) fn environment() -> Variables {
+    env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect()
+}
+
+/// One flag and its value.
+#[derive(Clone, Debug)]
+pub(super) struct Setting {
+    /// The current name, without dashes.
+    pub(super) flag: String,
+    /// `None` if it takes no value, or the value is missing.
+    value: Option<OsString>,
+    /// The flag or variable as it was written.
+    written: String,
+}
+
+impl Setting {
+    pub(super) fn argument(&self) -> OsString {
+        let mut argument = OsString::from(format!("--{}", self.flag));
+        argument.extend(self.value.iter().flat_map(|value| [OsStr::new("="), value]));
+        argument
+    }
+}
+
+/// The settings of a server, before validation.
+#[derive(Debug, Default)]
+pub(crate) struct Settings {
+    pub(super) known: Vec<Setting>,
+    /// The arguments that are not flags of the server, such as `--help`.
+    pub(super) unknown: Vec<OsString>,
+    pub(crate) warnings: Vec<String>,
+    file: Option<PathBuf>,
+}
+
+impl Settings {
+    /// # Errors
+    ///
+    /// Fails if the configuration file cannot be read.
+    pub(crate) fn gather(
+        program: Program,
+        args: &[OsString],
+        variables: &Variables,
+    ) -> Result<Self, String> {
+        let command = ServeArgs::augment_args(Command::new("serve"));
+        let mut settings = Self::default();
+        settings.read_flags(&command, program, args);
+        settings.read_variables(&command, variables);
+        let file = settings.value("config-file").filter(|path| !path.is_empty());
+        if let Some(path) = file.map(PathBuf::from) {
+            settings.known.retain(|setting| OF_SUPERVISOR.contains(&setting.flag.as_str()));
+            settings.unknown.retain(|arg| arg == "--help" || arg == "-h");
+            settings.warnings.clear();
+            for (name, value) in config_file::read(&path)? {
+                match find(&command, &name).filter(|_| name != "config-file") {
+                    Some(flag) => {
+                        settings.add(flag, &name, format!("--{name}"), Some(value.into()));
+                    }
+                    None => settings.warnings.push(format!("ignoring unknown setting {name}")),
+                }
+            }
+            settings.file = Some(path);
+        }
+        settings.canonicalize(&command, program);
+        if program == Program::Etcd {
+            settings.add_etcd_defaults();
+        }
+        Ok(settings)
+    }
+
+    /// The arguments of `serve`.
+    pub(crate) fn arguments(&self) -> Vec<OsString> {
+        self.unknown.iter().cloned().chain(self.known.iter().map(Setting::argument)).collect()
+    }
+
+    pub(super) fn value(&self, flag: &str) -> Option<&OsStr> {
+        self.known.iter().rfind(|setting| setting.flag == flag)?.value.as_deref()
+    }
+
+    /// Returns notes on a parse error: where the value came from, and all unknown flags.
+    pub(crate) fn explain(&self, error: &clap::Error) -> Option<String> {
+        if error.kind() == ErrorKind::UnknownArgument {
+            let flags = self.unknown.iter().filter_map(|arg| arg.to_str()?.split('=').next());
+            let flags: Vec<&str> =
+                flags.filter(|it| it.starts_with("--") && *it != "--help").collect();
+            return (!flags.is_empty()).then(|| {
+                format!(
+                    "unknown flags: {}; remove them, or see `kontiki serve --help` for the \
+                     supported flags",
+                    flags.join(", ")
+                )
+            });
+        }
+        let ContextValue::String(usage) = error.get(ContextKind::InvalidArg)? else { return None };
+        if let Some(file) = &self.file {
+            return Some(format!("the settings were read from {}", file.display()));
+        }
+        let flag = usage.strip_prefix("--")?.split([' ', '=', '[']).next()?;
+        let written = &self.known.iter().find(|setting| setting.flag == flag)?.written;
+        (!written.starts_with('-'))
+            .then(|| format!("the value was read from the environment variable {written}"))
+    }
+
+    fn add(&mut self, flag: &Arg, name: &str, written: String, value: Option<OsString>) {
+        let flag = flag.get_long().unwrap_or_default().to_owned();
+        if flag != name {
+            let warning = "is deprecated and may be removed in a future release";
+            self.warnings.push(format!("{written} {warning}; use --{flag}"));
+        }
+        self.known.push(Setting { flag, value, written });
+    }
+
+    /// Reads flags like Go's `flag` package: with one dash or two.
+    fn read_flags(&mut self, command: &Command, program: Program, args: &[OsString]) {
+        let mut args = args.iter().peekable();
+        while let Some(arg) = args.next() {
+            let bytes = arg.as_bytes();
+            let rest = bytes.strip_prefix(b"--").or_else(|| bytes.strip_prefix(b"-"));
+            let Some(rest) = rest.filter(|rest| 1 < rest.len()) else {
+                self.unknown.push(arg.clone());
+                continue;
+            };
+            let mut parts = rest.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+            let name = parts.next().unwrap_or_default().to_string_lossy();
+            let Some(flag) = find(command, &name) else {
+                self.unknown
+                    .push([OsStr::new("--"), OsStr::from_bytes(rest)].into_iter().collect());
+                continue;
+            };
+            let value = match parts.next() {
+                Some(value) => Some(value.to_owned()),
+                None if flag.is_require_equals_set() => Some("true".into()),
+                None if !flag.get_action().takes_values() => None,
+                // Another flag in its place usually means that a shell variable was empty.
+                None => args.next_if(|next| !next.as_bytes().starts_with(b"--")).cloned(),
+            };
+            // The last occurrence wins. Only `kontiki serve` concatenates lists.
+            if program == Program::Etcd || flag.get_value_delimiter().is_none() {
+                self.known.retain(|earlier| Some(earlier.flag.as_str()) != flag.get_long());
+            }
+            self.add(flag, &name, format!("--{name}"), value);
+        }
+    }
+
+    /// As in etcd, an empty variable is not set.
+    fn read_variables(&mut self, command: &Command, variables: &Variables) {
+        for prefix in PREFIXES {
+            let mut found = Vec::new();
+            for (variable, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
+                let Some(rest) = variable.strip_prefix(prefix) else { continue };
+                let name = rest.replace('_', "-").to_lowercase();
+                match find(command, &name).filter(|flag| flag.get_action().takes_values()) {
+                    Some(flag) => found.push((flag, name, variable, value)),
+                    None if OF_CLIENTS.contains(&variable.as_str()) => {}
+                    None => self.warnings.push(format!("ignoring unknown setting {variable}")),
+                }
+            }
+            // The current name of a flag overrides its former one.
+            found.sort_by_key(|(flag, name, ..)| flag.get_long() != Some(name));
+            for (flag, name, variable, value) in found {
+                if self.known.iter().all(|it| Some(it.flag.as_str()) != flag.get_long()) {
+                    self.add(flag, &name, variable.clone(), Some(value.clone()));
+                }
+            }
+        }
+    }
+
+    fn canonicalize(&mut self, command: &Command, program: Program) {
+        let is_yaml = self.file.is_some();
+        let syntax = Syntax { is_yaml, has_octal: program == Program::Etcd };
+        self.known.retain_mut(|setting| {
+            let text = setting.value.as_ref().and_then(|value| value.to_str());
+            let Some((flag, text)) = find(command, &setting.flag).zip(text) else { return true };
+            setting.value = Some(match values::parse(flag, text, syntax) {
+                Parsed::Default => return false,
+                Parsed::Value(value) => value.into(),
+                Parsed::Adjusted(value) => {
+                    let written = &setting.written;
+                    self.warnings.push(format!("{written} {text} is out of range; using {value}"));
+                    value.into()
+                }
+            });
+            true
+        });
+    }
+
+    fn add_etcd_defaults(&mut self) {
+        let name = self.value("name").map_or("default".into(), OsStr::to_string_lossy);
+        let data_dir = Program::Etcd.data_dir(&name).into_os_string();
+        for (flag, value) in [
+            ("data-dir", data_dir),
+            ("client-cert-auth", "false".into()),
+            ("peer-skip-client-san-verification", "false".into()),
+        ] {
+            if self.known.iter().all(|setting| setting.flag != flag) {
+                let (flag, written) = (flag.to_owned(), format!("--{flag}"));
+                self.known.push(Setting { flag, value: Some(value), written });
+            }
+        }
+    }
+}
+
+/// Finds a flag by its current or former name.
+fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| {
+        flag.get_long() == Some(name)
+            || flag.get_all_aliases().is_some_and(|all| all.contains(&name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn gather(program: Program, line: &str, variables: &[(&str, &str)]) -> (String, Vec<String>) {
+        let args: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
+        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), value.into()));
+        let settings = Settings::gather(program, &args, &variables.collect()).unwrap();
+        (settings.arguments().join(OsStr::new(" ")).into_string().unwrap(), settings.warnings)
+    }
+
+    #[test]
+    fn flags_are_read_as_in_go() {
+        for (given, expected) in [
+            ("-name n1 -data-dir=/d --max-wals -1", "--name=n1 --data-dir=/d --max-wals=-1"),
+            ("--name=a --name=b --cors=x --cors=y", "--name=b --cors=x --cors=y"),
+            ("--auto-tls --force-new-cluster=False", "--auto-tls=true --force-new-cluster=false"),
+            ("--auto-tls=yes --log-level=INFO", "--auto-tls=yes --log-level=info"),
+            ("--cert-file= --max-txn-ops=0 --warning-apply-duration=0s", ""),
+            (
+                "--max-request-bytes=0x100 --heartbeat-interval=010",
+                "--max-request-bytes=256 --heartbeat-interval=10",
+            ),
+            (
+                "--grpc-keepalive-interval=-1s --grpc-keepalive-timeout=7",
+                "--grpc-keepalive-interval=0ns --grpc-keepalive-timeout=7s",
+            ),
+            ("--name --bogus=1 -h", "--bogus=1 -h --name"),
+        ] {
+            assert_eq!(gather(Program::Kontiki, given, &[]).0, expected);
+        }
+    }
+
+    #[test]
+    fn etcd_has_its_own_defaults() {
+        assert_eq!(
+            gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
+            "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd --client-cert-auth=false \
+             --peer-skip-client-san-verification=false"
+        );
+    }
+
+    #[test]
+    fn variables_yield_to_flags_and_unknown_ones_are_reported() {
+        let variables = [
+            ("ETCD_NAME", "etcd"),
+            ("KONTIKI_NAME", "kontiki"),
+            ("ETCD_CERT_FILE", "shadowed"),
+            ("ETCD_KEY_FILE", ""),
+            ("ETCD_PEER_AUTO_TLS", "True"),
+            ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2"),
+            ("ETCD_BCRYPT_COST", "99"),
+            ("ETCD_NO_SUCH_THING", "1"),
+            ("ETCDCTL_API", "3"),
+            ("KONTIKI_ENDPOINTS", "127.0.0.1:2379"),
+        ];
+        let (arguments, warnings) = gather(Program::Kontiki, "--cert-file=", &variables);
+        assert_eq!(
+            arguments,
+            "--name=kontiki --bcrypt-cost=10 --peer-auto-tls=true --max-learners=2"
+        );
+        let expected = [
+            "ignoring unknown setting ETCD_NO_SUCH_THING",
+            "ETCD_EXPERIMENTAL_MAX_LEARNERS is deprecated and may be removed in a future release; \
+             use --max-learners",
+            "ETCD_BCRYPT_COST 99 is out of range; using 10",
+        ];
+        assert_eq!(warnings, expected);
+    }
+
+    #[test]
+    fn a_file_replaces_flags_and_variables() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.yml");
+        let text = "auto-tls: yes\nquota-backend-bytes: 8.589934592e+09\nno-such-thing: x\n\
+                    experimental-watch-progress-notify-interval: 5000000000\n";
+        fs::write(&path, text).unwrap();
+        let flag = format!("--config-file={}", path.display());
+        let variables = [("ETCD_NAME", "b"), ("KONTIKI_HEALTH_SOCKET", "s")];
+        let (arguments, warnings) =
+            gather(Program::Kontiki, &format!("--cors=x {flag}"), &variables);
+        let expected = "--health-socket=s --auto-tls=true --quota-backend-bytes=8589934592 \
+                        --watch-progress-notify-interval=5s";
+        assert_eq!(arguments, format!("{flag} {expected}"));
+        assert_eq!(warnings[0], "ignoring unknown setting no-such-thing");
+    }
+}
