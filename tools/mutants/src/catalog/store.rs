@@ -228,9 +228,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "remove the old state before the new one counts",
         krate: "store",
         patches: &[(
-            "restore",
-            "let opened = build(&old, at, from)?;",
-            "let opened = build(&old, at, from)?; drop(old.files.remove_all());",
+            "restore_with",
+            "let mut opened = build(&old, at, from)?;",
+            "let mut opened = build(&old, at, from)?; drop(old.files.remove_all());",
         )],
     },
     Mutant {
