@@ -134,6 +134,23 @@ def test_revocation(pki, revoked, issuer):
     assert pki.outcomes({"client-crl-file": pki.dir / "crl.der"}) == (revoked == "other",) * 3, pki.log
 
 
+def test_revocation_by_a_differently_encoded_issuer(pki):
+    (pki.dir / "printable.cnf").write_text("[req]\nstring_mask=nombstr\ndistinguished_name=dn\n[dn]\n")
+    pki.openssl("req -x509 -config printable.cnf -key ca.key -subj /CN=ca -out twin.crt")
+    (pki.dir / "twin.key").write_bytes((pki.dir / "ca.key").read_bytes())
+    pki.revoke("client", "twin")
+    assert pki.outcomes({"client-crl-file": pki.dir / "crl.der"}) == (False,) * 3
+
+
+def test_yaml_keys_match_in_any_case(pki):
+    group = ", ".join(f"{name.title()}: {path}" for name, path in pki.settings().items())
+    for tools in (THEIRS, OURS):
+        with Member(tools, {"Client-Transport-Security": f"{{{group}}}"}, source="yaml", scheme="https") as member:
+            assert member.start(), member.log()
+            member.ok(*pki.flags(), "put", "a", "b")
+            assert member.ctl(pki.flags()[0], "--command-timeout=1s", "put", "a", "b").returncode != 0
+
+
 @pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
 def test_legacy_cipher_suites_are_skipped(pki, version):
     suites = "TLS_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"

@@ -2,10 +2,12 @@
 
 import json
 import random
+import signal
+import subprocess
 
 import pytest
 
-from harness import KONTIKI, OURS, THEIRS, Member, b64, run
+from harness import KONTIKI, OURS, THEIRS, Member, b64, run, until
 
 
 def fill(member, seed, count, size):
@@ -74,3 +76,38 @@ def test_import_there_and_back():
             back.ok(*line.split())
         by_creation = ("get", "", "--prefix", "--keys-only", "--sort-by=CREATE", "--order=DESCEND", "--limit=2", "--user=u:p")
         assert back.ok(*by_creation).split() == ["y", "z"]
+
+
+def test_a_resumed_import_follows_recreated_users_and_repeats_no_event():
+    def nested(kind):
+        return {"request_txn": {"success": [{kind: {"key": b64("twice")}}]}}
+
+    with Member(THEIRS) as etcd, Member(OURS) as kontiki:
+        assert etcd.start() and kontiki.start()
+        for line in ("user add root:pw", "user add u --no-password", "put a 1"):
+            etcd.ok(*line.split())
+        assert etcd.post("/v3/kv/txn", {"success": [nested("request_put"), nested("request_delete_range")]})[0] == 200
+        command = [KONTIKI, "import", f"--from={etcd.url}", f"--endpoints={kontiki.url}", "--require-revisions"]
+        with (kontiki.dir / "import").open("w") as log, subprocess.Popen(command, stderr=log) as first:
+            try:
+                until(lambda: "Following" in (kontiki.dir / "import").read_text())
+            finally:
+                first.send_signal(signal.SIGKILL)
+        for line in ("user delete u", "user add u:p"):
+            etcd.ok(*line.split())
+        done = run(*command, "--once")
+        assert done.returncode == 0, done.stderr
+        assert content(kontiki) == content(etcd)
+        kontiki.ok("auth", "enable")
+        assert kontiki.post("/v3/auth/authenticate", {"name": "u", "password": "p"})[0] == 200
+
+
+def test_a_backup_that_etcdutl_has_modified_restores_without_its_checksum(tmp_path):
+    with Member(THEIRS) as etcd:
+        assert etcd.start()
+        etcd.ok("snapshot", "save", tmp_path / "db")
+    assert run(THEIRS / "etcdutl", "hashkv", tmp_path / "db").returncode == 0
+    for tools in (THEIRS, OURS):
+        restore = [tools / "etcdutl", "snapshot", "restore", tmp_path / "db", f"--data-dir={tmp_path / tools.name}"]
+        assert run(*restore).returncode != 0
+        assert run(*restore, "--skip-hash-check").returncode == 0

@@ -123,6 +123,23 @@ def test_other_values(settings):
     assert compare(settings) is None
 
 
+def test_an_empty_boolean_is_an_error():
+    for tools in (THEIRS, OURS):
+        with Member(tools, {"client-cert-auth": ""}) as member:
+            assert not member.start()
+
+
+def test_the_removed_v2_variable_is_ignored():
+    assert compare({"enable-v2": "true"}, "variables") is None
+
+
+def test_a_repeated_listen_url():
+    for tools in (THEIRS, OURS):
+        ports = free_ports(3)
+        with Member(tools, {"listen-client-urls": ",".join([f"http://127.0.0.1:{ports[0]}"] * 2)}, ports=ports) as member:
+            assert member.start(), member.log()
+
+
 def test_several_peer_urls_and_a_unix_socket():
     for tools in (THEIRS, OURS):
         ports = client, peer, _ = free_ports(3)

@@ -49,8 +49,8 @@ def test_websocket():
             found.append(json.loads(watch.recv())["result"]["created"])
         member.ok("--user=root:pw", "put", "b", "1")
         result = json.loads(watch.recv())["result"]
-        unary = connect("kv/range")
-        unary.send(json.dumps({"key": b64("b")}))
+        member.ok("--user=root:pw", "put", "a", stdin=b"x" * 300_000)
+        assert json.loads(watch.recv())["result"]["events"][0]["kv"]["value"] == b64("x" * 300_000)
         return found, result["watch_id"], result["events"]
 
     assert both(scenario)[:2] == ([True, True], "1")

@@ -108,6 +108,9 @@ pub mod kontikipb {
         /// Whether the initial copy is complete, so that the import can resume from a watch.
         #[prost(bool, tag = "4")]
         pub is_contiguous: bool,
+        /// The version at which the latest import began.
+        #[prost(uint64, tag = "5")]
+        pub began_at: u64,
     }
 
     /// The response to an [`ImportRequest`].

@@ -155,10 +155,13 @@ impl State {
         Ok(next_sub)
     }
 
-    /// Whether `event` is already the latest version of its key.
+    /// Whether `event` was already imported. One revision can put a key and then delete it, but not
+    /// the reverse.
     fn contains(&self, event: &KeyValue) -> bool {
         let newest = self.index.get(&event.key).map(|entry| entry.newest().0);
-        newest.is_some_and(|it| (it.at.main, it.version) == (event.mod_revision, event.version))
+        newest.is_some_and(|it| {
+            it.at.main == event.mod_revision && [0, event.version].contains(&it.version)
+        })
     }
 
     fn append(&mut self, event: &KeyValue, sub: u32) -> Result<(), Fatal> {

@@ -171,14 +171,15 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
             "the remote host is not using TLS".to_owned()
         }
         NoCertificatesPresented => "the client did not present the required certificate".to_owned(),
-        InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            match &options.trusted_ca_file {
-                Some(path) => {
-                    format!("the remote certificate is not signed by a CA in {}", path.display())
-                }
-                None => "the remote certificate is not signed by a CA in the system trust store"
-                    .to_owned(),
-            }
+        InvalidCertificate(
+            why @ (CertificateError::UnknownIssuer | CertificateError::BadSignature),
+        ) => {
+            let trusted = options.trusted_ca_file.as_ref();
+            let trusted =
+                trusted.map_or("the system trust store".into(), |it| it.to_string_lossy());
+            let is_bad = matches!(why, CertificateError::BadSignature);
+            let or_weak = if is_bad { ", or has an RSA key below 2048 bits" } else { "" };
+            format!("the remote certificate is not signed by a CA in {trusted}{or_weak}")
         }
         InvalidCertificate(CertificateError::Revoked) => {
             "the remote certificate has been revoked".to_owned()

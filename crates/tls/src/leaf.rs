@@ -29,7 +29,7 @@ use x509_parser::{
 
 use crate::{TlsError, ecdsa};
 
-pub(crate) const KEY_REMEDY: &str = "reissue the certificate with an RSA key of 2048 to 4096 bits, \
+pub(crate) const KEY_REMEDY: &str = "reissue the certificate with an RSA key of 2048, 3072 or 4096 bits, \
      an ECDSA key on P-256, P-384 or P-521, or an Ed25519 key";
 
 /// The DER encoding of the `version` field of a version 3 certificate.
@@ -159,7 +159,7 @@ pub(crate) fn check_own(path: &Path, chain: &[CertificateDer<'_>]) -> Result<Vec
         let found = ": the certificate is malformed";
         return Err(TlsError::Content { path: path.to_owned(), wanted: "certificate", found });
     };
-    if let Some(bits) = rsa_bits(&leaf).filter(|bits| !(2048..=4096).contains(bits)) {
+    if let Some(bits) = rsa_bits(&leaf).filter(|bits| ![2048, 3072, 4096].contains(bits)) {
         return Err(unsupported(format!("RSA keys of {bits} bits are not supported"), KEY_REMEDY));
     }
     // The signature of a self-signed certificate is never verified.

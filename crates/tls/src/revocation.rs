@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject as _};
-use x509_parser::{parse_x509_certificate, parse_x509_crl};
+use x509_parser::{parse_x509_certificate, parse_x509_crl, x509::X509Name};
 
 use crate::{TlsError, files};
 
@@ -41,7 +41,7 @@ impl Revoked {
         loop {
             let (rest, list) = parse_x509_crl(der).ok()?;
             for entry in list.iter_revoked_certificates() {
-                revoked.insert((list.issuer().as_raw().to_vec(), entry.serial().to_bytes_be()));
+                revoked.insert((normalized(list.issuer()), entry.serial().to_bytes_be()));
             }
             if rest.trim_ascii().is_empty() {
                 return Some(Self(revoked));
@@ -54,7 +54,17 @@ impl Revoked {
     pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
         !self.0.is_empty()
             && parse_x509_certificate(certificate).ok().is_none_or(|(_, parsed)| {
-                self.0.contains(&(parsed.issuer().as_raw().to_vec(), parsed.serial.to_bytes_be()))
+                self.0.contains(&(normalized(parsed.issuer()), parsed.serial.to_bytes_be()))
             })
     }
+}
+
+/// Reduces a name to its letters and digits. Tools re-encode the issuer of a list with other string
+/// types or in another order, and a missed match would admit a revoked certificate.
+fn normalized(name: &X509Name<'_>) -> Vec<u8> {
+    let significant = |value: &[u8]| -> Vec<u8> {
+        value.iter().filter(|it| it.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
+    };
+    let values: BTreeSet<_> = name.iter_attributes().map(|it| significant(it.as_slice())).collect();
+    values.into_iter().flatten().collect()
 }

@@ -74,7 +74,7 @@ fn parse(text: &str) -> Result<Settings, String> {
     })?;
     let mut settings = Vec::new();
     for (name, value) in parsed.unwrap_or_default().0 {
-        let name = text_of(&name)?;
+        let name = text_of(&name)?.to_lowercase(); // Go matches keys in any case
         let group = GROUPS.iter().find(|(group, _)| *group == name);
         match (group, value) {
             (Some((_, prefix)), Value::Mapping(members)) => {
@@ -84,7 +84,7 @@ fn parse(text: &str) -> Result<Settings, String> {
                     _ => vec![(member, value)],
                 });
                 for (member, value) in members.filter(|(_, value)| !value.is_mapping()) {
-                    let name = format!("{prefix}{}", text_of(member)?);
+                    let name = format!("{prefix}{}", text_of(member)?.to_lowercase());
                     let renamed = RENAMED.iter().find(|(of, _)| *of == name).map(|it| it.1);
                     settings.push((renamed.map_or(name, str::to_owned), text_of(value)?));
                 }

@@ -194,7 +194,10 @@ impl Settings {
             // The current name of a flag overrides its former one.
             found.sort_by_key(|(flag, name, ..)| flag.get_long() != Some(name));
             for (flag, name, variable, value) in found {
-                if self.known.iter().all(|it| Some(it.flag.as_str()) != flag.get_long()) {
+                // An empty flag must not hide a variable such as the trusted CA.
+                let is_flag = |it: &Setting| Some(it.flag.as_str()) == flag.get_long();
+                self.known.retain(|it| !is_flag(it) || it.value.as_deref() != Some(OsStr::new("")));
+                if !self.known.iter().any(is_flag) {
                     self.add(flag, &name, variable.clone(), Some(value.clone()));
                 }
             }
@@ -221,6 +224,11 @@ impl Settings {
     }
 
     fn add_etcd_defaults(&mut self) {
+        // Old templates still set it, and etcd 3.6 ignores the variable.
+        if self.value("enable-v2").is_some_and(|value| value == "true") {
+            self.known.retain(|setting| setting.flag != "enable-v2");
+            self.warnings.push("ignoring enable-v2: the v2 API is not supported".to_owned());
+        }
         let name = self.value("name").map_or("default".into(), OsStr::to_string_lossy);
         let data_dir = Program::Etcd.data_dir(&name).into_os_string();
         for (flag, value) in [
@@ -293,7 +301,7 @@ mod tests {
         let variables = [
             ("ETCD_NAME", "etcd"),
             ("KONTIKI_NAME", "kontiki"),
-            ("ETCD_CERT_FILE", "shadowed"),
+            ("ETCD_CERT_FILE", "server.crt"),
             ("ETCD_KEY_FILE", ""),
             ("ETCD_PEER_AUTO_TLS", "True"),
             ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2"),
@@ -305,7 +313,7 @@ mod tests {
         let (arguments, warnings) = gather(Program::Kontiki, "--cert-file=", &variables);
         assert_eq!(
             arguments,
-            "--name=kontiki --bcrypt-cost=10 --peer-auto-tls=true --max-learners=2"
+            "--name=kontiki --bcrypt-cost=10 --cert-file=server.crt --peer-auto-tls=true --max-learners=2"
         );
         let expected = [
             "ignoring unknown setting ETCD_NO_SUCH_THING",

@@ -92,8 +92,9 @@ fn parse_duration(text: &str, syntax: Syntax) -> Option<Duration> {
 /// Interprets `text` according to the type of `flag`.
 pub(super) fn parse(flag: &Arg, text: &str, syntax: Syntax) -> Parsed {
     let name = flag.get_long().unwrap_or_default();
-    // An empty token is a token: it determines the cluster ID.
-    if text.is_empty() && name != "initial-cluster-token" {
+    // An empty token is a token: it determines the cluster ID. An empty boolean is an error, because
+    // it may be a security flag whose shell variable was not set.
+    if text.is_empty() && name != "initial-cluster-token" && !flag.is_require_equals_set() {
         return Parsed::Default;
     }
     let is_default = |is_zero: bool| is_zero && ZERO_IS_DEFAULT.contains(&name);

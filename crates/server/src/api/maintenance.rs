@@ -153,7 +153,7 @@ pub(crate) async fn alarm(
     let mut alarms = service.alarms();
     match AlarmAction::try_from(action) {
         Ok(AlarmAction::Get) => alarms.retain(is_of_kind), // for all members, as in etcd
-        Ok(AlarmAction::Activate) if kind != 0 => {
+        Ok(AlarmAction::Activate) if kind != 0 && pb::AlarmType::try_from(kind).is_ok() => {
             service.wait_for_level(features::MANUAL_ALARMS).await?;
             let alarm = pb::AlarmMember { member_id, alarm: kind };
             call.permit.propose(service, &restrictions::set_alarm(&alarm, true)).await?;

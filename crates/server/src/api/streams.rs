@@ -30,9 +30,12 @@ pub(crate) async fn supervise(
     }
 }
 
-/// Returns `true` once an import is in progress, or `false` if the state machine has stopped.
+/// Returns `true` once an import has begun, or `false` if the state machine has stopped. A lagging
+/// member can apply a whole import at once.
 async fn importing(service: &Service) -> bool {
-    service.restrictions.clone().wait_for(Restrictions::is_importing).await.is_ok()
+    let earlier = service.restrictions.borrow().import.began_at;
+    let has_begun = |now: &Restrictions| now.is_importing() || now.import.began_at != earlier;
+    service.restrictions.clone().wait_for(has_begun).await.is_ok()
 }
 
 /// Completes when the member has had no leader for too long.

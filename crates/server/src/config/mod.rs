@@ -410,7 +410,11 @@ fn parse_each(
     let address =
         |url: &String| parse(url).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")));
     // Ignore empty items left by extra commas.
-    urls.iter().filter(|url| !url.trim().is_empty()).map(address).collect()
+    let urls = urls.iter().filter(|url| !url.trim().is_empty());
+    let mut addresses: Vec<String> = urls.map(address).collect::<Result<_, _>>()?;
+    let mut seen = std::collections::BTreeSet::new();
+    addresses.retain(|address| address.ends_with(":0") || seen.insert(address.clone()));
+    Ok(addresses)
 }
 
 /// Parses `--listen-metrics-urls`, which may be empty.

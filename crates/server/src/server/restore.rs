@@ -48,7 +48,8 @@ pub enum BackupError {
     },
     /// The file is corrupt or truncated.
     #[doc(alias = "checksum")]
-    #[error("{} is corrupt or truncated: checksum mismatch", path.display())]
+    #[error("{} is corrupt or truncated: checksum mismatch; use another backup, or pass \
+         --skip-hash-check if `etcdutl hashkv` has modified it", path.display())]
     Sum {
         /// The file.
         path: PathBuf,
@@ -183,7 +184,7 @@ pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), Ba
             let mut told = Vec::new();
             file.seek(SeekFrom::Start(pages)).map_err(failed)?;
             io::Read::read_to_end(&mut file, &mut told).map_err(failed)?;
-            if sum != told {
+            if sum != told && needs_sum {
                 return Err(BackupError::Sum { path: path.to_owned() });
             }
             pages

@@ -51,6 +51,7 @@ pub(super) fn plan(
                 next.is_contiguous = false;
             }
             (next.importer, next.source) = (request.importer, request.source);
+            next.began_at = next.version;
         }
         ImportAction::Write if is_active && request.importer == current.importer => {
             command.events = request.events.into_iter().map(from_wire).collect();

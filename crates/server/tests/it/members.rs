@@ -392,7 +392,7 @@ fn voters_and_learners_are_limited() {
         let endpoint = server.client_addresses()[0].to_string();
         let mut client = etcd_client::Client::connect([endpoint], None).await.unwrap();
         // The new members never start, so they all remain learners.
-        let mut ports = kontiki_test_support::free_ports(10).into_iter();
+        let mut ports = free_ports(10).into_iter();
         for (is_learner, accepted, error) in
             [(false, 6, "at most 7 voting"), (true, 2, "too many learner")]
         {
@@ -403,7 +403,7 @@ fn voters_and_learners_are_limited() {
                 match client.member_add([url], options).await {
                     Ok(_) => assert!(count < accepted),
                     Err(why) => {
-                        assert!(count == accepted && why.to_string().contains(error), "{why}")
+                        assert!(count == accepted && why.to_string().contains(error), "{why}");
                     }
                 }
             }

@@ -3,6 +3,7 @@
 
 use std::io::{self, Write};
 
+use crate::program::Program;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kontiki_server::proto::{
     authpb::Permission,
@@ -434,7 +435,7 @@ pub(super) struct Members<'a> {
     members: Vec<OneMember<'a>>,
 }
 
-/// A cluster or member ID, which `--hex` prints as a string.
+/// A cluster or member ID, which `etcdctl --hex` prints as a string.
 #[derive(PartialEq, Serialize)]
 #[serde(untagged)]
 enum Id {
@@ -464,6 +465,7 @@ struct OneMember<'a> {
 
 impl<'a> Members<'a> {
     pub(super) fn new(list: &'a MemberListResponse, added: Option<&'a Member>, hex: bool) -> Self {
+        let hex = hex && Program::current() == Program::Etcdctl;
         let id = |id: u64| if hex { Id::Hex(format!("{id:x}")) } else { Id::Decimal(id) };
         let one = |member: &'a Member| OneMember {
             id: id(member.id),

@@ -46,6 +46,9 @@ macro_rules! call {
 pub(in crate::client) struct Copied {
     users: BTreeSet<String>,
     roles: BTreeSet<String>,
+    /// The users that were created with `--no-password`.
+    #[serde(default)]
+    no_password: BTreeSet<String>,
 }
 
 /// What remains for the operator to do.
@@ -90,7 +93,7 @@ impl UserCopier {
             Err(status) if status.code() == Code::PermissionDenied => return Ok(None),
             wanted => wanted.map_err(|status| from.failure(&status))?,
         };
-        let had = Table::of(to).await.map_err(|status| to.failure(&status))?;
+        let mut had = Table::of(to).await.map_err(|status| to.failure(&status))?;
         // etcd 3.4 has no auth revision, and does not accept hashes.
         let is_current = wanted.revision.is_some() && wanted.revision == self.snapshot_revision;
         if !wanted.users.is_empty() && !is_current && had.revision.is_some() {
@@ -104,6 +107,21 @@ impl UserCopier {
             }
         }
         let mut copied = self.copied.clone();
+        for (name, user) in &self.snapshot {
+            let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
+            let has_changed = if no_password {
+                copied.no_password.insert(name.clone())
+            } else {
+                copied.no_password.remove(name)
+            };
+            // The option cannot be changed, so the user is created again.
+            let is_protected = name == ROOT || to.user() == Some(name);
+            if has_changed && !is_protected && copied.users.contains(name) {
+                let delete = pb::AuthUserDeleteRequest { name: name.clone() };
+                unless_done(call!(to, user_delete, delete)).map_err(|it| to.failure(&it))?;
+                had.users.remove(name);
+            }
+        }
         copied.users.extend(wanted.users.keys().cloned());
         copied.roles.extend(wanted.roles.keys().cloned());
         if copied != self.copied {

@@ -21,7 +21,13 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         Message,
-        protocol::{Role, WebSocketConfig},
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                Frame,
+                coding::{Data, OpCode},
+            },
+        },
     },
 };
 use tonic::Status;
@@ -35,6 +41,9 @@ use crate::{
 
 /// Incoming messages are buffered outside the memory budget. Stream requests are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Larger responses are fragmented, so that they stay in the memory budget until they are sent.
+const FRAME_BYTES: usize = 64 << 10;
 
 /// Reading pauses while this many requests wait for the handler.
 const QUEUED_MAX: usize = 8;
@@ -163,24 +172,32 @@ async fn respond(
         Call::Messages(first.into_iter().collect())
     };
     let mut body = pin!(invocation.run(call).await?);
-    let mut line = Vec::new();
+    let (mut line, mut opcode) = (Vec::new(), Data::Text);
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
         invocation.share.moved();
         let chunk = frame?.into_data().unwrap_or_default();
-        for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
+        let lines = chunk.split_inclusive(|byte| *byte == b'\n');
+        for piece in lines.flat_map(|line| line.chunks(FRAME_BYTES)) {
             line.extend_from_slice(piece);
-            if line.pop_if(|byte| *byte == b'\n').is_some() {
-                send(sink, std::mem::take(&mut line)).await?;
+            let is_final = line.pop_if(|byte| *byte == b'\n').is_some();
+            if is_final || FRAME_BYTES <= line.len() {
+                send(sink, std::mem::take(&mut line), opcode, is_final).await?;
+                opcode = if is_final { Data::Text } else { Data::Continue };
+                invocation.share.moved();
             }
         }
     }
-    if line.is_empty() { Ok(()) } else { send(sink, line).await }
+    if line.is_empty() && opcode == Data::Text {
+        Ok(())
+    } else {
+        send(sink, line, opcode, true).await
+    }
 }
 
-async fn send(sink: &mut Sink, line: Vec<u8>) -> Result<(), Failure> {
-    let text = String::from_utf8(line).expect("JSON is UTF-8");
+async fn send(sink: &mut Sink, data: Vec<u8>, opcode: Data, is_final: bool) -> Result<(), Failure> {
+    let frame = Frame::message(data, OpCode::Data(opcode), is_final);
     Ok(sink
-        .send(Message::text(text))
+        .send(Message::Frame(frame))
         .await
         .map_err(|error| Status::cancelled(error.to_string()))?)
 }
