@@ -175,6 +175,9 @@ pub enum ProposeError {
     /// The call came from this node's state machine and would deadlock. Nothing was proposed.
     #[error("{IN_APPLY}")]
     InApply,
+    /// [`StateMachine::validate`](crate::StateMachine::validate) failed. Nothing was proposed.
+    #[error("invalid command: {0}")]
+    Invalid(Arc<io::Error>),
 }
 
 /// The message of the `InApply` variants.
@@ -241,7 +244,7 @@ impl ProposeError {
             Self::Rejected(why) => retry_rejected(why),
             Self::Superseded { .. } => Retry::Safe,
             Self::Unknown { .. } | Self::Stopped(_) => Retry::AtRisk,
-            Self::Unfinished { .. } | Self::InApply => Retry::No,
+            Self::Unfinished { .. } | Self::InApply | Self::Invalid(_) => Retry::No,
         }
     }
 }
@@ -268,7 +271,7 @@ impl SessionError {
             Self::Rejected(why) => retry_rejected(why),
             Self::Unknown => Retry::Safe,
             Self::Stopped(_) | Self::Off => Retry::Elsewhere,
-            Self::Expired | Self::Answered | Self::InApply => Retry::No,
+            Self::Expired | Self::Answered | Self::InApply | Self::Invalid(_) => Retry::No,
         }
     }
 }
@@ -346,6 +349,9 @@ pub enum SessionError {
     /// on another node with [`Raft::propose_numbered`](crate::Raft::propose_numbered).
     #[error("the node has stopped: {}", with_causes(.0))]
     Stopped(Fault),
+    /// [`StateMachine::validate`](crate::StateMachine::validate) failed. Nothing was proposed.
+    #[error("invalid command: {0}")]
+    Invalid(Arc<io::Error>),
 }
 
 /// The error returned by [`Raft::transfer_leadership`](crate::Raft::transfer_leadership).
@@ -425,6 +431,9 @@ pub enum StartError {
     /// The operating system failed to spawn a thread or provide a random number.
     #[error("cannot spawn a thread or generate a random number")]
     System(#[source] io::Error),
+    /// The client sessions of a persistent state machine cannot be loaded.
+    #[error("cannot load the client sessions from the state machine")]
+    Sessions(#[source] io::Error),
 }
 
 /// Formats an error and its chain of sources on one line.

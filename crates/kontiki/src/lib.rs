@@ -51,6 +51,13 @@
 //! }
 //! ```
 //!
+//! # Features
+//!
+//! - `serde`: `Application` and `Typed`, which supply the encoding, snapshots and exactly-once
+//!   execution for serde types. Most applications should start there.
+//! - `testing`: an in-process cluster, and conformance suites for custom logs and transports.
+//! - `tls`: mutual TLS between peers.
+//!
 //! # Architecture
 //!
 //! The node logic is deterministic and performs no I/O. Its core is [`Replica`], which combines the
@@ -79,14 +86,21 @@ mod metrics;
 mod runtime;
 mod storage;
 mod targets;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod transport;
+#[cfg(feature = "serde")]
+mod typed;
 
+pub use api::async_machine::{AsyncStateMachine, BlockOn};
 pub use api::builder::Builder;
 pub use api::client_session::{ClientSession, NumberedCommand};
 pub use api::compaction::Compaction;
 pub use api::feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
 pub use api::handle::{Applied, NodeIdentity, Raft, Status};
+pub use api::leadership::Leadership;
 pub use api::machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
+pub use api::session_batch::SessionBatch;
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
@@ -95,25 +109,29 @@ pub use host::AppliedHash;
 pub use host::event::{Action, Answer, Event, RequestId};
 pub use host::replica::Replica;
 pub use host::sessions::{
-    SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep,
-    SessionTable,
+    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
+    SessionRows, SessionStep, SessionTable,
 };
-pub use kontiki_disk::{Disk, DiskError, DiskFile, DiskLock, RealDisk, SmallFile};
+pub use kontiki_disk::{Disk, DiskError, DiskFile, DiskLock, MemoryDisk, RealDisk, SmallFile};
 pub use kontiki_log::{
-    ForceReport, ForceRequest, Identity, IdentityRequest, LogError, LogOptions, OnDamage,
-    begin_after, force_single_member, force_single_member_with,
+    ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
+    OnDamage, begin_after, force_single_member, force_single_member_with,
 };
 pub use kontiki_raft::{
-    Bytes, Change, ChangeError, ChangeSet, Config, Entry, EntryId, Envelope, Index, Member,
-    MemberRole, Membership, Message, NodeId, Payload, ProgressState, ProgressStatus, Promotion,
-    ReadMode, Recovered, Rejection, Report, RestoreError, Role, Session, SnapshotMeta, SoftState,
-    StoreId, Term, Timestamp, WriteBatch,
+    AppendEntries, AppendEntriesReply, AppendResult, Body, Bytes, Change, ChangeError, ChangeSet,
+    Config, ConfigError, Entry, EntryId, Envelope, HardState, Index, Member, MemberRole,
+    Membership, Message, NodeId, Payload, ProgressState, ProgressStatus, Promotion, Proposal,
+    ProposalId, Purpose, ReadMode, Readmission, Recovered, Rejection, Report, RequestVote,
+    RequestVoteReply, RestoreError, Role, Round, Session, SnapshotMeta, SoftState, StoreId, Term,
+    Timestamp, VoteKind, WriteBatch,
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
 pub use metrics::entry_timing::EntryTimes;
 pub use runtime::clock::{BoxFuture, Clock, MonotonicClock};
 pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
+pub use storage::{memory_log::MemoryLog, recovered::RecoveredBuilder};
+pub use transport::channel::ChannelTransport;
 pub use transport::isolation::Isolation;
 pub use transport::tcp::{DiscoverError, Discovered, TcpTransport, discover};
 pub use transport::{
@@ -121,10 +139,14 @@ pub use transport::{
     PeerTraffic, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,
     SnapshotTransfer, StoreCheck, Transport, message_bytes,
 };
+#[cfg(feature = "serde")]
+pub use typed::{Application, Context, ExecuteError, Typed, TypedResponse, TypedSnapshot};
 
 /// Compiles the code blocks of the library guides as doctests.
 #[cfg(doctest)]
 mod guides {
+    #[doc = include_str!("../../../docs/library/typed-applications.md")]
+    struct TypedApplications;
     #[doc = include_str!("../../../docs/library/state-machines.md")]
     struct StateMachines;
     #[doc = include_str!("../../../docs/library/reads-and-writes.md")]

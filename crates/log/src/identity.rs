@@ -58,6 +58,28 @@ impl Identity {
             .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid identity file"))?;
         Ok(Some(identity))
     }
+
+    /// Durably records this identity in `dir`, for a node whose log is stored elsewhere.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `dir` belongs to another node, or the file cannot be written.
+    pub fn record_in(&self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+        let Self { cluster, node, store: new_store, genesis } = self.clone();
+        let request = IdentityRequest { cluster, node, genesis, new_store };
+        if read(disk, dir, &request)?.is_none() {
+            write(disk, dir, &request)?;
+        }
+        Ok(())
+    }
+}
+
+/// The identity of a new log.
+impl From<&IdentityRequest> for Identity {
+    fn from(request: &IdentityRequest) -> Self {
+        let IdentityRequest { cluster, node, genesis, new_store: store } = request.clone();
+        Self { cluster, node, store, genesis }
+    }
 }
 
 /// The identity of a directory, `None` if it is new.
@@ -87,12 +109,7 @@ pub(crate) fn write(
     dir: &Path,
     request: &IdentityRequest,
 ) -> Result<Identity, LogError> {
-    let identity = Identity {
-        cluster: request.cluster,
-        node: request.node,
-        store: request.new_store,
-        genesis: request.genesis.clone(),
-    };
+    let identity = Identity::from(request);
     replace(disk, dir, &identity)?;
     Ok(identity)
 }

@@ -1,8 +1,8 @@
 //! A SQLite database as a replicated state machine.
 //!
 //! Every node stores the full database and executes the same statements in the same order. This
-//! requires deterministic statements, an applied index that is committed with the data, and
-//! consistent snapshots.
+//! requires deterministic statements, an applied index and client sessions that are committed with
+//! the data, and consistent snapshots. Start each node with `Builder::sessions`.
 
 use std::{
     fs::{self, File},
@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Batch, Command, EntryId, Index, SnapshotWriter, StateMachine};
+use kontiki::{Command, EntryId, Index, SessionBatch, SessionRows, SnapshotWriter, StateMachine};
 use rusqlite::{
     Connection, ErrorCode,
     backup::Backup,
@@ -23,6 +23,8 @@ use tempfile::NamedTempFile;
 
 /// The result rows of a statement, one per line, or an error message.
 pub type Answer = Result<String, String>;
+
+const STORE_SESSION_ROW: &str = "INSERT OR REPLACE INTO raft_sessions VALUES (?1, ?2)";
 
 /// One node's copy of the database.
 pub struct Database {
@@ -43,6 +45,7 @@ impl Database {
         // With `synchronous = full`, a transaction is durable when COMMIT returns.
         let setup = "PRAGMA journal_mode = wal; PRAGMA synchronous = full;
                      CREATE TABLE IF NOT EXISTS raft (applied INTEGER NOT NULL);
+                     CREATE TABLE IF NOT EXISTS raft_sessions (key BLOB PRIMARY KEY, value BLOB);
                      INSERT INTO raft SELECT 0 WHERE NOT EXISTS (SELECT * FROM raft);";
         connection.execute_batch(setup).map_err(failed)?;
         refuse_what_differs(&connection).map_err(failed)?;
@@ -68,19 +71,37 @@ impl StateMachine for Database {
     type Snapshot = Copy;
 
     fn apply(&mut self, _: Command<'_>) -> Answer {
-        unreachable!("apply_batch handles every command")
+        unreachable!("apply_with_sessions handles every command")
     }
 
-    fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Answer)) -> io::Result<()> {
-        for command in batch.commands {
-            let sql = String::from_utf8_lossy(command.data);
-            respond(self.execute(&sql, command.id.index)?);
-        }
-        // Entries without a command also advance the applied index.
-        if self.applied < batch.upto.index.get() {
-            self.transaction(batch.upto.index, |_| Ok(()))?;
+    /// A statement can roll back its transaction, so each entry gets its own.
+    fn apply_with_sessions(&mut self, mut batch: SessionBatch<'_, Answer>) -> io::Result<()> {
+        let connection = &self.connection;
+        while let Some(entry) = batch.next_entry() {
+            let index = entry.upto().index.get();
+            connection.execute_batch("BEGIN IMMEDIATE").map_err(failed)?;
+            // A duplicate is answered from its session, without calling the closure.
+            let changes = entry.run(|command| {
+                execute(connection, &String::from_utf8_lossy(command.data)).map_err(failed)
+            })?;
+            for (key, value) in changes {
+                match value {
+                    Some(value) => connection.execute(STORE_SESSION_ROW, (key, value)),
+                    None => connection.execute("DELETE FROM raft_sessions WHERE key = ?1", [key]),
+                }
+                .map_err(failed)?;
+            }
+            connection.execute("UPDATE raft SET applied = ?1", [index]).map_err(failed)?;
+            connection.execute_batch("COMMIT").map_err(failed)?;
+            self.applied = index;
         }
         Ok(())
+    }
+
+    fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        let mut select = self.connection.prepare("SELECT * FROM raft_sessions").map_err(failed)?;
+        let rows = select.query_map([], |row| row.try_into()).map_err(failed)?;
+        rows.collect::<Result<_, _>>().map(Some).map_err(failed)
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -112,43 +133,21 @@ impl StateMachine for Database {
 // ANCHOR_END: machine
 
 // ANCHOR: execute
-impl Database {
-    /// Executes a statement and updates the applied index in the same transaction.
-    ///
-    /// An invalid statement fails on every node, so its error is the response. A local error,
-    /// such as a disk failure, stops this node.
-    fn execute(&mut self, sql: &str, at: Index) -> io::Result<Answer> {
-        self.transaction(at, |connection| {
-            connection.authorizer(Some(is_allowed));
-            let result = rows(connection, sql);
-            connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
-            match result {
-                Err(error) if is_of_this_machine(&error) => Err(error),
-                result => Ok(result.map_err(|error| error.to_string())),
-            }
-        })
+/// Executes a statement in the open transaction.
+///
+/// An invalid statement fails on every node, so its error is the response. A local error, such as a
+/// disk failure, stops this node.
+fn execute(connection: &Connection, sql: &str) -> rusqlite::Result<Answer> {
+    connection.authorizer(Some(is_allowed));
+    let result = rows(connection, sql);
+    connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
+    // Statements such as `INSERT OR ROLLBACK` can end the transaction.
+    if connection.is_autocommit() {
+        connection.execute_batch("BEGIN IMMEDIATE")?;
     }
-
-    fn transaction<T>(
-        &mut self,
-        at: Index,
-        work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
-    ) -> io::Result<T> {
-        let connection = &self.connection;
-        let commit = || {
-            connection.execute_batch("BEGIN IMMEDIATE")?;
-            let result = work(connection)?;
-            // Statements such as `INSERT OR ROLLBACK` can end the transaction.
-            if connection.is_autocommit() {
-                connection.execute_batch("BEGIN IMMEDIATE")?;
-            }
-            connection.execute("UPDATE raft SET applied = ?1", [at.get()])?;
-            connection.execute_batch("COMMIT")?;
-            Ok(result)
-        };
-        let result = commit().map_err(failed)?;
-        self.applied = at.get();
-        Ok(result)
+    match result {
+        Err(error) if is_of_this_machine(&error) => Err(error),
+        result => Ok(result.map_err(|error| error.to_string())),
     }
 }
 
@@ -177,15 +176,19 @@ fn refuse_what_differs(connection: &Connection) -> rusqlite::Result<()> {
     })
 }
 
-/// Denies transaction control, storage settings and changes to the applied index.
+/// Denies transaction control, storage settings and changes to the tables of the library.
 fn is_allowed(context: AuthContext<'_>) -> Authorization {
     let is_denied = match context.action {
-        AuthAction::Update { table_name: "raft", .. }
-        | AuthAction::Insert { table_name: "raft" }
-        | AuthAction::Delete { table_name: "raft" }
-        | AuthAction::DropTable { table_name: "raft" }
-        | AuthAction::AlterTable { table_name: "raft", .. }
-        | AuthAction::Attach { .. }
+        AuthAction::Update { table_name, .. }
+        | AuthAction::Insert { table_name }
+        | AuthAction::Delete { table_name }
+        | AuthAction::DropTable { table_name }
+        | AuthAction::CreateIndex { table_name, .. }
+        | AuthAction::CreateTrigger { table_name, .. }
+        | AuthAction::AlterTable { table_name, .. } => {
+            ["raft", "raft_sessions"].contains(&table_name)
+        }
+        AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Pragma { .. }
         | AuthAction::Savepoint { .. }

@@ -2,8 +2,8 @@
 
 use std::{env, error::Error, fs, path::PathBuf};
 
-use kontiki::Raft;
-use replicated_sqlite::Database;
+use kontiki::{ClientSession, Raft, SessionError};
+use replicated_sqlite::{Answer, Database};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 #[tokio::main(flavor = "current_thread")]
@@ -16,8 +16,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let raft = Raft::builder(id, Database::open(&dir.join("state.sqlite"))?)
         .data_dir(dir.join("raft"))
         .bootstrap([1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", port + id))))
+        .sessions()
         .start()
         .await?;
+    let mut session = None;
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(sql) = lines.next_line().await? {
         let is_read = sql.trim_start().get(..6).is_some_and(|it| it.eq_ignore_ascii_case("select"));
@@ -25,8 +27,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             // A linearizable read observes all writes acknowledged by any node.
             raft.read(move |database| database.query(&sql)).await.map_err(|error| error.to_string())
         } else {
-            let applied = raft.propose(sql).await;
-            applied.map(|applied| applied.response).map_err(|error| error.to_string())
+            write(&raft, &mut session, sql).await.map_err(|error| error.to_string())
         };
         match answer.flatten() {
             Ok(rows) if rows.is_empty() => println!("ok"),
@@ -36,4 +37,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     raft.shutdown().await?;
     Ok(())
+}
+
+/// Executes a statement exactly once. After an error, the next statement opens a new session.
+async fn write(
+    raft: &Raft<Database>,
+    current: &mut Option<ClientSession<Database>>,
+    sql: String,
+) -> Result<Answer, SessionError> {
+    let session = match current.take() {
+        Some(session) => session,
+        None => raft.session().await?,
+    };
+    let applied = session.propose(sql).await?;
+    *current = Some(session);
+    Ok(applied.response)
 }

@@ -104,6 +104,7 @@ async fn start(id: u64, port: u64, dir: &Path) -> Result<Raft<Database>, Box<dyn
         .bootstrap([1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", port + id))))
         .log_options(LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() })
         .compaction(little)
+        .sessions()
         .start();
     Ok(raft.await?)
 }
@@ -119,6 +120,8 @@ async fn a_server_that_was_away_too_long_gets_a_copy() -> Done {
     first.propose("INSERT INTO page VALUES (0, 'before')").await?.response?;
     third.shutdown().await?;
 
+    let once = first.session().await?.number("INSERT INTO page VALUES (-1, 'once') RETURNING text");
+    first.propose_numbered(&once).await?.response?;
     let text = "x".repeat(1000);
     for number in 1..=400 {
         let insert = format!("INSERT INTO page VALUES ({number}, '{text}')");
@@ -129,7 +132,7 @@ async fn a_server_that_was_away_too_long_gets_a_copy() -> Done {
 
     let all = "SELECT count(*), sum(length(text)), max(number) FROM page";
     let wanted = first.read(move |database| database.query(all)).await??;
-    assert!(wanted.starts_with("402|"), "{wanted}");
+    assert!(wanted.starts_with("403|"), "{wanted}");
     // A read waits until this server has caught up.
     let end = Instant::now() + Duration::from_secs(60);
     let found = loop {
@@ -140,6 +143,11 @@ async fn a_server_that_was_away_too_long_gets_a_copy() -> Done {
         }
     };
     assert_eq!(found, (Ok(wanted), 1), "its log alone could not bring it up to date");
+    // A second execution would violate the primary key.
+    assert_eq!(third.propose_numbered(&once).await?.response?, "once");
+    third.shutdown().await?;
+    let third = start(3, port, dir.path()).await?;
+    assert_eq!(third.propose_numbered(&once).await?.response?, "once");
     for raft in [third, second, first] {
         raft.shutdown().await?;
     }
@@ -152,6 +160,7 @@ async fn a_statement_does_the_same_everywhere_or_nothing() -> Done {
     let raft = Raft::builder(1, Database::open(&dir.path().join("state.sqlite"))?)
         .data_dir(dir.path().join("raft"))
         .bootstrap([(1, "127.0.0.1:0")])
+        .sessions()
         .log_options(LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() })
         .start()
         .await?;

@@ -1,6 +1,6 @@
 //! Node configuration, including pluggable storage, transport and clock.
 
-use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
+use std::{any::Any, fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_log::LogOptions;
@@ -38,12 +38,16 @@ pub struct Builder<S: StateMachine> {
     pub(crate) sessions: Option<SessionCodec<S::Response>>,
     pub(crate) session_limits: SessionLimits,
     pub(crate) group: Option<Arc<str>>,
+    /// State that an adapter shares between the node's handles.
+    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
+    /// Starts an adapter's background work.
+    pub(crate) on_start: fn(&Raft<S>),
 }
 
 impl<S: StateMachine> Raft<S> {
     /// Returns a builder for node `id`, which replicates `machine`.
     pub fn builder(id: u64, machine: S) -> Builder<S> {
-        Builder {
+        S::configure(Builder {
             config: Config::new(NodeId(id), 0),
             machine,
             data_dir: None,
@@ -66,7 +70,9 @@ impl<S: StateMachine> Raft<S> {
             sessions: None,
             session_limits: SessionLimits::default(),
             group: None,
-        }
+            extension: None,
+            on_start: |_| {},
+        })
     }
 }
 
@@ -191,8 +197,8 @@ impl<S: StateMachine> Builder<S> {
     /// Enables client sessions, which deduplicate retried commands. See [`Raft::session`]. Enable
     /// them on every node before the first session is opened.
     ///
-    /// Requires an in-memory state machine. The session table is stored in snapshots, so it cannot
-    /// be committed atomically with on-disk state.
+    /// For an in-memory state machine, the session table is stored in snapshots. A persistent one
+    /// must implement [`StateMachine::load_sessions`] and [`StateMachine::apply_with_sessions`].
     pub fn sessions(mut self) -> Self
     where
         S::Response: SessionResponse,
@@ -262,7 +268,9 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Replaces the default log with a custom implementation. The data directory then holds only
-    /// snapshots and the known peers file.
+    /// snapshots and the identities of this node and its peers. Without one, the node has no
+    /// snapshots and its log grows without bound, unless the log provides a
+    /// [`snapshot_disk`](LogStore::snapshot_disk).
     pub fn log_store(mut self, log: impl LogStore) -> Self {
         self.log_store = Some(Box::new(log));
         self

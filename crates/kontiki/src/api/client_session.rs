@@ -33,9 +33,15 @@ use crate::{
 /// session does not order its commands.
 pub struct ClientSession<S: StateMachine> {
     raft: Raft<S>,
-    id: SessionId,
-    numbers: Arc<Mutex<Numbers>>,
+    sequencer: Sequencer,
     patience: Duration,
+}
+
+/// Assigns the sequence numbers of one session.
+#[derive(Clone, Debug)]
+pub(crate) struct Sequencer {
+    pub(crate) id: SessionId,
+    numbers: Arc<Mutex<Numbers>>,
 }
 
 #[derive(Debug)]
@@ -75,10 +81,16 @@ pub struct NumberedCommand {
 }
 
 /// Default time limit for retrying a command.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay between attempts, so that retries do not worsen an overload.
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// Treats a timeout such as [`Duration::MAX`] as unlimited.
+pub(crate) fn deadline_after(timeout: Duration) -> Instant {
+    const DECADE: Duration = Duration::from_hours(10 * 365 * 24);
+    Instant::now() + timeout.min(DECADE)
+}
 
 impl<S: StateMachine> Raft<S> {
     /// Opens a client session. The session retries commands automatically, and every node
@@ -111,15 +123,18 @@ impl<S: StateMachine> Raft<S> {
         &self,
         patience: Duration,
     ) -> Result<ClientSession<S>, SessionError> {
+        let sequencer = self.open_session(deadline_after(patience)).await?;
+        Ok(ClientSession { raft: self.clone(), sequencer, patience })
+    }
+
+    pub(crate) async fn open_session(&self, deadline: Instant) -> Result<Sequencer, SessionError> {
         let Some(limits) = self.session_limits() else { return Err(SessionError::Off) };
-        let deadline = Instant::now() + patience;
-        let applied = self.try_until(deadline, &limits.encode_open()).await?;
+        let applied = self.try_until(deadline, &limits.encode_open(), &mut true).await?;
         let Reply::Opened(id) = applied.response else {
             return Err(SessionError::Unknown);
         };
         let numbers = Numbers { next: 1, unanswered: BTreeSet::new() };
-        let numbers = Arc::new(Mutex::new(numbers));
-        Ok(ClientSession { raft: self.clone(), id, numbers, patience })
+        Ok(Sequencer { id, numbers: Arc::new(Mutex::new(numbers)) })
     }
 
     /// Proposes `command` with deduplication, retrying for up to 30 seconds.
@@ -157,18 +172,31 @@ impl<S: StateMachine> Raft<S> {
         patience: Duration,
         command: &NumberedCommand,
     ) -> Result<Applied<S::Response>, SessionError> {
-        self.propose_until(Instant::now() + patience, command).await
+        if let Some(SessionCommand::Command { command, .. }) =
+            SessionCommand::decode(&command.content)
+        {
+            S::validate(&command).map_err(|error| SessionError::Invalid(Arc::new(error)))?;
+        }
+        self.propose_until(deadline_after(patience), command).await.0
     }
 
-    async fn propose_until(
+    /// Also returns whether all attempts before the last one definitely failed.
+    pub(crate) async fn propose_until(
         &self,
         deadline: Instant,
         command: &NumberedCommand,
-    ) -> Result<Applied<S::Response>, SessionError> {
+    ) -> (Result<Applied<S::Response>, SessionError>, bool) {
+        let mut is_certain = true;
         if self.session_limits().is_none() {
-            return Err(SessionError::Off);
+            return (Err(SessionError::Off), is_certain);
         }
-        let Applied { at, response } = self.try_until(deadline, &command.content).await?;
+        let applied = self.try_until(deadline, &command.content, &mut is_certain).await;
+        (applied.and_then(Self::response_of), is_certain)
+    }
+
+    fn response_of(
+        Applied { at, response }: Applied<Reply<S::Response>>,
+    ) -> Result<Applied<S::Response>, SessionError> {
         match response {
             Reply::Response(response) => Ok(Applied { at, response }),
             Reply::Refused(SessionRefusal::Expired) | Reply::Closed | Reply::Opened(_) => {
@@ -179,13 +207,14 @@ impl<S: StateMachine> Raft<S> {
         }
     }
 
-    /// Proposes `content` until it has been applied at least once.
+    /// Proposes `content` until it has been applied at least once. Clears `is_certain` if the outcome
+    /// of an attempt is unknown.
     async fn try_until(
         &self,
         deadline: Instant,
         content: &Bytes,
+        is_certain: &mut bool,
     ) -> Result<Applied<Reply<S::Response>>, SessionError> {
-        let mut is_certain = true;
         loop {
             let attempt = self.propose_session(content.clone());
             let why = match timeout_at(deadline, attempt).await {
@@ -193,10 +222,11 @@ impl<S: StateMachine> Raft<S> {
                 Ok(Err(ProposeError::Rejected(why))) => Some(why),
                 Ok(Err(ProposeError::Stopped(fault))) => return Err(SessionError::Stopped(fault)),
                 Ok(Err(ProposeError::InApply)) => return Err(SessionError::InApply),
+                Ok(Err(ProposeError::Invalid(error))) => return Err(SessionError::Invalid(error)),
                 Ok(Err(ProposeError::Superseded { .. })) => None,
                 Ok(Err(ProposeError::Unknown { .. } | ProposeError::Unfinished { .. }))
                 | Err(_) => {
-                    is_certain = false;
+                    *is_certain = false;
                     None
                 }
             };
@@ -207,7 +237,7 @@ impl<S: StateMachine> Raft<S> {
             };
             if is_vain || deadline <= Instant::now() + RETRY_BACKOFF {
                 return Err(match why {
-                    Some(why) if is_certain => SessionError::Rejected(why),
+                    Some(why) if *is_certain => SessionError::Rejected(why),
                     _ => SessionError::Unknown,
                 });
             }
@@ -236,7 +266,7 @@ impl<S: StateMachine> ClientSession<S> {
     /// Returns the session ID.
     #[must_use]
     pub fn id(&self) -> SessionId {
-        self.id
+        self.sequencer.id
     }
 
     /// Replicates `command` exactly once and returns the state machine's response.
@@ -256,8 +286,7 @@ impl<S: StateMachine> ClientSession<S> {
         &self,
         command: impl Into<Bytes>,
     ) -> Result<Applied<S::Response>, SessionError> {
-        let deadline = Instant::now() + self.patience;
-        self.raft.propose_until(deadline, &self.number(command)).await
+        self.raft.propose_numbered_within(self.patience, &self.number(command)).await
     }
 
     /// Assigns the next sequence number to `command` without proposing it. Submit the result on any
@@ -266,12 +295,7 @@ impl<S: StateMachine> ClientSession<S> {
     #[doc(alias = "prepare")]
     #[must_use]
     pub fn number(&self, command: impl Into<Bytes>) -> NumberedCommand {
-        let (turn, lowest_unanswered) = self.begin();
-        let (session, sequence) = (self.id, turn.sequence);
-        let command = command.into();
-        let content =
-            SessionCommand::Command { session, sequence, lowest_unanswered, command }.encode();
-        NumberedCommand { session, sequence, content, _guard: Some(Arc::new(turn)) }
+        self.sequencer.number(command.into())
     }
 
     /// Closes the session and discards its cached responses.
@@ -284,9 +308,18 @@ impl<S: StateMachine> ClientSession<S> {
     ///
     /// If the future is dropped, the session may or may not be closed.
     pub async fn close(self) -> Result<(), SessionError> {
-        let deadline = Instant::now() + self.patience;
-        let close = SessionCommand::Close { session: self.id }.encode();
-        self.raft.try_until(deadline, &close).await.map(|_| ())
+        let close = SessionCommand::Close { session: self.id() }.encode();
+        self.raft.try_until(deadline_after(self.patience), &close, &mut true).await.map(|_| ())
+    }
+}
+
+impl Sequencer {
+    pub(crate) fn number(&self, command: Bytes) -> NumberedCommand {
+        let (guard, lowest_unanswered) = self.begin();
+        let (session, sequence) = (self.id, guard.sequence);
+        let content =
+            SessionCommand::Command { session, sequence, lowest_unanswered, command }.encode();
+        NumberedCommand { session, sequence, content, _guard: Some(Arc::new(guard)) }
     }
 
     fn begin(&self) -> (SequenceGuard, u64) {
@@ -355,13 +388,12 @@ fn lock(numbers: &Mutex<Numbers>) -> MutexGuard<'_, Numbers> {
 
 impl<S: StateMachine> Clone for ClientSession<S> {
     fn clone(&self) -> Self {
-        let (raft, numbers) = (self.raft.clone(), Arc::clone(&self.numbers));
-        Self { raft, id: self.id, numbers, patience: self.patience }
+        Self { raft: self.raft.clone(), sequencer: self.sequencer.clone(), patience: self.patience }
     }
 }
 
 impl<S: StateMachine> fmt::Debug for ClientSession<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientSession").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("ClientSession").field("id", &self.id()).finish_non_exhaustive()
     }
 }

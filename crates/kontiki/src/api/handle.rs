@@ -1,6 +1,7 @@
 //! The application's handle to a running node.
 
 use std::{
+    any::Any,
     cell::Cell,
     fmt,
     ops::RangeInclusive,
@@ -14,7 +15,7 @@ use std::{
 
 use kontiki_raft::{
     Bytes, ChangeSet, EntryId, Index, Membership, NodeId, ProgressStatus, ReadMode, Rejection,
-    Role, SnapshotMeta, SoftState, StoreId, Timestamp,
+    Role, SnapshotMeta, SoftState, StoreId, Term, Timestamp,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::Span;
@@ -23,7 +24,7 @@ use crate::{
     EntryTimes, Fault, ProposeError, ReadError, SessionLimits, SnapshotError, StateMachine,
     TransferError,
     api::compaction::SnapshotReply,
-    host::{ReadFn, Reply},
+    host::{ReadFn, Reply, WatchFn},
     targets,
 };
 
@@ -38,6 +39,7 @@ pub struct Raft<S: StateMachine> {
     soft_state: watch::Receiver<SoftState>,
     identity: NodeIdentity,
     session_limits: Option<SessionLimits>,
+    extension: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// The node, cluster and store IDs of a node.
@@ -184,6 +186,7 @@ pub(crate) enum Request<S: StateMachine> {
         reply: oneshot::Sender<Result<Index, ReadError>>,
     },
     ReadStale(ReadFn<S>),
+    Watch(WatchFn<S>),
     ProposeSession {
         content: Bytes,
         reply: oneshot::Sender<SessionResult<S>>,
@@ -200,11 +203,16 @@ pub(crate) enum Request<S: StateMachine> {
         to: Option<NodeId>,
     },
     Shutdown,
+    /// Stops without transferring leadership.
+    #[cfg(feature = "testing")]
+    Abort,
 }
 
 /// A command and its reply channel.
 pub(crate) struct Proposed<S: StateMachine> {
     pub(crate) command: Bytes,
+    /// If set, the command is only appended by this node as the leader of that term.
+    pub(crate) term: Option<Term>,
     pub(crate) reply: oneshot::Sender<ProposeResult<S>>,
     /// Records the progress of the proposal.
     pub(crate) span: Span,
@@ -234,6 +242,12 @@ pub(crate) struct QueueBudget {
     pub(crate) bytes_max: usize,
 }
 
+impl QueueBudget {
+    pub(crate) const fn new(bytes_max: usize) -> Self {
+        Self { bytes: AtomicUsize::new(0), bytes_max }
+    }
+}
+
 /// Constructor arguments of a handle.
 pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) requests: mpsc::Sender<Request<S>>,
@@ -242,6 +256,7 @@ pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) soft_state: watch::Receiver<SoftState>,
     pub(crate) identity: NodeIdentity,
     pub(crate) session_limits: Option<SessionLimits>,
+    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl<S: StateMachine> Request<S> {
@@ -254,6 +269,7 @@ impl<S: StateMachine> Request<S> {
             | Self::Read { .. }
             | Self::ReadBarrier { .. }
             | Self::ReadStale(_)
+            | Self::Watch(_)
             | Self::Snapshot(_) => true,
             Self::ChangeMembership { .. }
             | Self::Status(_)
@@ -262,6 +278,8 @@ impl<S: StateMachine> Request<S> {
             | Self::Campaign
             | Self::Transfer { .. }
             | Self::Shutdown => false,
+            #[cfg(feature = "testing")]
+            Self::Abort => false,
         }
     }
 }
@@ -296,8 +314,25 @@ enum SubmitError {
 
 impl<S: StateMachine> Raft<S> {
     pub(crate) fn new(parts: HandleParts<S>) -> Self {
-        let HandleParts { requests, room, phase, soft_state, identity, session_limits } = parts;
-        Self { requests, room, phase, soft_state, identity, session_limits }
+        let HandleParts { requests, room, phase, soft_state, identity, session_limits, extension } =
+            parts;
+        Self { requests, room, phase, soft_state, identity, session_limits, extension }
+    }
+
+    /// The state of the adapter that [configured](StateMachine::configure) this node.
+    #[cfg(feature = "serde")]
+    pub(crate) fn extension(&self) -> Option<&(dyn Any + Send + Sync)> {
+        self.extension.as_deref()
+    }
+
+    #[cfg(feature = "serde")]
+    pub(crate) fn downgrade(&self) -> WeakRaft<S> {
+        WeakRaft { requests: self.requests.downgrade(), room: Arc::clone(&self.room) }
+    }
+
+    /// Waits for queue capacity. If the node has stopped, the request is dropped.
+    pub(crate) async fn send(&self, request: Request<S>) {
+        drop(self.requests.send(request).await);
     }
 
     /// The limits proposed when opening a session. `None` if sessions are disabled.
@@ -329,11 +364,15 @@ impl<S: StateMachine> Raft<S> {
     /// If the future is dropped, the command may or may not be applied.
     #[doc(alias("write", "submit"))]
     pub async fn propose(&self, command: impl Into<Bytes>) -> ProposeResult<S> {
+        self.propose_in(None, command.into()).await
+    }
+
+    pub(crate) async fn propose_in(&self, term: Option<Term>, command: Bytes) -> ProposeResult<S> {
+        validate::<S>(&command)?;
         let (reply, response) = oneshot::channel();
-        let command = command.into();
         let bytes = command.len();
         let span = proposal_span(bytes);
-        self.submit(Request::Propose(Proposed { command, reply, span }), bytes)
+        self.submit(Request::Propose(Proposed { command, term, reply, span }), bytes)
             .map_err(|refused| self.propose_error(&refused))?;
         response.await.unwrap_or_else(|_| Err(ProposeError::Stopped(self.fault())))
     }
@@ -358,11 +397,16 @@ impl<S: StateMachine> Raft<S> {
             .map(|command| {
                 let (reply, response) = oneshot::channel();
                 let command = command.into();
+                if let Err(error) = validate::<S>(&command) {
+                    drop(reply.send(Err(error)));
+                    return (None, response);
+                }
                 bytes += command.len();
                 let span = proposal_span(command.len());
-                (Proposed { command, reply, span }, response)
+                (Some(Proposed { command, term: None, reply, span }), response)
             })
             .unzip();
+        let proposed = proposed.into_iter().flatten().collect();
         if let Err(refused) = self.submit(Request::ProposeMany(proposed), bytes) {
             return responses.iter().map(|_| Err(self.propose_error(&refused))).collect();
         }
@@ -680,7 +724,7 @@ impl<S: StateMachine> Raft<S> {
     /// Once shutdown has started, it completes even if the future is dropped.
     pub async fn shutdown(self) -> Result<(), Fault> {
         // Waits for queue capacity: a full queue must not prevent shutdown.
-        drop(self.requests.send(Request::Shutdown).await);
+        self.send(Request::Shutdown).await;
         match self.stopped().await {
             Fault::Shutdown => Ok(()),
             fault => Err(fault),
@@ -756,9 +800,39 @@ impl<S: StateMachine> Raft<S> {
     }
 
     /// Returns why the node stopped. Only valid after it has stopped.
-    fn fault(&self) -> Fault {
+    pub(crate) fn fault(&self) -> Fault {
         self.phase.borrow().fault()
     }
+}
+
+/// A handle for background work, which does not keep the node running.
+#[cfg(feature = "serde")]
+pub(crate) struct WeakRaft<S: StateMachine> {
+    requests: mpsc::WeakSender<Request<S>>,
+    room: Arc<QueueBudget>,
+}
+
+#[cfg(feature = "serde")]
+impl<S: StateMachine> WeakRaft<S> {
+    /// Proposes `command` without validation. Returns whether it was applied.
+    pub(crate) async fn propose(&self, command: Bytes) -> bool {
+        let (reply, response) = oneshot::channel();
+        let Some(Ok(slot)) = self.requests.upgrade().map(mpsc::Sender::try_reserve_owned) else {
+            return false;
+        };
+        self.room.bytes.fetch_add(command.len(), Ordering::Relaxed);
+        drop(slot.send(Request::Propose(Proposed {
+            command,
+            term: None,
+            reply,
+            span: Span::none(),
+        })));
+        matches!(response.await, Ok(Ok(_)))
+    }
+}
+
+fn validate<S: StateMachine>(command: &Bytes) -> Result<(), ProposeError> {
+    S::validate(command).map_err(|error| ProposeError::Invalid(Arc::new(error)))
 }
 
 /// A debug-level span that covers a proposal from request to response.
@@ -789,6 +863,7 @@ impl<S: StateMachine> Clone for Raft<S> {
             soft_state: self.soft_state.clone(),
             identity: self.identity,
             session_limits: self.session_limits,
+            extension: self.extension.clone(),
         }
     }
 }

@@ -4,6 +4,8 @@ use std::io;
 
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 
+use crate::{Builder, SessionBatch, SessionRows};
+
 /// The application state that Raft replicates. Every node applies the same commands in the same
 /// order.
 ///
@@ -25,14 +27,16 @@ pub trait StateMachine: Send + 'static {
     /// Applies one command. The result must be deterministic: do not use clocks, random numbers or
     /// hash map iteration order.
     ///
-    /// Waiting here for a proposal or read on the same node would deadlock.
+    /// Waiting here for a proposal or read on the same node would deadlock. To use an async store,
+    /// see [`AsyncStateMachine`](crate::AsyncStateMachine).
     ///
     /// # Panics
     ///
     /// A panic stops the node with [`Fault::Panicked`](crate::Fault::Panicked), because the state
     /// may be partially updated. The command is committed, so it causes the same panic on every
     /// node and every restart until the bug is fixed. Report invalid client input in the response
-    /// instead.
+    /// instead. A command that only a newer version understands is different: the node must stop,
+    /// or it would diverge. Return an error from [`apply_batch`](Self::apply_batch) for it.
     fn apply(&mut self, command: Command<'_>) -> Self::Response;
 
     /// Captures a point-in-time view of the state.
@@ -109,7 +113,8 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     ///
     /// An error stops the node with [`Fault::Machine`](crate::Fault::Machine). Return one only if
-    /// the state cannot be stored. Report invalid commands through `respond`.
+    /// the state cannot be stored, or a command needs a newer version. Report other invalid
+    /// commands through `respond`.
     fn apply_batch(
         &mut self,
         batch: Batch<'_>,
@@ -119,6 +124,54 @@ pub trait StateMachine: Send + 'static {
             respond(self.apply(command));
         }
         Ok(())
+    }
+
+    /// Checks a command before this node proposes it. It runs on the caller's task.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the command is not proposed and the caller receives
+    /// [`ProposeError::Invalid`](crate::ProposeError::Invalid).
+    fn validate(command: &Bytes) -> io::Result<()>
+    where
+        Self: Sized,
+    {
+        let _ = command;
+        Ok(())
+    }
+
+    /// Returns the rows that [`apply_with_sessions`](Self::apply_with_sessions) has stored. A
+    /// persistent state machine implements both methods to support
+    /// [client sessions](crate::Builder::sessions). The default, `None`, means unsupported.
+    ///
+    /// Called at startup and after [`restore`](Self::restore). The rows are part of the state, so
+    /// snapshots must include them.
+    ///
+    /// # Errors
+    ///
+    /// An error prevents the start, or stops the node.
+    fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        Ok(None)
+    }
+
+    /// Replaces [`apply_batch`](Self::apply_batch) in a persistent state machine with client
+    /// sessions. In one transaction, call [`SessionBatch::run`], and store the rows that it returns
+    /// and the index of [`SessionBatch::upto`].
+    ///
+    /// # Errors
+    ///
+    /// See [`apply_batch`](Self::apply_batch).
+    fn apply_with_sessions(&mut self, batch: SessionBatch<'_, Self::Response>) -> io::Result<()> {
+        Err(sessions_unsupported(&batch))
+    }
+
+    /// Lets the adapters of this crate prepare a new builder.
+    #[doc(hidden)]
+    fn configure(builder: Builder<Self>) -> Builder<Self>
+    where
+        Self: Sized,
+    {
+        builder
     }
 
     /// Returns a hash of the current state, which members compare to detect divergence. See
@@ -136,6 +189,13 @@ pub trait StateMachine: Send + 'static {
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
         let (_, _) = (at, membership);
     }
+}
+
+pub(super) fn sessions_unsupported<R>(batch: &SessionBatch<'_, R>) -> io::Error {
+    let upto = batch.upto();
+    io::Error::other(format!(
+        "cannot apply {upto}: `load_sessions` also requires `apply_with_sessions`"
+    ))
 }
 
 /// A state machine's hash of its state, used to detect divergence.

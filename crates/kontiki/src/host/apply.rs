@@ -12,13 +12,17 @@ use kontiki_raft::{
 
 use super::{AppliedHash, applied_hash::HashWindow};
 use crate::{
-    Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionId, SessionRefusal,
-    SessionStep, SessionTable, StateMachine,
+    Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch, SessionId,
+    SessionRefusal, SessionStep, SessionTable, StateMachine,
+    api::session_batch::BatchOutcome,
     storage::snapshots::{Frozen, Sessions, is_no_space, restore},
 };
 
 /// A read closure. It receives the state machine, or the error that prevented the read.
 pub type ReadFn<S> = Box<dyn FnOnce(Result<&S, ReadError>) + Send>;
+
+/// A closure that inspects the state after each batch, until it returns `true`.
+pub type WatchFn<S> = Box<dyn FnMut(&S) -> bool + Send>;
 
 /// A job for the state machine. Jobs run in order, and the protocol's limit on unapplied entries
 /// bounds the queue.
@@ -33,6 +37,8 @@ pub enum ApplyJob<S> {
     },
     /// Run a read closure.
     Read(ReadFn<S>),
+    /// Run a closure now and after each change.
+    Watch(WatchFn<S>),
     /// Report the membership of an already applied entry, recovered by log repair.
     Membership(EntryId, Arc<Membership>),
     /// Capture the state for a snapshot. See [`Applier::take_frozen`].
@@ -46,6 +52,7 @@ impl<S> fmt::Debug for ApplyJob<S> {
         match self {
             Self::Apply { what, .. } => f.debug_tuple("Apply").field(what).finish(),
             Self::Read(_) => f.write_str("Read"),
+            Self::Watch(_) => f.write_str("Watch"),
             Self::Membership(at, _) => f.debug_tuple("Membership").field(at).finish(),
             Self::Freeze => f.write_str("Freeze"),
             Self::Hash => f.write_str("Hash"),
@@ -142,7 +149,7 @@ pub struct Applier<S: StateMachine> {
     entries: Vec<Entry>,
     bytes: usize,
     /// Which of them answer a request of this host, ascending.
-    waiters: Vec<(Index, RequestId)>,
+    waiters: VecDeque<(Index, RequestId)>,
     /// What they are told.
     responses: Vec<(RequestId, EntryId, Reply<S::Response>)>,
     window: HashWindow,
@@ -150,6 +157,7 @@ pub struct Applier<S: StateMachine> {
     stalled: Option<Stalled>,
     /// What comes after the snapshot that is stalled.
     put_off: VecDeque<ApplyJob<S>>,
+    watches: Vec<WatchFn<S>>,
     has_failed: bool,
 }
 
@@ -179,11 +187,12 @@ impl<S: StateMachine> Applier<S> {
             parts,
             entries: Vec::new(),
             bytes: 0,
-            waiters: Vec::new(),
+            waiters: VecDeque::new(),
             responses: Vec::new(),
             frozen: None,
             stalled: None,
             put_off: VecDeque::new(),
+            watches: Vec::new(),
             has_failed: false,
         }
     }
@@ -196,6 +205,11 @@ impl<S: StateMachine> Applier<S> {
     /// Returns the state machine mutably. See [`machine`](Self::machine).
     pub fn machine_mut(&mut self) -> &mut S {
         &mut self.parts.machine
+    }
+
+    /// Returns whether any [`ApplyJob::Watch`] is waiting.
+    pub fn has_watches(&self) -> bool {
+        !self.watches.is_empty()
     }
 
     /// Returns the session table as of the last applied entry.
@@ -285,6 +299,18 @@ impl<S: StateMachine> Applier<S> {
                 });
                 Ok(())
             }
+            ApplyJob::Watch(mut watch) => {
+                self.apply_collected(events)?;
+                // Canceled watches must not accumulate while the state is idle.
+                if self.watches.len() == self.watches.capacity() {
+                    self.run_watches();
+                    self.watches.reserve(self.watches.len());
+                }
+                if !(self.parts.position.has_state && watch(&self.parts.machine)) {
+                    self.watches.push(watch);
+                }
+                Ok(())
+            }
             ApplyJob::Membership(at, membership) => {
                 self.apply_collected(events)?;
                 if self.parts.position.membership.is_none() {
@@ -362,17 +388,26 @@ impl<S: StateMachine> Applier<S> {
         let durable = self.durable();
         let responses = std::mem::take(&mut self.responses);
         events.push(ApplyEvent::Applied { upto, durable, bytes, responses });
+        self.run_watches();
         Ok(())
+    }
+
+    fn run_watches(&mut self) {
+        if self.parts.position.has_state {
+            self.watches.retain_mut(|watch| !watch(&self.parts.machine));
+        }
     }
 
     /// Applies entries of one window.
     fn apply_window(&mut self, entries: &[Entry]) -> Result<(), Fault> {
         // Commands go to the machine in one batch, up to an entry that is more than that.
+        let is_batched = self.has_persistent_sessions();
         let mut rest = entries;
-        while let Some(at) = rest
-            .iter()
-            .position(|entry| matches!(entry.payload, Payload::Session(_) | Payload::Membership(_)))
-        {
+        while let Some(at) = rest.iter().position(|entry| match entry.payload {
+            Payload::Membership(_) => true,
+            Payload::Session(_) => !is_batched,
+            Payload::Blank | Payload::Command(_) => false,
+        }) {
             let (before, special) = rest.split_at(at);
             let Some((entry, after)) = special.split_first() else { break };
             self.apply(before)?;
@@ -406,6 +441,9 @@ impl<S: StateMachine> Applier<S> {
     /// Has the machine carry out the commands of these entries as one batch.
     fn apply(&mut self, entries: &[Entry]) -> Result<(), Fault> {
         let Some(last) = entries.last() else { return Ok(()) };
+        if self.has_persistent_sessions() {
+            return self.apply_with_sessions(entries, last.id);
+        }
         let commands: Vec<Command<'_>> = entries
             .iter()
             .filter_map(|entry| match &entry.payload {
@@ -426,6 +464,36 @@ impl<S: StateMachine> Applier<S> {
         drop(waiters);
         (self.waiters, self.responses) = (all, responses);
         applied
+    }
+
+    fn has_persistent_sessions(&self) -> bool {
+        self.sessions().is_some_and(SessionTable::is_persistent)
+    }
+
+    /// Lets a persistent state machine commit the entries and their session rows together.
+    fn apply_with_sessions(&mut self, entries: &[Entry], upto: EntryId) -> Result<(), Fault> {
+        let ApplierParts { machine, sessions: Some(sessions), position, .. } = &mut self.parts
+        else {
+            return Err(Fault::SessionsOff { at: upto });
+        };
+        let mut outcome = BatchOutcome { replies: Vec::new(), completed: 0 };
+        let mut applied =
+            machine.apply_with_sessions(SessionBatch::new(entries, upto, sessions, &mut outcome));
+        if applied.is_ok() && outcome.completed != entries.len() {
+            applied = Err(io::Error::other("`apply_with_sessions` did not run the whole batch"));
+        }
+        applied.map_err(|source| Fault::Machine { upto, source: Arc::new(source) })?;
+        position.applied = upto;
+        outcome.replies.into_iter().for_each(|(at, reply)| self.reply(at, reply));
+        Ok(())
+    }
+
+    /// Passes `reply` to the local request that waits for entry `at`, if any.
+    fn reply(&mut self, at: EntryId, reply: Reply<S::Response>) {
+        while self.waiters.pop_front_if(|(index, _)| *index < at.index).is_some() {}
+        if let Some((_, id)) = self.waiters.pop_front_if(|(index, _)| *index == at.index) {
+            self.responses.push((id, at, reply));
+        }
     }
 
     /// The machine carries out one batch, and `answer` hears what it says to each command.
@@ -470,26 +538,12 @@ impl<S: StateMachine> Applier<S> {
                 Reply::Response(response)
             }
             step => {
-                let reply = match step {
-                    SessionStep::Repeated(bytes) => match sessions.response(&bytes) {
-                        Some(response) => Reply::Response(response),
-                        None => return Err(Fault::ResponseUnreadable { at }),
-                    },
-                    SessionStep::Opened(session) => Reply::Opened(session),
-                    SessionStep::Closed => Reply::Closed,
-                    SessionStep::Refused(why) => Reply::Refused(why),
-                    SessionStep::Fresh { .. } => unreachable!("it is applied above"),
-                };
+                let reply = sessions.reply(at, step)?;
                 self.apply_batch(&[], at, |_, _| {})?;
                 reply
             }
         };
-        let waited = self.waiters.partition_point(|(index, _)| *index < at.index);
-        self.waiters.drain(..waited);
-        if self.waiters.first().is_some_and(|(index, _)| *index == at.index) {
-            let (_, id) = self.waiters.remove(0);
-            self.responses.push((id, at, reply));
-        }
+        self.reply(at, reply);
         Ok(())
     }
 
@@ -527,6 +581,7 @@ impl<S: StateMachine> Applier<S> {
         self.begin_window();
         let durable = self.durable();
         events.push(ApplyEvent::Restored { meta, durable });
+        self.run_watches();
         Ok(())
     }
 

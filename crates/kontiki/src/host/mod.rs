@@ -22,7 +22,7 @@ pub mod transfer;
 pub(crate) mod unclaimed;
 
 pub use applied_hash::AppliedHash;
-pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, Reply};
+pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, Reply, WatchFn};
 pub use comparison::{Comparison, Finding};
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,

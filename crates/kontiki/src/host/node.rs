@@ -12,13 +12,13 @@
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use kontiki_raft::{
-    ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, ReadMode, Rejection,
-    Role, Session, SnapshotMeta, SoftState, Status, Timestamp, Unavailable,
+    Bytes, ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, ReadMode,
+    Rejection, Role, Session, SnapshotMeta, SoftState, Status, Term, Timestamp, Unavailable,
 };
 
 use super::{
     AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn, Reply, Start,
-    StoredEvent, StoredRead,
+    StoredEvent, StoredRead, WatchFn,
     promotions::{Promoted, Promotions},
     snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
 };
@@ -231,6 +231,26 @@ impl<S: StateMachine, W> Node<S, W> {
         self.enter(now, Waiter::Host(waiter), event)
     }
 
+    /// Submits a command that this node may only append as the leader of `term`.
+    pub fn propose_in_term(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        command: Bytes,
+        term: Term,
+    ) -> RequestId {
+        let id = self.register(Waiter::Host(waiter));
+        self.is_poll_due = true;
+        self.replica.propose_in_term(id, command, term, now + self.settings.request_timeout);
+        id
+    }
+
+    /// Runs `watch` on the local state after each change, until it returns `true`.
+    pub fn watch(&mut self, watch: WatchFn<S>) {
+        self.is_poll_due = true;
+        self.actions.push(NodeAction::Apply(ApplyJob::Watch(watch)));
+    }
+
     /// Submits a membership change that completes once the new members are promoted and the members
     /// they replace are removed.
     pub fn change_and_wait(
@@ -296,10 +316,15 @@ impl<S: StateMachine, W> Node<S, W> {
         waiter: Waiter<S, W>,
         event: impl FnOnce(RequestId, Timestamp) -> Event,
     ) -> RequestId {
+        let id = self.register(waiter);
+        self.handle(now, event(id, now + self.settings.request_timeout));
+        id
+    }
+
+    fn register(&mut self, waiter: Waiter<S, W>) -> RequestId {
         let id = RequestId(self.next_request);
         self.next_request += 1;
         self.waiters.insert(id, waiter);
-        self.handle(now, event(id, now + self.settings.request_timeout));
         id
     }
 

@@ -7,7 +7,7 @@
 //! It is deterministic: its only randomness comes from [`Config::seed`]. The simulator and the
 //! runtime use the same `Replica`.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use kontiki_raft::{
     Apply, Bytes, ChangeSet, Config, Contradiction, Effects, EntryId, Index, Input, Membership,
@@ -29,6 +29,8 @@ pub struct Replica {
     requests: Requests,
     /// New and retried proposals, submitted to the core as one batch.
     proposals: Vec<Proposal>,
+    /// Those of `proposals` that are bound to a term.
+    term_bound: Vec<(RequestId, Term)>,
     /// Returned by the next poll.
     answers: Answers,
     /// The membership at the applied index has not been reported to the host yet.
@@ -76,6 +78,7 @@ impl Replica {
             id: config.id,
             requests: Requests::default(),
             proposals: Vec::new(),
+            term_bound: Vec::new(),
             answers: Vec::new(),
             lacks_membership: true,
             leader: None,
@@ -125,7 +128,11 @@ impl Replica {
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         match event {
             Event::Propose { id, command, is_session, deadline } => {
-                self.on_propose(id, Operation::Proposal { command, is_session }, deadline);
+                self.on_propose(
+                    id,
+                    Operation::Proposal { command, is_session, term: None },
+                    deadline,
+                );
             }
             Event::Read { id, mode, deadline } => self.on_read(now, id, mode, deadline),
             Event::ChangeMembership { id, change, deadline } => {
@@ -159,6 +166,19 @@ impl Replica {
                 self.core.step(now, Input::TransferLeadership { to });
             }
         }
+    }
+
+    /// Like [`Event::Propose`], but the command is rejected unless this node appends it as the
+    /// leader of `term`. It is never forwarded.
+    pub fn propose_in_term(
+        &mut self,
+        id: RequestId,
+        command: Bytes,
+        term: Term,
+        deadline: Timestamp,
+    ) {
+        let what = Operation::Proposal { command, is_session: false, term: Some(term) };
+        self.on_propose(id, what, deadline);
     }
 
     /// Appends all pending actions to `actions`.
@@ -245,10 +265,28 @@ impl Replica {
     }
 
     fn on_propose(&mut self, id: RequestId, what: Operation, deadline: Timestamp) {
-        let Operation::Proposal { command, is_session } = &what else { return };
-        let proposal = proposal_of(id, command.clone(), *is_session);
+        let Operation::Proposal { command, is_session, term } = &what else { return };
+        let (proposal, term) = (proposal_of(id, command.clone(), *is_session), *term);
         if self.admit(id, what, deadline) {
             self.proposals.push(proposal);
+            self.term_bound.extend(term.map(|term| (id, term)));
+        }
+    }
+
+    /// Rejects the proposals whose term has ended. The core must receive the others before any
+    /// other input.
+    fn reject_ended_terms(&mut self) {
+        if self.term_bound.is_empty() {
+            return;
+        }
+        let SoftState { role, term, leader, .. } = self.core.status().soft_state;
+        let bound = self.term_bound.drain(..);
+        let ended = bound.filter(|(_, bound)| role != Role::Leader || *bound != term);
+        let ended: BTreeSet<RequestId> = ended.map(|(id, _)| id).collect();
+        self.proposals.retain(|proposal| !ended.contains(&RequestId(proposal.id.get())));
+        for id in ended {
+            let answer = Answer::Rejected(Rejection::NotLeader { leader });
+            self.requests.close(id, answer, &mut self.answers);
         }
     }
 
@@ -323,8 +361,9 @@ impl Replica {
             let leads = self.leads();
             let (core, proposals) = (&mut self.core, &mut self.proposals);
             self.requests.retry(leads, |id, what| match what {
-                Operation::Proposal { command, is_session } => {
+                Operation::Proposal { command, is_session, term } => {
                     proposals.push(proposal_of(id, command, is_session));
+                    self.term_bound.extend(term.map(|term| (id, term)));
                 }
                 Operation::Change(change) => {
                     let id = ProposalId(id.0);
@@ -334,6 +373,7 @@ impl Replica {
             });
         }
         self.is_retry_due = false;
+        self.reject_ended_terms();
         if !self.proposals.is_empty() {
             self.core.step(now, Input::Propose(std::mem::take(&mut self.proposals)));
         }

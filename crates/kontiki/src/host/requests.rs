@@ -68,8 +68,9 @@ struct Request {
 /// The requested operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
-    /// A command. Cleared once the log holds it.
-    Proposal { command: Bytes, is_session: bool },
+    /// A command. Cleared once the log holds it. With a `term`, only this node may append it, as
+    /// the leader of that term.
+    Proposal { command: Bytes, is_session: bool, term: Option<Term> },
     /// A membership change.
     Change(ChangeSet),
     /// A linearizable read.

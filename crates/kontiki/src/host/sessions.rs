@@ -18,9 +18,14 @@
 //!
 //! I/O-free and deterministic: the apply thread and the simulator run the same table.
 
+mod rows;
+
 use std::{collections::BTreeMap, fmt};
 
 use kontiki_raft::{Bytes, Index};
+
+use rows::{ChangedRows, HEADER, LIMITS};
+pub use rows::{SessionChanges, SessionRows};
 
 /// A unique session ID: the index of the entry that opened the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -88,7 +93,7 @@ impl SessionCommand {
                 for number in [session.0, *sequence, *lowest_unanswered] {
                     bytes.extend(number.to_le_bytes());
                 }
-                bytes.extend(command);
+                bytes.extend_from_slice(command);
             }
         }
         bytes.into()
@@ -224,6 +229,7 @@ pub struct SessionTable {
     /// By the entry that used them last. Each entry uses one session at most.
     by_use: BTreeMap<Index, SessionId>,
     answer_bytes: usize,
+    changed: ChangedRows,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -244,6 +250,7 @@ impl SessionTable {
             sessions: BTreeMap::new(),
             by_use: BTreeMap::new(),
             answer_bytes: 0,
+            changed: ChangedRows::default(),
         }
     }
 
@@ -263,6 +270,7 @@ impl SessionTable {
     pub fn step(&mut self, at: Index, content: &Bytes) -> SessionStep {
         if let Some(limits) = SessionLimits::decode_open(content) {
             (self.limits, self.has_named_limits) = (limits, true);
+            self.changed.mark(LIMITS, HEADER);
             self.expire_answers();
             return self.open(at);
         }
@@ -284,6 +292,7 @@ impl SessionTable {
         let Some(open) = self.sessions.get_mut(&session) else { return };
         self.answer_bytes += answer_cost(&answer);
         open.answers.insert(sequence, answer);
+        self.changed.mark(session, sequence);
         // This session is the most recently used, so it is evicted only if it exceeds the limit
         // alone.
         self.expire_answers();
@@ -299,6 +308,7 @@ impl SessionTable {
         let session = Session { last_used: at, lowest_unanswered: 1, answers: BTreeMap::new() };
         self.sessions.insert(id, session);
         self.by_use.insert(at, id);
+        self.changed.mark(id, HEADER);
         SessionStep::Opened(id)
     }
 
@@ -316,11 +326,15 @@ impl SessionTable {
         self.by_use.remove(&session.last_used);
         session.last_used = at;
         self.by_use.insert(at, id);
+        self.changed.mark(id, HEADER);
         if session.lowest_unanswered < lowest_unanswered {
             session.lowest_unanswered = lowest_unanswered;
-            let kept = session.answers.split_off(&lowest_unanswered);
-            let told = std::mem::replace(&mut session.answers, kept);
-            self.answer_bytes -= told.values().map(answer_cost).sum::<usize>();
+            while let Some(oldest) = session.answers.first_entry()
+                && *oldest.key() < lowest_unanswered
+            {
+                self.changed.mark(id, *oldest.key());
+                self.answer_bytes -= answer_cost(&oldest.remove());
+            }
         }
         if sequence < session.lowest_unanswered {
             return SessionStep::Refused(SessionRefusal::Answered);
@@ -341,6 +355,8 @@ impl SessionTable {
     fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.remove(&id) {
             self.by_use.remove(&session.last_used);
+            self.changed.mark(id, HEADER);
+            session.answers.keys().for_each(|sequence| self.changed.mark(id, *sequence));
             self.answer_bytes -= session.answers.values().map(answer_cost).sum::<usize>();
         }
     }
@@ -518,6 +534,21 @@ impl SessionResponse for bool {
         match bytes[..] {
             [0] => Some(false),
             [1] => Some(true),
+            _ => None,
+        }
+    }
+}
+
+impl<T: SessionResponse, E: SessionResponse> SessionResponse for Result<T, E> {
+    fn to_bytes(&self) -> Bytes {
+        let value = self.as_ref().map_or_else(E::to_bytes, T::to_bytes);
+        [&[u8::from(self.is_err())], &value[..]].concat().into()
+    }
+
+    fn from_bytes(bytes: &Bytes) -> Option<Self> {
+        match bytes.first()? {
+            0 => T::from_bytes(&bytes.slice(1..)).map(Ok),
+            1 => E::from_bytes(&bytes.slice(1..)).map(Err),
             _ => None,
         }
     }

@@ -150,6 +150,7 @@ impl<S: StateMachine> ApplyWorker<S> {
     fn is_brief(&self, job: &ApplyJob<S>) -> bool {
         let ApplyJob::Apply { what: Apply::Entries(entries), .. } = job else { return false };
         entries.len() <= BRIEF_COMMANDS_MAX
+            && !self.applier.has_watches()
             && entries.iter().all(|entry| match &entry.payload {
                 Payload::Command(command) => self.applier.machine().is_brief(command),
                 Payload::Blank | Payload::Session(_) | Payload::Membership(_) => false,

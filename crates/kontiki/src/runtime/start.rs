@@ -1,11 +1,12 @@
 //! Node startup: recovers the log and the state machine, then starts the threads.
 
 use std::{
+    any::Any,
     collections::BTreeSet,
     fmt::Write,
     io,
     path::PathBuf,
-    sync::{Arc, atomic::AtomicUsize, mpsc as std_mpsc},
+    sync::{Arc, mpsc as std_mpsc},
     thread::JoinHandle,
     time::Duration,
 };
@@ -18,8 +19,7 @@ use tracing::{Instrument, Span};
 
 use crate::{
     Builder, Clock, Discovered, FileLog, Inbox, KnownStores, Local, LogStore, MonotonicClock,
-    NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, SnapshotStore, StartError, StateMachine,
-    Transport,
+    NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, StartError, StateMachine, Transport,
     api::handle::{HandleParts, Phase, QueueBudget},
     host::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
     metrics::log_sync_seconds,
@@ -58,7 +58,10 @@ impl<S: StateMachine> Builder<S> {
     /// Dropping the future aborts the startup and stops the node.
     pub async fn start(self) -> Result<Raft<S>, StartError> {
         let span = self.group.as_deref().map_or_else(Span::none, group_span);
-        self.start_in(span.clone()).instrument(span).await
+        let on_start = self.on_start;
+        let raft = Box::pin(self.start_in(span.clone())).instrument(span).await?;
+        on_start(&raft);
+        Ok(raft)
     }
 
     async fn start_in(mut self, span: Span) -> Result<Raft<S>, StartError> {
@@ -66,7 +69,9 @@ impl<S: StateMachine> Builder<S> {
         if self.log_options.seed == 0 {
             self.log_options.seed = random()?;
         }
-        let sessions = self.check_sessions()?;
+        let sessions = self.sessions.map(Sessions::new);
+        self.choose_snapshot_storage();
+        let keeps_identity = self.join.is_some() && self.log_store.is_some();
         // A joining node adopts the limits recorded in the log.
         let limits =
             if self.join.is_some() { SessionLimits::default() } else { self.session_limits };
@@ -111,6 +116,7 @@ impl<S: StateMachine> Builder<S> {
             dir: self.data_dir,
             log_store: self.log_store,
             log_options: self.log_options,
+            keeps_identity,
         };
         // Recovery may block for a long time, so it runs on the blocking pool.
         let (machine, within) = (self.machine, span.clone());
@@ -118,8 +124,18 @@ impl<S: StateMachine> Builder<S> {
         let opened = tokio::task::spawn_blocking(open)
             .await
             .map_err(|panic| StartError::System(io::Error::other(panic)))??;
-        let group = self.group;
-        let ready = Ready { config, settings, clock, listen, opened, session_limits, group, span };
+        let (group, extension) = (self.group, self.extension);
+        let ready = Ready {
+            config,
+            settings,
+            clock,
+            listen,
+            opened,
+            session_limits,
+            group,
+            extension,
+            span,
+        };
         ready.start(transport).await
     }
 
@@ -174,9 +190,7 @@ impl<S: StateMachine> Builder<S> {
             return Err(setting("`bootstrap` and `join` are mutually exclusive"));
         }
         let new_store = StoreId(random()?);
-        if let Some(dir) = self.data_dir.clone()
-            && let Some(found) = identity_of(Arc::clone(&self.disk), dir).await?
-        {
+        if let Some(found) = self.stored_identity().await? {
             let Identity { cluster, node, genesis, .. } = found;
             return Ok((IdentityRequest { cluster, node, genesis, new_store }, listen));
         }
@@ -210,14 +224,34 @@ impl<S: StateMachine> Builder<S> {
         Ok((Membership::of_voters(voters), listen))
     }
 
-    fn check_sessions(&self) -> Result<Option<Sessions<S::Response>>, StartError> {
-        if self.sessions.is_some() && self.machine.durable_applied().is_some() {
-            return Err(setting(
-                "client sessions require an in-memory state machine, because the session table \
-                 cannot be committed atomically with on-disk state",
-            ));
+    /// Reads the identity of a node that has run before.
+    async fn stored_identity(&mut self) -> Result<Option<Identity>, StartError> {
+        if let Some(log) = self.log_store.take() {
+            let (found, log) = tokio::task::spawn_blocking(move || (log.identity(), log))
+                .await
+                .map_err(|panic| StartError::System(io::Error::other(panic)))?;
+            self.log_store = Some(log);
+            if let Some(identity) = found.map_err(StartError::Log)? {
+                return Ok(Some(identity));
+            }
         }
-        Ok(self.sessions.map(Sessions::new))
+        match self.data_dir.clone() {
+            Some(dir) => identity_of(Arc::clone(&self.disk), dir).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Uses the disk of a custom log in place of a missing data directory.
+    fn choose_snapshot_storage(&mut self) {
+        let Some(log) = self.log_store.as_ref().filter(|_| self.data_dir.is_none()) else { return };
+        match log.snapshot_disk() {
+            Some(disk) => (self.disk, self.data_dir) = (disk, Some("kontiki".into())),
+            None => tracing::warn!(
+                target: targets::START,
+                "this node cannot create or receive snapshots, so its log may grow without bound; \
+                 set `data_dir`, or implement `LogStore::snapshot_disk`",
+            ),
+        }
     }
 }
 
@@ -242,20 +276,20 @@ struct Ready<S: StateMachine> {
     /// The limits proposed when opening a session. `None` if sessions are disabled.
     session_limits: Option<SessionLimits>,
     group: Option<Arc<str>>,
+    extension: Option<Arc<dyn Any + Send + Sync>>,
     /// The group span for all of the node's log events.
     span: Span,
 }
 
 impl<S: StateMachine> Ready<S> {
     async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
-        let Self { config, settings, clock, listen, opened, session_limits, group, span } = self;
+        let Self { config, settings, clock, listen, opened, group, span, .. } = self;
         let Opened { log, known_stores, state, snapshots } = opened;
         let OpenedLog { identity, recovered, writer, reader, upkeep } = log;
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
         let has_had_peers = !known_stores.is_empty();
-        let bytes_max = config.uncommitted_bytes_max;
-        let room = Arc::new(QueueBudget { bytes: AtomicUsize::new(0), bytes_max });
+        let room = Arc::new(QueueBudget::new(config.uncommitted_bytes_max));
         let (inbox, outlet) = Inbox::new();
         let local = Local {
             id: identity.id,
@@ -264,9 +298,7 @@ impl<S: StateMachine> Ready<S> {
             listen: listen.clone(),
             membership: newest_membership(&recovered)?,
             known_stores: Arc::clone(&known_stores),
-            snapshots: snapshots
-                .clone()
-                .map(|snapshots| Arc::new(DirSnapshots(snapshots)) as Arc<dyn SnapshotStore>),
+            snapshots: snapshots.clone().map(|files| Arc::new(DirSnapshots(files)) as _),
             message_bytes_max: message_bytes_max(&config),
         };
         log_corruption(identity.id, &recovered);
@@ -307,7 +339,10 @@ impl<S: StateMachine> Ready<S> {
         });
         tokio::spawn(node_loop.run().instrument(span));
         let (soft_state, phase) = (soft_state_source, phase_source);
-        Ok(Raft::new(HandleParts { requests, room, phase, soft_state, identity, session_limits }))
+        let Self { session_limits, extension, .. } = self;
+        let parts =
+            HandleParts { requests, room, phase, soft_state, identity, session_limits, extension };
+        Ok(Raft::new(parts))
     }
 }
 
@@ -341,6 +376,8 @@ struct Disks {
     dir: Option<PathBuf>,
     log_store: Option<Box<dyn LogStore>>,
     log_options: LogOptions,
+    /// Whether the data directory needs a copy of a custom log's identity.
+    keeps_identity: bool,
 }
 
 /// The state recovered from disk.
@@ -379,6 +416,13 @@ impl Disks {
         let mut log = store.open(request).map_err(StartError::Log)?;
         let (mut known_stores, mut snapshots) = (KnownStores::in_memory(), None);
         if let Some(dir) = self.dir {
+            self.disk.create_dir_all(&dir).map_err(|error| {
+                StartError::Log(format!("cannot create {}: {error}", dir.display()).into())
+            })?;
+            if self.keeps_identity {
+                let recorded = log.identity.record_in(&*self.disk, &dir);
+                recorded.map_err(|error| StartError::Log(error.into()))?;
+            }
             let failed = |dir| move |source| StartError::Peers { dir, source };
             let peers = KnownPeers::open(Arc::clone(&self.disk), &dir)
                 .map_err(|source| failed(dir.clone())(source.into()))?;
@@ -467,9 +511,10 @@ impl<R: Send + 'static> Spawner<'_, R> {
     fn spawn(&mut self, part: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let alarm = PanicGuard { part, events: self.events.clone() };
         let name = format!("kontiki-{}-{part}", self.identity.id);
-        let span = self.span.clone();
+        let (span, runtime) = (self.span.clone(), tokio::runtime::Handle::current());
         self.joins.push(std::thread::Builder::new().name(name).spawn(move || {
             let _alarm = alarm;
+            let _runtime = runtime.enter(); // for state machines and logs with async clients
             span.in_scope(run);
         })?);
         Ok(())

@@ -21,6 +21,25 @@ pub trait LogStore: fmt::Debug + Send + 'static {
     /// Fails if the log cannot be opened, belongs to another node or cluster, or has lost
     /// acknowledged entries.
     fn open(self: Box<Self>, request: &IdentityRequest) -> Result<OpenedLog, LogFailure>;
+
+    /// Returns the stored identity without modifying the log, or `None` for a new log. May block.
+    ///
+    /// A node that [joined](crate::Builder::join) its cluster needs its identity to restart. If this
+    /// returns `None`, as it does by default, the node looks for a copy in its data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the identity is unreadable.
+    fn identity(&self) -> Result<Option<Identity>, LogFailure> {
+        Ok(None)
+    }
+
+    /// Returns the storage for snapshots if the node has no data directory. It must last as long as
+    /// the log, because entries are purged once a snapshot covers them. A log that is lost with its
+    /// process can return a [`MemoryDisk`](crate::MemoryDisk).
+    fn snapshot_disk(&self) -> Option<Arc<dyn Disk>> {
+        None
+    }
 }
 
 /// The handles and recovered state of an open log.
@@ -174,6 +193,10 @@ impl LogStore for FileLog {
             upkeep: Some(Box::new(log.spares())),
             writer: Box::new(log),
         })
+    }
+
+    fn identity(&self) -> Result<Option<Identity>, LogFailure> {
+        Ok(Identity::of_dir(&*self.disk, &self.dir)?)
     }
 }
 

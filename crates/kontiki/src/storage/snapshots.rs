@@ -19,7 +19,8 @@ use kontiki_raft::{Bytes, EntryId, SnapshotMeta};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    SessionLimits, SessionResponse, SessionStep, SessionTable, SnapshotWriter, StateMachine,
+    Fault, SessionLimits, SessionResponse, SessionStep, SessionTable, SnapshotWriter, StateMachine,
+    host::Reply,
 };
 
 /// The session table of a state machine, with the codec for its cached responses.
@@ -58,10 +59,12 @@ impl<R> Sessions<R> {
         Self { table: SessionTable::new(SessionLimits::default()), codec }
     }
 
-    /// Wraps a session table that was restored from a snapshot.
-    #[must_use]
-    pub fn with_table(codec: SessionCodec<R>, table: SessionTable) -> Self {
-        Self { table, codec }
+    /// Loads the table from a persistent state machine. Returns `false` if it stores no sessions.
+    pub(crate) fn load(&mut self, machine: &mut impl StateMachine) -> io::Result<bool> {
+        let Some(rows) = machine.load_sessions()? else { return Ok(false) };
+        self.table =
+            SessionTable::from_rows(rows).ok_or_else(|| invalid("invalid session rows"))?;
+        Ok(true)
     }
 
     pub(crate) fn step(&mut self, at: EntryId, content: &Bytes) -> SessionStep {
@@ -73,9 +76,18 @@ impl<R> Sessions<R> {
         self.table.record(session, sequence, (self.codec.to_bytes)(response));
     }
 
-    /// Decodes a cached response.
-    pub(crate) fn response(&self, bytes: &Bytes) -> Option<R> {
-        (self.codec.from_bytes)(bytes)
+    /// Returns the reply to a step that needs no state machine.
+    pub(crate) fn reply(&self, at: EntryId, step: SessionStep) -> Result<Reply<R>, Fault> {
+        Ok(match step {
+            SessionStep::Repeated(bytes) => {
+                let response = (self.codec.from_bytes)(&bytes);
+                Reply::Response(response.ok_or(Fault::ResponseUnreadable { at })?)
+            }
+            SessionStep::Opened(session) => Reply::Opened(session),
+            SessionStep::Closed => Reply::Closed,
+            SessionStep::Refused(why) => Reply::Refused(why),
+            SessionStep::Fresh { .. } => unreachable!("the caller applies new commands"),
+        })
     }
 }
 
@@ -162,7 +174,14 @@ pub(crate) fn restore<S: StateMachine>(
     };
     machine.restore(meta.last, stream)?;
     if let (Some(sessions), Some(table)) = (sessions, table) {
-        sessions.table = table;
+        if !sessions.table.is_persistent() {
+            sessions.table = table;
+        } else if !sessions.load(machine)? || sessions.table != table {
+            return Err(invalid(
+                "the restored state has different session rows than the snapshot; include the rows \
+                 in `snapshot` and `restore`, then delete this node's state and restart it",
+            ));
+        }
     }
     machine.membership_changed(meta.last, &meta.membership);
     Ok(())

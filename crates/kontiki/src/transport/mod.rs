@@ -18,6 +18,7 @@ use kontiki_raft::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::Span;
 
+pub(crate) mod channel;
 pub(crate) mod isolation;
 mod snapshots;
 pub(crate) mod tcp;
@@ -175,6 +176,28 @@ pub struct Local {
     pub snapshots: Option<Arc<dyn SnapshotStore>>,
     /// The maximum size of an encoded message.
     pub message_bytes_max: usize,
+}
+
+impl Local {
+    /// Checks that peer `id` has not lost its data, given the current `membership` and the store ID
+    /// that the peer presented. Call this for each new connection. It may block.
+    ///
+    /// After [`StoreCheck::Same`], call [`Inbox::peer_store`]. Otherwise, deliver nothing from that
+    /// peer. After [`StoreCheck::Changed`], also make the peer call [`Inbox::refused`] with
+    /// [`Fault::StoreChanged`].
+    #[must_use]
+    pub fn check_peer(&self, membership: &Membership, id: NodeId, store: StoreId) -> StoreCheck {
+        let known = match membership.member(id).and_then(|member| member.store) {
+            None if membership.replicas().contains(&id) => {
+                return self.known_stores.check(id, store);
+            }
+            None => self.known_stores.known(id),
+            bound => bound,
+        };
+        known
+            .filter(|known| *known != store)
+            .map_or(StoreCheck::Same, |known| StoreCheck::Changed { known })
+    }
 }
 
 /// The store ID recorded for each peer. A peer that reconnects with a different ID has lost its

@@ -1,8 +1,8 @@
 //! The examples, run as their users run them.
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead, BufReader},
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::mpsc,
@@ -28,13 +28,68 @@ fn example(name: &str) -> PathBuf {
     test.ancestors().nth(2).unwrap().join("examples").join(name)
 }
 
+/// The three ports after it are unused.
+fn base_port() -> u16 {
+    let ports = std::iter::repeat_with(|| [free_port(), free_port(), free_port()]);
+    ports.filter(|[first, _, last]| first + 2 == *last).map(|[first, ..]| first - 1).next().unwrap()
+}
+
+/// Every other victim is the leader.
+#[test]
+fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
+    let (dir, port, (sender, printed)) =
+        (tempfile::tempdir().unwrap(), base_port(), mpsc::channel());
+    let start = |id: usize, mode: &str| {
+        let mut command = Command::new(example("job_queue"));
+        command.args([&id.to_string(), &port.to_string(), mode]).current_dir(dir.path());
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let (pid, sender) = (child.id(), sender.clone());
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+        std::thread::spawn(move || {
+            lines.map(|line| sender.send((id, pid, line))).all(|it| it.is_ok())
+        });
+        Some(Killed(child))
+    };
+    let mut nodes = [1, 2, 3].map(|id| start(id, "work"));
+    let (mut lines, mut leader) = (Vec::new(), 1);
+    for round in 0..100 {
+        let victim = if round % 2 == 0 { leader } else { round % 3 + 1 };
+        nodes[victim - 1] = None;
+        nodes[victim - 1] = start(victim, "work");
+        let restarted = nodes[victim - 1].as_ref().unwrap().0.id();
+        let mut is_serving = false;
+        while !is_serving {
+            let (id, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+            leader = if line.starts_with("leading") { id } else { leader };
+            is_serving = pid == restarted && line.starts_with("submitted");
+            lines.push(line);
+        }
+    }
+    drop(nodes);
+    let auditors = [1, 2, 3].map(|id| start(id, "audit"));
+    let mut stored = Vec::new();
+    while stored.last().is_none_or(|line| line != "end of audit") {
+        let (_, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+        if pid == auditors[0].as_ref().unwrap().0.id() { &mut stored } else { &mut lines }
+            .push(line);
+    }
+    let jobs = |lines: &[String], prefixes: &[&str]| {
+        let found = lines.iter().filter_map(|line| line.split_once(' '));
+        let found: Vec<_> =
+            found.filter(|it| prefixes.contains(&it.0)).map(|it| it.1.to_owned()).collect();
+        let unique = BTreeSet::from_iter(found.iter().cloned());
+        assert_eq!(unique.len(), found.len(), "a job is {prefixes:?} twice");
+        unique
+    };
+    assert!(jobs(&lines, &["submitted"]).is_subset(&jobs(&stored, &["open", "done"])));
+    let finished = jobs(&lines, &["finished"]);
+    assert!(!finished.is_empty() && finished.is_subset(&jobs(&stored, &["done"])));
+}
+
 #[test]
 fn the_counter_survives_kill_9_of_any_node() {
     let dir = tempfile::tempdir().unwrap();
-    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let port = std::iter::repeat_with(free_port)
-        .find(|port| (1..=3).all(|id| is_free(port + id)))
-        .unwrap();
+    let port = base_port();
     let (counts, printed) = mpsc::channel();
     let start = |id: u64| {
         let mut command = Command::new(example("counter"));

@@ -46,6 +46,7 @@ impl<S: StateMachine> EventLoop<S> {
                 });
             }
             Request::ReadStale(serve) => node.read_stale(serve),
+            Request::Watch(watch) => node.watch(watch),
             Request::Snapshot(reply) => node.save(Waiter::Snapshot(reply)),
             Request::EntryTimes { index, reply } => {
                 let times = self.meters.timeline.of(index, self.clock.now());
@@ -60,19 +61,28 @@ impl<S: StateMachine> EventLoop<S> {
             Request::Campaign => node.handle(now, Event::Campaign),
             Request::Transfer { to } => node.handle(now, Event::TransferLeadership { to }),
             Request::Shutdown => node.shut_down(now),
+            #[cfg(feature = "testing")]
+            Request::Abort => node.fail(Fault::Shutdown),
         }
     }
 
     fn propose(&mut self, now: Timestamp, proposed: Proposed<S>) {
-        let Proposed { command, reply, span } = proposed;
+        let Proposed { command, term, reply, span } = proposed;
         self.room.bytes.fetch_sub(command.len(), Ordering::Relaxed);
         if self.node.is_stopping() {
             drop(reply.send(Err(ProposeError::Stopped(Fault::Shutdown))));
             return;
         }
-        let id = self.node.ask(now, Waiter::Propose { reply, span }, |id, deadline| {
-            Event::Propose { id, command, is_session: false, deadline }
-        });
+        let waiter = Waiter::Propose { reply, span };
+        let id = match term {
+            Some(term) => self.node.propose_in_term(now, waiter, command, term),
+            None => self.node.ask(now, waiter, |id, deadline| Event::Propose {
+                id,
+                command,
+                is_session: false,
+                deadline,
+            }),
+        };
         self.meters.on_proposed(now, id);
     }
 

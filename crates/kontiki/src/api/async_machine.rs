@@ -1,0 +1,161 @@
+//! An adapter for state machines whose storage has an async API.
+
+use std::io;
+
+use kontiki_raft::{EntryId, Index, Membership};
+use tokio::runtime::Handle;
+
+use crate::{Batch, Command, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
+
+/// A [`StateMachine`] with async methods. Wrap it in [`BlockOn`] to run it.
+///
+/// Each method has the contract of its synchronous counterpart. Implement them with `async fn`. The
+/// futures run one at a time on the state machine's thread, so they need not be `Send`.
+#[expect(async_fn_in_trait, reason = "the futures never move to another thread")]
+pub trait AsyncStateMachine: Send + 'static {
+    /// See [`StateMachine::Response`].
+    type Response: Send + 'static;
+
+    /// See [`StateMachine::Snapshot`].
+    type Snapshot: SnapshotWriter;
+
+    /// Applies a batch, and returns one response per command.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::apply_batch`].
+    async fn apply_batch(&mut self, batch: Batch<'_>) -> io::Result<Vec<Self::Response>>;
+
+    /// Captures a point-in-time view of the state.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::snapshot`].
+    async fn snapshot(&mut self) -> io::Result<Self::Snapshot>;
+
+    /// Replaces the entire state. Reading from `from` may block, which is allowed here.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::restore`].
+    async fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
+
+    /// See [`StateMachine::durable_applied`]. Load the index when you open the store, and keep it
+    /// in memory.
+    fn durable_applied(&self) -> Option<Index> {
+        None
+    }
+
+    /// Loads the stored client sessions.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::load_sessions`].
+    async fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        Ok(None)
+    }
+
+    /// Applies a batch with [`SessionBatch::run_async`], and stores the session changes.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::apply_with_sessions`].
+    async fn apply_with_sessions(
+        &mut self,
+        batch: SessionBatch<'_, Self::Response>,
+    ) -> io::Result<()> {
+        Err(super::machine::sessions_unsupported(&batch))
+    }
+
+    /// See [`StateMachine::is_storage_full`].
+    fn is_storage_full(&self) -> bool {
+        false
+    }
+
+    /// See [`StateMachine::needs_no_space`].
+    #[must_use]
+    fn needs_no_space(command: &crate::Bytes) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// See [`StateMachine::state_hash`].
+    fn state_hash(&self) -> Option<StateHash> {
+        None
+    }
+
+    /// See [`StateMachine::membership_changed`].
+    fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
+        let (_, _) = (at, membership);
+    }
+}
+
+/// Runs an [`AsyncStateMachine`] by blocking the state machine's thread on each future.
+///
+/// The futures use the node's tokio runtime for timers, sockets and spawned tasks. They never block
+/// that runtime. For a linearizable read, call [`Raft::read_barrier`](crate::Raft::read_barrier) and
+/// then query the store directly.
+#[doc(alias = "async")]
+#[derive(Debug, Default)]
+pub struct BlockOn<M>(pub M);
+
+impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
+    type Response = M::Response;
+    type Snapshot = M::Snapshot;
+
+    /// The node calls [`apply_batch`](Self::apply_batch) instead.
+    fn apply(&mut self, command: Command<'_>) -> M::Response {
+        let batch = Batch { commands: &[command], upto: command.id };
+        let mut responses = block_on(self.0.apply_batch(batch)).expect("the command failed");
+        responses.pop().expect("a command has one response")
+    }
+
+    fn apply_batch(
+        &mut self,
+        batch: Batch<'_>,
+        respond: &mut dyn FnMut(M::Response),
+    ) -> io::Result<()> {
+        block_on(self.0.apply_batch(batch))?.into_iter().for_each(respond);
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<M::Snapshot> {
+        block_on(self.0.snapshot())
+    }
+
+    fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+        block_on(self.0.restore(at, from))
+    }
+
+    fn durable_applied(&self) -> Option<Index> {
+        self.0.durable_applied()
+    }
+
+    fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        block_on(self.0.load_sessions())
+    }
+
+    fn apply_with_sessions(&mut self, batch: SessionBatch<'_, M::Response>) -> io::Result<()> {
+        block_on(self.0.apply_with_sessions(batch))
+    }
+
+    fn is_storage_full(&self) -> bool {
+        self.0.is_storage_full()
+    }
+
+    fn needs_no_space(command: &crate::Bytes) -> bool {
+        M::needs_no_space(command)
+    }
+
+    fn state_hash(&self) -> Option<StateHash> {
+        self.0.state_hash()
+    }
+
+    fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
+        self.0.membership_changed(at, membership);
+    }
+}
+
+fn block_on<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    Handle::try_current().map_err(io::Error::other)?.block_on(future)
+}

@@ -1,0 +1,135 @@
+//! A batch for a persistent state machine that stores client sessions in its own transaction.
+
+use std::{fmt, io};
+
+use kontiki_raft::{Bytes, Entry, EntryId, Payload};
+
+use crate::{
+    Command, SessionChanges, SessionId, SessionStep, host::Reply, storage::snapshots::Sessions,
+};
+
+/// Committed entries that may belong to client sessions. See
+/// [`StateMachine::apply_with_sessions`](crate::StateMachine::apply_with_sessions).
+#[must_use = "call `run` to apply the commands"]
+pub struct SessionBatch<'a, R> {
+    entries: &'a [Entry],
+    /// The number of `entries` that were processed.
+    done: usize,
+    upto: EntryId,
+    sessions: &'a mut Sessions<R>,
+    outcome: &'a mut BatchOutcome<R>,
+}
+
+/// What a [`SessionBatch`] has produced.
+pub(crate) struct BatchOutcome<R> {
+    pub(crate) replies: Vec<(EntryId, Reply<R>)>,
+    /// The number of entries whose session changes were handed over.
+    pub(crate) completed: usize,
+}
+
+/// A command that is not a duplicate.
+struct Fresh {
+    id: EntryId,
+    data: Bytes,
+    number: Option<(SessionId, u64)>,
+}
+
+impl<'a, R> SessionBatch<'a, R> {
+    pub(crate) fn new(
+        entries: &'a [Entry],
+        upto: EntryId,
+        sessions: &'a mut Sessions<R>,
+        outcome: &'a mut BatchOutcome<R>,
+    ) -> Self {
+        Self { entries, done: 0, upto, sessions, outcome }
+    }
+
+    /// Returns the last entry that this batch covers. Store its index in the same transaction.
+    #[must_use]
+    pub fn upto(&self) -> EntryId {
+        self.upto
+    }
+
+    /// Splits off the next entry as a batch of its own, for a store that needs one transaction per
+    /// command. Run each batch before taking the next.
+    pub fn next_entry(&mut self) -> Option<SessionBatch<'_, R>> {
+        let entry = self.entries.split_off_first()?;
+        Some(SessionBatch::new(std::slice::from_ref(entry), entry.id, self.sessions, self.outcome))
+    }
+
+    /// Calls `apply` for each command that is not a duplicate, in log order. Returns the changes to
+    /// the session table, which must be stored in the same transaction as the commands' effects.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `apply` fails, or if a cached response cannot be decoded.
+    pub fn run(
+        mut self,
+        mut apply: impl FnMut(Command<'_>) -> io::Result<R>,
+    ) -> io::Result<SessionChanges> {
+        while let Some(fresh) = self.next_fresh()? {
+            let response = apply(Command { id: fresh.id, data: &fresh.data })?;
+            self.respond(&fresh, response);
+        }
+        Ok(self.finish())
+    }
+
+    /// Like [`run`](Self::run), for an [`AsyncStateMachine`](crate::AsyncStateMachine).
+    ///
+    /// # Errors
+    ///
+    /// See [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the batch is incomplete and the node stops.
+    pub async fn run_async(
+        mut self,
+        mut apply: impl AsyncFnMut(Command<'_>) -> io::Result<R>,
+    ) -> io::Result<SessionChanges> {
+        while let Some(fresh) = self.next_fresh()? {
+            let response = apply(Command { id: fresh.id, data: &fresh.data }).await?;
+            self.respond(&fresh, response);
+        }
+        Ok(self.finish())
+    }
+
+    /// Replies to duplicates and session operations, up to the next command to apply.
+    fn next_fresh(&mut self) -> io::Result<Option<Fresh>> {
+        while let Some(Entry { id, payload, .. }) = self.entries.get(self.done) {
+            self.done += 1;
+            let id = *id;
+            let step = match payload {
+                Payload::Command(data) => {
+                    return Ok(Some(Fresh { id, data: data.clone(), number: None }));
+                }
+                Payload::Session(content) => self.sessions.step(id, content),
+                Payload::Blank | Payload::Membership(_) => continue,
+            };
+            if let SessionStep::Fresh { session, sequence, command } = step {
+                return Ok(Some(Fresh { id, data: command, number: Some((session, sequence)) }));
+            }
+            let reply = self.sessions.reply(id, step).map_err(io::Error::other)?;
+            self.outcome.replies.push((id, reply));
+        }
+        Ok(None)
+    }
+
+    fn respond(&mut self, fresh: &Fresh, response: R) {
+        if let Some((session, sequence)) = fresh.number {
+            self.sessions.record(session, sequence, &response);
+        }
+        self.outcome.replies.push((fresh.id, Reply::Response(response)));
+    }
+
+    fn finish(self) -> SessionChanges {
+        self.outcome.completed += self.done;
+        self.sessions.table.take_changes()
+    }
+}
+
+impl<R> fmt::Debug for SessionBatch<'_, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SessionBatch").field("upto", &self.upto).finish_non_exhaustive()
+    }
+}

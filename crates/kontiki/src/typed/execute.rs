@@ -1,0 +1,238 @@
+//! Submits typed commands through a client session that all handles of a node share.
+
+use std::{
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use kontiki_raft::Bytes;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+use super::{Application, FIRST_VERSION, Typed, TypedResponse, versions::Negotiation};
+use crate::{
+    Applied, FeatureLevelTooLow, Leadership, NumberedCommand, ProposeError, Raft, Rejection, Retry,
+    SessionError, SessionId, StateMachine as _,
+    api::client_session::{DEFAULT_TIMEOUT, Sequencer, deadline_after},
+};
+
+/// The error returned when a typed command does not produce a response.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExecuteError {
+    /// The command cannot be encoded, or its encoding cannot be decoded. It was not proposed.
+    #[error("invalid command: {0}")]
+    Invalid(Arc<io::Error>),
+    /// Some members did not support the command's version before the timeout. It was not proposed.
+    #[error("the command needs a newer application version on all members: {0}")]
+    Version(FeatureLevelTooLow),
+    /// The command was rejected, or its outcome is unknown. It is applied at most once.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// A command of a [`Leadership`] was rejected, or its outcome is unknown.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The command was applied, but the response that was cached for a retry cannot be decoded.
+    #[error("the command was applied, but its cached response cannot be decoded")]
+    Response,
+}
+
+impl ExecuteError {
+    /// Returns whether it is safe to execute the command again as a *new* command. For a prepared
+    /// command, use [`SessionError::retry`] instead.
+    #[must_use]
+    pub fn retry(&self) -> Retry {
+        match self {
+            Self::Invalid(_) | Self::Response => Retry::No,
+            Self::Version(_) => Retry::Safe,
+            Self::Session(
+                SessionError::Unknown
+                | SessionError::Expired
+                | SessionError::Answered
+                | SessionError::Stopped(_),
+            ) => Retry::AtRisk,
+            Self::Session(error) => error.retry(),
+            Self::Propose(error) => error.retry(),
+        }
+    }
+}
+
+/// The client state of a typed node.
+pub(super) struct Client {
+    pub(super) negotiation: watch::Receiver<Negotiation>,
+    session: Mutex<Option<Sequencer>>,
+    /// Lets concurrent callers share one new session.
+    opening: tokio::sync::Mutex<()>,
+}
+
+impl Client {
+    pub(super) fn new(negotiation: watch::Receiver<Negotiation>) -> Self {
+        Self { negotiation, session: Mutex::default(), opening: tokio::sync::Mutex::default() }
+    }
+
+    fn session(&self) -> MutexGuard<'_, Option<Sequencer>> {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn number(&self, command: &Bytes) -> Option<NumberedCommand> {
+        self.session().as_ref().map(|session| session.number(command.clone()))
+    }
+
+    fn on_expired(&self, id: SessionId) {
+        self.session().take_if(|session| session.id == id);
+    }
+}
+
+impl<A: Application> Raft<Typed<A>> {
+    /// Applies `command` exactly once and returns its response. Works on any node, and retries
+    /// across leader changes for up to 30 seconds.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the command is applied at most once. [`ExecuteError::retry`] tells whether it
+    /// may have been applied.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command is applied at most once.
+    pub async fn execute(&self, command: A::Command) -> Result<A::Response, ExecuteError> {
+        self.execute_within(DEFAULT_TIMEOUT, command).await
+    }
+
+    /// Like [`execute`](Self::execute), with a custom timeout.
+    ///
+    /// # Errors
+    ///
+    /// See [`execute`](Self::execute).
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`execute`](Self::execute).
+    pub async fn execute_within(
+        &self,
+        timeout: Duration,
+        command: A::Command,
+    ) -> Result<A::Response, ExecuteError> {
+        let deadline = deadline_after(timeout);
+        let command = self.admit(command, deadline).await?;
+        loop {
+            let numbered = self.number(&command, deadline).await?;
+            let (result, is_first) = self.propose_until(deadline, &numbered).await;
+            if matches!(result, Err(SessionError::Expired)) {
+                self.client().on_expired(numbered.session());
+                if is_first {
+                    continue; // no attempt was applied
+                }
+            }
+            return response(result?);
+        }
+    }
+
+    /// Assigns a sequence number to `command` without proposing it. Persist the result to retry it
+    /// with [`execute_prepared`](Self::execute_prepared) after this process has crashed, or on
+    /// another node. Keep the value until you have the response.
+    ///
+    /// # Errors
+    ///
+    /// See [`execute`](Self::execute). The command is never applied.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn prepare(&self, command: A::Command) -> Result<NumberedCommand, ExecuteError> {
+        let deadline = deadline_after(DEFAULT_TIMEOUT);
+        let command = self.admit(command, deadline).await?;
+        self.number(&command, deadline).await
+    }
+
+    /// Applies a [prepared](Self::prepare) command, or returns its original response if it was
+    /// already applied. It can be called any number of times, on any node.
+    ///
+    /// # Errors
+    ///
+    /// See [`propose_numbered`](Self::propose_numbered).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command is applied at most once and can be retried.
+    pub async fn execute_prepared(
+        &self,
+        command: &NumberedCommand,
+    ) -> Result<A::Response, ExecuteError> {
+        let result = self.propose_numbered(command).await;
+        if matches!(result, Err(SessionError::Expired)) {
+            self.client().on_expired(command.session());
+        }
+        response(result?)
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        self.extension().and_then(|it| it.downcast_ref()).expect("`configure` has set the client")
+    }
+
+    /// Encodes and validates a command, and waits until the cluster supports it.
+    async fn admit(&self, command: A::Command, deadline: Instant) -> Result<Bytes, ExecuteError> {
+        let invalid = |error| ExecuteError::Invalid(Arc::new(error));
+        let (encoded, version) = Typed::<A>::encode(&command).map_err(invalid)?;
+        drop(command);
+        Typed::<A>::validate(&encoded).map_err(invalid)?;
+        if FIRST_VERSION < version {
+            let mut negotiation = self.client().negotiation.clone();
+            let require = |it: &Negotiation| it.levels.require(version.into());
+            let raised = negotiation.wait_for(|it| require(it).is_ok());
+            if timeout_at(deadline, raised).await.is_ok_and(|raised| raised.is_err()) {
+                return Err(SessionError::Rejected(Rejection::Stopped).into());
+            }
+            require(&negotiation.borrow()).map_err(ExecuteError::Version)?;
+        }
+        Ok(encoded)
+    }
+
+    async fn number(
+        &self,
+        command: &Bytes,
+        deadline: Instant,
+    ) -> Result<NumberedCommand, ExecuteError> {
+        let client = self.client();
+        if let Some(numbered) = client.number(command) {
+            return Ok(numbered);
+        }
+        // The command itself has not been proposed, so a timeout is a definite rejection.
+        let unavailable = SessionError::Rejected(Rejection::NoQuorum);
+        let opening = timeout_at(deadline, client.opening.lock()).await;
+        let _opening = opening.map_err(|_| unavailable.clone())?;
+        if let Some(numbered) = client.number(command) {
+            return Ok(numbered);
+        }
+        let session = Box::pin(self.open_session(deadline)).await.map_err(|error| match error {
+            SessionError::Unknown => unavailable,
+            other => other,
+        })?;
+        Ok(client.session().insert(session).number(command.clone()))
+    }
+}
+
+impl<A: Application> Leadership<Typed<A>> {
+    /// Applies `command` at most once, in this term or not at all. It is not retried. See
+    /// [`propose`](Self::propose).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leadership has ended. [`ExecuteError::retry`] tells whether the command may have
+    /// been applied.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command may or may not be applied.
+    pub async fn execute(&self, command: A::Command) -> Result<A::Response, ExecuteError> {
+        let command = self.raft().admit(command, deadline_after(DEFAULT_TIMEOUT)).await?;
+        response(self.propose(command).await?)
+    }
+}
+
+fn response<R>(applied: Applied<TypedResponse<R>>) -> Result<R, ExecuteError> {
+    applied.response.into_inner().ok_or(ExecuteError::Response)
+}

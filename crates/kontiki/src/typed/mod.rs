@@ -1,0 +1,101 @@
+//! Typed applications: serde types for the state, commands and responses, as an adapter over
+//! [`StateMachine`](crate::StateMachine).
+
+mod encoding;
+mod execute;
+mod machine;
+mod versions;
+
+use kontiki_raft::EntryId;
+use serde::{Serialize, de::DeserializeOwned};
+
+pub use execute::ExecuteError;
+pub use machine::{Typed, TypedResponse, TypedSnapshot};
+
+use crate::StateHash;
+
+/// The version of every application's first release.
+const FIRST_VERSION: u32 = 1;
+
+/// An in-memory state machine with typed commands. Requires the `serde` feature.
+///
+/// The library supplies the encoding, snapshots and exactly-once execution. Wrap the state in
+/// [`Typed`], and submit commands with [`Raft::execute`](crate::Raft::execute).
+///
+/// ```
+/// use kontiki::{Application, Context, MemoryLog, Raft, Typed};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Stock(u32);
+///
+/// impl Application for Stock {
+///     type Command = u32;
+///     type Response = Result<u32, String>;
+///
+///     fn apply(&mut self, count: u32, _: &Context) -> Self::Response {
+///         self.0 = self.0.checked_sub(count).ok_or("out of stock")?;
+///         Ok(self.0)
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let raft = Raft::builder(1, Typed::new(Stock(5)))
+///     .log_store(MemoryLog::new()) // use `data_dir` for durability
+///     .bootstrap([(1, "127.0.0.1:0")])
+///     .start()
+///     .await?;
+/// assert_eq!(raft.execute(3).await?, Ok(2));
+/// assert!(raft.execute(3).await?.is_err());
+/// assert_eq!(raft.read(|stock| stock.0).await?, 2);
+/// # Ok(())
+/// # }
+/// ```
+pub trait Application: Serialize + DeserializeOwned + Send + 'static {
+    /// A request to change the state. Commands stay in the log, so every later version must decode
+    /// them and apply them in the same way.
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The result of a command. Use a [`Result`] to reject invalid commands.
+    type Response: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The version of this program. Increase it when you add a command or change the behavior of
+    /// [`apply`](Self::apply). The cluster moves to a version once all members support it.
+    const VERSION: u32 = FIRST_VERSION;
+
+    /// Applies one command. The rules of [`StateMachine::apply`](crate::StateMachine::apply) hold:
+    /// it must be deterministic, and must not panic.
+    fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Response;
+
+    /// Returns the first version that can decode and apply `command`. The command is not proposed
+    /// until the cluster has reached that version.
+    fn version_of(command: &Self::Command) -> u32 {
+        let _ = command;
+        FIRST_VERSION
+    }
+
+    /// See [`StateMachine::state_hash`](crate::StateMachine::state_hash).
+    fn state_hash(&self) -> Option<StateHash> {
+        None
+    }
+}
+
+/// The replicated facts about a command, which are the same on every node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Context {
+    /// The command's log entry. Its index is unique and increasing, so it can serve as an ID.
+    pub at: EntryId,
+    /// The cluster's version at this entry. Make changes to the behavior of existing commands
+    /// conditional on it.
+    pub version: u32,
+}
+
+impl Context {
+    /// Creates a context, for calling [`Application::apply`] in unit tests.
+    #[must_use]
+    pub const fn new(at: EntryId, version: u32) -> Self {
+        Self { at, version }
+    }
+}
