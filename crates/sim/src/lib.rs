@@ -4,6 +4,7 @@
 //! simulated network, disks and clocks. The same seed always produces the same run. After every
 //! event, the Raft invariants are checked against each node's state and durable storage.
 //!
+//! - [`check()`] and [`check_machine`] simulate your own state machine. Start here.
 //! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
 //! - [`labs`] runs the lab tests of MIT's distributed systems course.
 //! - [`linear`] checks client histories for linearizability.
@@ -19,6 +20,7 @@ pub mod scenario;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod swarm;
+mod user;
 mod workload;
 mod world;
 
@@ -30,6 +32,7 @@ pub use report::trace::{
     Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,
     ShivizLog, TextTrace, fail_on_panic,
 };
+pub use user::{Check, CheckFailure, CheckSummary, check, check_machine};
 pub use workload::command::{Action, Stamp, number};
 pub use world::disk;
 pub use world::disk::SimDisk;
@@ -38,3 +41,8 @@ pub use world::network::NetworkSettings;
 pub use world::node::{Counts, NodeStatus};
 pub use world::rng::{Dice, Draws, Stream};
 pub use world::{Setup, World};
+
+/// Compiles and runs the code blocks of the testing guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/library/testing.md")]
+struct TestingGuide;

@@ -21,12 +21,11 @@ use super::{
     replication::{HostedMachine, NodeRequest, RaftHandle},
 };
 use crate::{
-    Action, Ask, Failure, Outcome, World,
-    workload::command::Command,
+    Failure, Outcome, World,
     world::{
         CLUSTER_ID,
         application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
-        node::{Asked, Process},
+        node::Process,
     },
 };
 
@@ -153,15 +152,7 @@ impl Member {
         lock(&self.hosted.replies).insert(request, None);
         let value =
             if Machine::needs_no_space(command) { ENVELOPE_WITHOUT_SPACE } else { ENVELOPE };
-        let action = Action::Note { value, padding: 0 };
-        let header =
-            Command { request, stamp: None, is_guarded: false, action: action.clone() }.encode();
-        let command = [&header[..], command].concat().into();
-        world.ask(
-            self.id,
-            Ask::Write { action, stamp: None },
-            Asked::Propose { command, is_session: false },
-        )
+        world.propose_for_application(self.id, value, command, None)
     }
 
     fn respond(&mut self, world: &World, number: u64, outcome: Outcome) {

@@ -33,7 +33,7 @@ use crate::{
     scenario::What,
     world::{
         Checked,
-        application::{Application, ApplicationMachine},
+        application::{Application, ApplicationMachine, OpenedStore},
         data_dir,
         node::NodeEvent,
     },
@@ -189,9 +189,9 @@ impl Application for Simulation {
         &self,
         world: &World,
         id: NodeId,
-        store: Arc<Store>,
-        was_quarantined: bool,
+        store: Option<OpenedStore>,
     ) -> io::Result<Box<dyn ApplicationMachine>> {
+        let OpenedStore { store, was_quarantined } = store.expect("server runs use a store");
         self.update_floor(world, id, &store);
         let (node, parameters) = (world.node(id), self.cluster.parameters);
         let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.incarnations);
@@ -240,10 +240,11 @@ impl Application for Simulation {
         Err(world.failure("a task is busy-looping without yielding"))
     }
 
-    fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64) {
+    fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64) -> bool {
         self.spawn(async move |client| {
             workload::change_members(client, via, what, member, arg).await;
         });
+        true
     }
 
     fn upgrade(&self, id: NodeId) -> bool {

@@ -49,8 +49,9 @@ impl Play {
         }
         self.last_change = self.world.now();
         self.addresses += 1;
-        if let Some(application) = &self.world.application {
-            application.change_members(asked, what, member, arg);
+        if let Some(application) = &self.world.application
+            && application.change_members(asked, what, member, arg)
+        {
             return Ok(());
         }
         let address = format!("a{}", self.addresses).into();

@@ -7,11 +7,12 @@
 use std::{any::Any, fmt, io, sync::Arc};
 
 use kontiki::StateHash;
-use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId};
+use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
 use kontiki_store::Store;
 
-use super::{Checked, World};
+use super::{Checked, World, node::Asked};
 use crate::{
+    Ask,
     report::trace::Failure,
     scenario::What,
     workload::command::{Action, Command},
@@ -32,18 +33,47 @@ pub(crate) fn open_envelope(data: &Bytes) -> Option<(u64, Bytes)> {
     Some((request, data.slice(data.len() - padding..)))
 }
 
-/// An application with its own clients and checkers. It keeps its state in each node's store.
+impl World {
+    /// Proposes an application's command in an envelope of the given kind. With a `term`, the node
+    /// may only append it as the leader of that term. Returns the request number.
+    pub(crate) fn propose_for_application(
+        &mut self,
+        id: NodeId,
+        envelope: u64,
+        command: &Bytes,
+        term: Option<Term>,
+    ) -> Result<u64, Failure> {
+        let (request, action) =
+            (self.requests.next_number(), Action::Note { value: envelope, padding: 0 });
+        let header =
+            Command { request, stamp: None, is_guarded: false, action: action.clone() }.encode();
+        let command = [&header[..], command].concat().into();
+        let asked = match term {
+            Some(term) => Asked::ProposeInTerm { command, term },
+            None => Asked::Propose { command, is_session: false },
+        };
+        self.ask(id, Ask::Write { action, stamp: None }, asked)
+    }
+}
+
+/// A node's store, in which an application keeps its state.
+#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the server has a store"))]
+pub(crate) struct OpenedStore {
+    pub(crate) store: Arc<Store>,
+    pub(crate) was_quarantined: bool,
+}
+
+/// An application with its own clients and checkers: the server, or a user's state machine.
 pub(crate) trait Application: fmt::Debug {
     /// Called whenever virtual time advances, with the nanoseconds since the start.
-    fn set_time(&self, now: u64);
+    fn set_time(&self, _now: u64) {}
 
     /// Creates the state machine of a process that is starting. The start may still fail.
     fn open(
         &self,
         world: &World,
         id: NodeId,
-        store: Arc<Store>,
-        was_quarantined: bool,
+        store: Option<OpenedStore>,
     ) -> io::Result<Box<dyn ApplicationMachine>>;
 
     /// Called after recovery, before the process applies any entry.
@@ -56,13 +86,17 @@ pub(crate) trait Application: fmt::Debug {
     fn on_commit(&self, entry: &Entry) -> Checked;
 
     /// Checks a store against the committed log.
-    fn audit(&self, id: NodeId, store: &Store) -> Checked;
+    fn audit(&self, _id: NodeId, _store: &Store) -> Checked {
+        Ok(())
+    }
 
     /// Runs everything that is runnable. Called after every event.
     fn poll(&self, world: &mut World) -> Result<(), Failure>;
 
-    /// Requests a membership change through the application's own API.
-    fn change_members(&self, via: NodeId, what: What, member: NodeId, arg: u64);
+    /// Requests a membership change through the application's own API. Returns false if it has none.
+    fn change_members(&self, _via: NodeId, _what: What, _member: NodeId, _arg: u64) -> bool {
+        false
+    }
 
     /// Installs the current version for a node's next start. Returns false if it already has it.
     fn upgrade(&self, id: NodeId) -> bool;
@@ -72,6 +106,11 @@ pub(crate) trait Application: fmt::Debug {
 pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
     /// Applies commands, each given with its entry and request number.
     fn apply(&mut self, commands: &[(EntryId, u64, Bytes)], upto: EntryId) -> io::Result<()>;
+
+    /// Returns `None` if the state is in the node's store.
+    fn snapshot(&mut self) -> Option<io::Result<Vec<u8>>> {
+        None
+    }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
 

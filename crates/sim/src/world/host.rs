@@ -161,6 +161,9 @@ impl World {
                     deadline,
                 });
             }
+            Asked::ProposeInTerm { command, term } => {
+                node.propose_in_term(now, number, command, term);
+            }
             Asked::Read(mode) => {
                 node.ask(now, number, |id, deadline| Event::Read { id, mode, deadline });
             }

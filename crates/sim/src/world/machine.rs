@@ -8,7 +8,7 @@ mod leases;
 
 use std::{collections::BTreeMap, io};
 
-use kontiki::{Batch, SnapshotWriter, StateHash, StateMachine};
+use kontiki::{Batch, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 use kontiki_store::{Fatal, LeaseCommand, RestoreError, StoreSnapshot};
 
@@ -219,6 +219,8 @@ pub(crate) struct SimMachine {
     pub(crate) application: Option<Box<dyn ApplicationMachine>>,
     /// Saved up to here, if it is saved.
     pub(crate) saved: Option<Index>,
+    /// The client sessions of a state machine that is saved.
+    pub(crate) session_rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Applied commands that are not checked yet.
     pub(crate) steps: Vec<Step>,
     pub(crate) features: Features,
@@ -247,13 +249,23 @@ pub(crate) struct Step {
 }
 
 impl SimMachine {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         content: Machine,
         kv: Option<Kv>,
         saved: Option<Index>,
         features: Features,
     ) -> Self {
-        Self { content, kv, application: None, saved, steps: Vec::new(), features, flip: Flip::No }
+        let (session_rows, steps) = (BTreeMap::new(), Vec::new());
+        Self {
+            content,
+            kv,
+            application: None,
+            saved,
+            session_rows,
+            steps,
+            features,
+            flip: Flip::No,
+        }
     }
 
     /// Whether `content` matches the log. With a store, only the store diverges.
@@ -347,10 +359,37 @@ impl StateMachine for SimMachine {
         Ok(())
     }
 
+    fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        Ok(Some(self.session_rows.clone().into_iter().collect()))
+    }
+
+    fn apply_with_sessions(&mut self, batch: SessionBatch<'_, u64>) -> io::Result<()> {
+        let upto = batch.upto();
+        let changes = batch.run(|command| {
+            let mut response = 0;
+            let batch = Batch { commands: &[command], upto: command.id };
+            self.apply_batch(batch, &mut |it| response = it).map(|()| response)
+        })?;
+        for (key, value) in changes {
+            match value {
+                Some(value) => self.session_rows.insert(key, value),
+                None => self.session_rows.remove(&key),
+            };
+        }
+        self.content.applied = upto.index;
+        Ok(())
+    }
+
     fn snapshot(&mut self) -> io::Result<SimSnapshot> {
+        if let Some(snapshot) = self.application.as_mut().and_then(|it| it.snapshot()) {
+            return snapshot.map(SimSnapshot::Content);
+        }
         match &self.kv {
             Some(kv) => kv.snapshot().map(SimSnapshot::Store).map_err(io::Error::other),
-            None => Ok(SimSnapshot::Content(self.content.encode())),
+            None => {
+                let rows = self.saved.map(|_| encode_rows(&self.session_rows)).unwrap_or_default();
+                Ok(SimSnapshot::Content([rows, self.content.encode()].concat()))
+            }
         }
     }
 
@@ -375,7 +414,11 @@ impl StateMachine for SimMachine {
         }
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        let content = Machine::decode(&bytes).filter(|machine| machine.applied == at.index);
+        let mut bytes = &bytes[..];
+        if self.saved.is_some() {
+            self.session_rows = decode_rows(&mut bytes).ok_or(io::ErrorKind::InvalidData)?;
+        }
+        let content = Machine::decode(bytes).filter(|machine| machine.applied == at.index);
         self.content = content.ok_or(io::ErrorKind::InvalidData)?;
         self.saved = self.saved.map(|_| at.index);
         Ok(())
@@ -393,6 +436,24 @@ impl StateMachine for SimMachine {
     fn durable_applied(&self) -> Option<Index> {
         self.kv.as_ref().map(Kv::durable_applied).or(self.saved)
     }
+}
+
+fn encode_rows(rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
+    let mut bytes = count(rows.len()).to_le_bytes().to_vec();
+    for part in rows.iter().flat_map(|(key, value)| [key, value]) {
+        bytes.extend_from_slice(&count(part.len()).to_le_bytes());
+        bytes.extend_from_slice(part);
+    }
+    bytes
+}
+
+fn decode_rows(bytes: &mut &[u8]) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let rows = take_word(bytes)?;
+    let mut part = || {
+        let len = usize::try_from(take_word(bytes)?).ok()?;
+        Some(bytes.split_off(..len)?.to_vec())
+    };
+    (0..rows).map(|_| Some((part()?, part()?))).collect()
 }
 
 /// Preserves the error kind of a full disk, as the server does.

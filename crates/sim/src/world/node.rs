@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki::{
-    Event, SessionTable,
+    Event,
     host::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
 };
 use kontiki_log::{LogReader, Snapshots, SpareMaker};
@@ -75,8 +75,7 @@ pub(crate) struct Node {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Saved {
     pub(crate) content: Machine,
-    /// `None` before the first time.
-    pub(crate) sessions: Option<SessionTable>,
+    pub(crate) session_rows: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 /// A copy of a node's disk, with the checker's record of it.
@@ -283,6 +282,10 @@ pub(crate) enum Asked {
         command: Bytes,
         is_session: bool,
     },
+    ProposeInTerm {
+        command: Bytes,
+        term: Term,
+    },
     Read(ReadMode),
     Change(ChangeSet),
     /// Completes when the new members are voters.
@@ -291,7 +294,6 @@ pub(crate) enum Asked {
 
 impl NodeEvent {
     /// Addressed to no process, so it only causes the application to be polled.
-    #[cfg(feature = "server")]
     pub(crate) const WAKEUP: Self = Self::Timer { incarnation: 0 };
 
     /// The incarnation that the event is for. Messages reach any incarnation.

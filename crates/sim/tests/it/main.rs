@@ -13,3 +13,5 @@ mod reads;
 #[cfg(feature = "server")]
 mod server;
 mod swarm;
+mod user;
+mod user_store;

@@ -10,7 +10,9 @@ const SEEDS: u64 = 16;
 
 #[test]
 fn random_runs_pass_and_reach_every_check() {
-    let options = Options { seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
+    // This range includes two runs with imports.
+    let options =
+        Options { seed: Some(60), seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
     let (report, coverage) = server::run_many(&options, &|_| ());
     if let Some(failed) = report.failures.first() {
         panic!("{}\nto replay: kontiki sim --server --seeds 1 --seed {}", failed.text, failed.seed);

@@ -127,6 +127,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
+        name: "forward a proposal of a leadership handle after its term has ended",
+        krate: "kontiki",
+        patches: &[("reject_ended_terms", "role != Role::Leader || *bound != term", "false && role != Role::Leader && *bound != term")],
+    },
+    Mutant {
+        name: "do not store the cached response of a session on disk",
+        krate: "kontiki",
+        patches: &[("SessionTable::record", "self.changed.mark(session, sequence);", "")],
+    },
+    Mutant {
         name: "take who the members are from what is left of a damaged log (regression)",
         krate: "kontiki",
         patches: &[(

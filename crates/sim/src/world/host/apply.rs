@@ -296,8 +296,8 @@ impl World {
             let applier = &mut self.process(id)?.applier;
             let content = applier.machine().content.clone();
             applier.machine_mut().saved = Some(content.applied);
-            let sessions = applier.sessions().cloned();
-            self.node_mut(id).saved = Saved { content, sessions };
+            let session_rows = applier.machine().session_rows.clone();
+            self.node_mut(id).saved = Saved { content, session_rows };
         }
         Ok(())
     }

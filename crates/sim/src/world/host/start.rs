@@ -22,7 +22,9 @@ use crate::{
     report::trace::{Detail, Note},
     workload::versions::Features,
     world::{
-        CLUSTER_ID, Checked, Setup, World, data_dir,
+        CLUSTER_ID, Checked, Setup, World,
+        application::OpenedStore,
+        data_dir,
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Clock, Process, Saved},
@@ -209,18 +211,17 @@ impl World {
         let codec = SessionCodec::new();
         let features = Features::new(self.known_by(id), id);
         Ok(Some(match self.setup.machine {
-            MachineKind::Memory => (
-                SimMachine::new(Machine::default(), None, None, features),
-                Some(Sessions::new(codec)),
-            ),
+            MachineKind::Memory => {
+                let application = self.application.as_ref().map(|it| it.open(self, id, None));
+                let application = application.transpose().map_err(|error| error.to_string())?;
+                let machine = SimMachine::new(Machine::default(), None, None, features);
+                (SimMachine { application, ..machine }, Some(Sessions::new(codec)))
+            }
             MachineKind::Durable => {
-                let Saved { content, sessions } = self.node(id).saved.clone();
+                let Saved { content, session_rows } = self.node(id).saved.clone();
                 let applied = content.applied;
-                let sessions = match sessions {
-                    None => Sessions::new(codec),
-                    Some(table) => Sessions::with_table(codec, table),
-                };
-                (SimMachine::new(content, None, Some(applied), features), Some(sessions))
+                let machine = SimMachine::new(content, None, Some(applied), features);
+                (SimMachine { session_rows, ..machine }, Some(Sessions::new(codec)))
             }
             MachineKind::Store => {
                 let damaged_before = self.damaged_stores;
@@ -233,14 +234,14 @@ impl World {
                 }
                 if let Some(application) = &self.application {
                     let was_quarantined = damaged_before < self.damaged_stores;
-                    let application =
-                        match application.open(self, id, Arc::clone(kv.store()), was_quarantined) {
-                            Ok(machine) => Some(machine),
-                            Err(error) if is_full(&error) => return Ok(None),
-                            Err(error) => {
-                                return Err(format!("{id} cannot start its application: {error}"));
-                            }
-                        };
+                    let store = OpenedStore { store: Arc::clone(kv.store()), was_quarantined };
+                    let application = match application.open(self, id, Some(store)) {
+                        Ok(machine) => Some(machine),
+                        Err(error) if is_full(&error) => return Ok(None),
+                        Err(error) => {
+                            return Err(format!("{id} cannot start its application: {error}"));
+                        }
+                    };
                     let machine =
                         SimMachine::new(Machine::at(applied.index), Some(kv), None, features);
                     return Ok(Some((SimMachine { application, ..machine }, None)));

@@ -1,0 +1,215 @@
+//! Simulates a user's state machine under the faults of a [`Scenario`].
+//!
+//! No model of the application is needed. Each node's state machine is compared with a fresh
+//! instance that replays the committed log one command at a time, without snapshots.
+
+mod failure;
+mod instance;
+mod machine;
+mod run;
+
+use std::{
+    any::type_name,
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki::{Bytes, StateMachine};
+
+use crate::{Draws, scenario::Scenario};
+use instance::{Program, Release};
+
+pub use failure::CheckFailure;
+
+/// The number of runs if no seeds are given.
+const SEEDS: u64 = 100;
+
+/// Starts a simulation of a typed application. `initial` returns its initial state.
+///
+/// ```
+/// use kontiki::{Application, Context};
+///
+/// #[derive(Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+/// struct Seats(std::collections::BTreeSet<u64>);
+///
+/// impl Application for Seats {
+///     type Command = u64;
+///     type Response = bool;
+///
+///     fn apply(&mut self, seat: u64, _: &Context) -> bool {
+///         self.0.len() < 10 && self.0.insert(seat)
+///     }
+/// }
+///
+/// kontiki_sim::check(Seats::default)
+///     .commands(|rng| rng.below(20))
+///     .invariant("not overbooked", |seats| seats.0.len() <= 10)
+///     .seeds(0..3)
+///     .run();
+/// ```
+pub fn check<A>(initial: impl Fn() -> A + Send + Sync + 'static) -> Check<A, A::Command>
+where
+    A: kontiki::Application + PartialEq + fmt::Debug,
+    A::Response: PartialEq + fmt::Debug,
+{
+    Check::new(instance::typed(initial))
+}
+
+/// Like [`check`], for a [`StateMachine`] with byte commands.
+///
+/// `initial` must return an empty state machine that shares nothing with earlier ones. Every start
+/// restores it from a snapshot and the log, so the simulator does not exercise
+/// [`durable_applied`](StateMachine::durable_applied), and injects no faults into its own files.
+pub fn check_machine<S>(initial: impl Fn() -> S + Send + Sync + 'static) -> Check<S, Bytes>
+where
+    S: StateMachine + PartialEq + fmt::Debug,
+    S::Response: PartialEq + fmt::Debug,
+{
+    Check::new(instance::untyped(initial))
+}
+
+/// A simulation of a state machine with state `S` and commands `C`. Created by [`check`] or
+/// [`check_machine`].
+#[must_use = "call `run` to start the simulation"]
+pub struct Check<S, C> {
+    release: Release<S, C>,
+    previous: Option<Arc<dyn Program>>,
+    seeds: Vec<u64>,
+    out: PathBuf,
+}
+
+/// What a simulation has covered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckSummary {
+    /// The number of runs.
+    pub runs: u64,
+    /// The number of committed commands.
+    pub commands: u64,
+    /// The number of snapshots that nodes restored.
+    pub restores: u64,
+    /// The number of nodes that were upgraded.
+    pub upgrades: u64,
+    /// The highest application version that a cluster reached.
+    pub version: u32,
+}
+
+impl<S: 'static, C: 'static> Check<S, C> {
+    fn new(release: Release<S, C>) -> Self {
+        let (seeds, out) = ((0..SEEDS).collect(), Path::new("target").join("kontiki-sim"));
+        Self { release, previous: None, seeds, out }
+    }
+
+    /// Sets the command generator. Take all randomness from its argument, so that a seed determines
+    /// the run. A small range of keys makes commands interact.
+    pub fn commands(self, generate: impl Fn(&mut Draws) -> C + Send + Sync + 'static) -> Self {
+        self.commands_from_state(move |_, rng| generate(rng))
+    }
+
+    /// Like [`commands`](Self::commands), but the generator also sees the state of the node that
+    /// will propose the command. That state may be stale.
+    pub fn commands_from_state(
+        mut self,
+        generate: impl Fn(&S, &mut Draws) -> C + Send + Sync + 'static,
+    ) -> Self {
+        self.release.generate = Some(Box::new(generate));
+        self
+    }
+
+    /// Adds a condition that must hold after every command.
+    pub fn invariant(
+        mut self,
+        name: impl Into<String>,
+        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.release.invariants.push((name.into(), Box::new(holds)));
+        self
+    }
+
+    /// Starts each cluster on an earlier release, and upgrades its nodes one by one during the
+    /// faults. `previous` supplies that release's state machine, commands and invariants.
+    pub fn upgrade_from<P: 'static, Q: 'static>(mut self, previous: Check<P, Q>) -> Self {
+        self.previous = Some(previous.release.into_program());
+        self
+    }
+
+    /// Sets the seeds, one per run. The default is `0..100`.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = u64>) -> Self {
+        self.seeds = seeds.into_iter().collect();
+        self
+    }
+
+    /// Sets the directory for the scenario and the trace of a failure. The default is
+    /// `target/kontiki-sim`.
+    pub fn out_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.out = dir.into();
+        self
+    }
+
+    /// Runs all seeds.
+    ///
+    /// # Panics
+    ///
+    /// Panics at the first failure, with its seed and the paths of its scenario and trace.
+    #[track_caller]
+    pub fn run(self) -> CheckSummary {
+        match self.try_run() {
+            Ok(summary) => summary,
+            Err(failure) => panic!("{failure}"),
+        }
+    }
+
+    /// Like [`run`](Self::run), but returns the failure.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first failure, after minimizing its scenario.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no command generator is set.
+    pub fn try_run(mut self) -> Result<CheckSummary, Box<CheckFailure>> {
+        let (seeds, is_upgrade) = (std::mem::take(&mut self.seeds), self.previous.is_some());
+        self.run_all(seeds.into_iter().map(|seed| run::draw(seed, is_upgrade)))
+    }
+
+    /// Runs one scenario, such as the minimized one of a failure, instead of the seeds. Parse a
+    /// saved scenario with [`str::parse`].
+    ///
+    /// # Errors
+    ///
+    /// See [`try_run`](Self::try_run).
+    pub fn replay(self, scenario: Scenario) -> Result<CheckSummary, Box<CheckFailure>> {
+        self.run_all(std::iter::once(scenario))
+    }
+
+    fn run_all(
+        self,
+        scenarios: impl Iterator<Item = Scenario>,
+    ) -> Result<CheckSummary, Box<CheckFailure>> {
+        let (current, previous) = (self.release.into_program(), self.previous);
+        let mut plan = run::Plan { current, previous, checks_clock: true };
+        let mut total = CheckSummary::default();
+        for scenario in scenarios {
+            let name = type_name::<S>();
+            let summary = run::play(&plan, &scenario, crate::Recorder::default())
+                .map_err(|failure| failure::report(&plan, name, &scenario, failure, &self.out))?;
+            plan.checks_clock &= summary.commands < run::CLOCK_CHECK_COMMANDS;
+            total = CheckSummary {
+                runs: total.runs + 1,
+                commands: total.commands + summary.commands,
+                restores: total.restores + summary.restores,
+                upgrades: total.upgrades + summary.upgrades,
+                version: total.version.max(summary.version),
+            };
+        }
+        Ok(total)
+    }
+}
+
+impl<S, C> fmt::Debug for Check<S, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Check").field("state", &type_name::<S>()).finish_non_exhaustive()
+    }
+}
