@@ -74,6 +74,7 @@ mod log;
 mod membership;
 mod memberships;
 mod message;
+mod model_check;
 mod node;
 mod priority;
 mod progress;

@@ -1,0 +1,32 @@
+//! Hooks for `tools/model-check`. They are not part of the supported API.
+
+use crate::{RaftCore, Timestamp, WriteTicket, priority::Tenures, rng::Rng};
+
+impl RaftCore {
+    /// Resets the clock to `now`, together with the RNG and the timers that all roles share. Leader
+    /// stickiness ends, and the election timer expires one election timeout after `now`. Withheld
+    /// messages are sorted and deduplicated, because the modeled network is a set.
+    ///
+    /// This changes the core, so that cores with the same `Debug` output behave identically. It
+    /// breaks lease reads and election priorities. Only the model checker may call it.
+    #[doc(hidden)]
+    pub fn normalize_for_model_checking(&mut self, now: Timestamp) {
+        let node = &mut self.node;
+        node.now = now;
+        node.loyal_until = now;
+        node.election_deadline = now + node.config.election_timeout;
+        node.rng = Rng::new(node.config.seed);
+        node.tenures = Tenures::default();
+        node.waiting.sort_by_cached_key(|message| format!("{message:?}"));
+        node.waiting.dedup();
+    }
+}
+
+impl WriteTicket {
+    /// Copies the ticket for a clone of the core that issued it. Only the model checker may call
+    /// this: a host could use the copy to acknowledge a write that is not durable.
+    #[doc(hidden)]
+    pub fn copy_for_model_checking(&self) -> Self {
+        Self { ..*self }
+    }
+}
