@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("test-support", &[]),
     ("tidy", &[]),
     ("golden", &[]),
+    ("model-check", &["kontiki-raft"]),
     ("mutants", &["kontiki-server", "kontiki-sim"]),
 ];
 

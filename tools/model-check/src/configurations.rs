@@ -1,0 +1,188 @@
+//! The bounds that are checked. `docs/model-checking.md` lists their state counts.
+
+use kontiki_raft::NodeId;
+
+use crate::{
+    node::Event::{self, Crash, Heartbeat, Propose, Remove, Timeout},
+    prefix::Step::{self, DeliverAll, Elect},
+    properties::Goal,
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Configuration {
+    pub(crate) name: &'static str,
+    pub(crate) prefix: &'static [Step],
+    /// How often an event may occur in total, and at which nodes.
+    pub(crate) budgets: &'static [(u8, Event, &'static [NodeId])],
+    /// The nodes that sync in a separate step, and so can crash between a write and its sync.
+    pub(crate) deferred_sync: &'static [NodeId],
+    pub(crate) term_max: u64,
+    /// The append requests that a leader may send after its election, and after each heartbeat.
+    /// Duplicated responses could otherwise cause retransmissions forever.
+    pub(crate) appends_max: u64,
+    pub(crate) goals: &'static [Goal],
+}
+
+const N1: NodeId = NodeId(1);
+const N2: NodeId = NodeId(2);
+const N3: NodeId = NodeId(3);
+const ALL: &[NodeId] = &[N1, N2, N3];
+
+/// n1 is the leader, and every node has committed its no-op entry.
+pub(crate) const STABLE: &[Step] = &[Elect { candidate: N1, voter: N2 }, DeliverAll];
+
+/// Figure 8 (c) with three nodes: n1 is the leader of term 3 with the log `[1@1, 2@3]`, n2 has an
+/// empty log, and n3 has `[1@2]`.
+const FIGURE_8: &[Step] = &[
+    Elect { candidate: N1, voter: N2 },
+    Elect { candidate: N3, voter: N2 },
+    Elect { candidate: N1, voter: N2 },
+];
+
+/// The step `model` of `.ci/run`.
+pub(crate) const SHORT: &[Configuration] = &[
+    Configuration {
+        name: "election",
+        prefix: &[],
+        budgets: &[(2, Timeout, ALL)],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 2,
+        goals: &[Goal::TwoLeaders, Goal::Commit],
+    },
+    Configuration {
+        name: "election-crash",
+        prefix: &[],
+        budgets: &[(1, Timeout, &[N1]), (1, Timeout, &[N3]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 1,
+        appends_max: 2,
+        goals: &[Goal::Commit, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "voter-crash",
+        prefix: &[],
+        budgets: &[
+            (1, Timeout, &[N1]),
+            (1, Timeout, &[N2]),
+            (1, Timeout, &[N3]),
+            (1, Crash, &[N2]),
+        ],
+        deferred_sync: &[],
+        term_max: 1,
+        appends_max: 2,
+        goals: &[Goal::Commit],
+    },
+    Configuration {
+        name: "replication",
+        prefix: STABLE,
+        budgets: &[(1, Propose, &[N1]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 1,
+        appends_max: 4,
+        goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "failover",
+        prefix: STABLE,
+        budgets: &[(1, Propose, &[N1]), (1, Timeout, &[N2])],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 4,
+        goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict],
+    },
+    Configuration {
+        name: "figure-8",
+        prefix: FIGURE_8,
+        budgets: &[(1, Timeout, &[N3])],
+        deferred_sync: &[],
+        term_max: 4,
+        appends_max: 4,
+        goals: &[Goal::QuorumOverruled, Goal::Conflict, Goal::OldEntryCommitted],
+    },
+    Configuration {
+        name: "membership",
+        prefix: STABLE,
+        budgets: &[(1, Remove(N3), &[N1]), (1, Timeout, &[N2, N3])],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 8,
+        goals: &[Goal::MembershipChanged, Goal::TwoLeaders],
+    },
+];
+
+/// The step `model_long` of `.ci/run`.
+pub(crate) const LONG: &[Configuration] = &[
+    Configuration {
+        name: "three-timeouts",
+        prefix: &[],
+        budgets: &[(3, Timeout, ALL)],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 2,
+        goals: &[Goal::TwoLeaders, Goal::Commit],
+    },
+    Configuration {
+        name: "two-terms-crash",
+        prefix: &[],
+        budgets: &[(1, Timeout, &[N1]), (1, Timeout, &[N3]), (1, Crash, &[N2])],
+        deferred_sync: &[N2],
+        term_max: 2,
+        appends_max: 2,
+        goals: &[Goal::TwoLeaders, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "two-proposals",
+        prefix: STABLE,
+        budgets: &[(2, Propose, &[N1]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 1,
+        appends_max: 6,
+        goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "heartbeat",
+        prefix: STABLE,
+        budgets: &[(1, Propose, &[N1]), (1, Heartbeat, &[N1]), (1, Crash, &[N2])],
+        deferred_sync: &[N1, N2],
+        term_max: 1,
+        appends_max: 4,
+        goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "failover-crash",
+        prefix: STABLE,
+        budgets: &[(1, Propose, &[N1]), (1, Timeout, &[N2]), (1, Crash, &[N1, N2])],
+        deferred_sync: &[N1, N2],
+        term_max: 2,
+        appends_max: 4,
+        goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "figure-8-crash",
+        prefix: FIGURE_8,
+        budgets: &[(1, Timeout, &[N3]), (1, Crash, &[N1])],
+        deferred_sync: &[],
+        term_max: 4,
+        appends_max: 4,
+        goals: &[Goal::QuorumOverruled, Goal::Conflict, Goal::OldEntryCommitted],
+    },
+    Configuration {
+        name: "remove-follower",
+        prefix: STABLE,
+        budgets: &[(1, Remove(N3), &[N1]), (1, Timeout, &[N2]), (1, Crash, &[N1])],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 8,
+        goals: &[Goal::MembershipChanged, Goal::TwoLeaders],
+    },
+    Configuration {
+        name: "remove-leader",
+        prefix: STABLE,
+        budgets: &[(1, Remove(N1), &[N1]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 2,
+        appends_max: 10,
+        goals: &[Goal::MembershipChanged, Goal::TwoLeaders, Goal::UnsyncedEntry],
+    },
+];

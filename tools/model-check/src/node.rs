@@ -1,0 +1,220 @@
+//! One node of the model: the real core, a disk, and the host that connects them.
+
+use std::{
+    collections::VecDeque,
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+    time::Duration,
+};
+
+use kontiki_raft::{
+    Apply, Body, Bytes, Change, ChangeSet, Config, Effects, Entry, EntryId, Envelope, HardState,
+    Index, Input, LogWrite, Membership, Message, NodeId, Outbound, Payload, Proposal, ProposalId,
+    RaftCore, Recovered, Role, Timestamp, WriteBatch, WriteTicket,
+};
+
+/// The members of every modeled cluster.
+pub(crate) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+/// The time at which every step ends. It is not 0, because round 0 has a special meaning.
+const NOW: Timestamp = Timestamp(1_000_000_000);
+
+/// Long enough to expire the election timer and the leader's check-quorum timer.
+const LONG_DELAY: Duration = Duration::from_secs(3);
+
+/// Something that happens to one node.
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    Receive(NodeId, Message),
+    /// The oldest pending write becomes durable.
+    Sync,
+    /// A leader steps down for lack of a quorum. Any other node starts a pre-vote.
+    Timeout,
+    Heartbeat,
+    Propose,
+    Remove(NodeId),
+    /// The node loses its pending writes and its state machine, and restarts from its disk.
+    Crash,
+}
+
+/// The persistent state of a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Disk {
+    hard_state: HardState,
+    pub(crate) log: Vec<Entry>,
+}
+
+#[derive(Debug)]
+struct PendingWrite(WriteBatch, WriteTicket);
+
+impl Clone for PendingWrite {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), self.1.copy_for_model_checking())
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    id: NodeId,
+    /// If false, a write becomes durable in the step that issues it.
+    defers_sync: bool,
+    pub(crate) core: RaftCore,
+    pub(crate) disk: Disk,
+    /// The log including pending writes.
+    pub(crate) log: Vec<Entry>,
+    pending: VecDeque<PendingWrite>,
+    /// The number of entries that the state machine has applied.
+    pub(crate) applied: usize,
+}
+
+/// Converts an index to the length of the log prefix that ends there.
+pub(crate) fn length(index: Index) -> usize {
+    usize::try_from(index.get()).expect("the logs of the model are short")
+}
+
+impl Node {
+    /// Starts a node from `disk`.
+    pub(crate) fn start(id: NodeId, defers_sync: bool, disk: Disk) -> Self {
+        let initial = Membership::of_voters(IDS.map(|id| (id, id.to_string())));
+        let mut recovered = Recovered {
+            hard_state: disk.hard_state,
+            memberships: vec![(EntryId::ZERO, Arc::new(initial))],
+            ..Recovered::default()
+        };
+        for entry in &disk.log {
+            if recovered.last.term < entry.id.term {
+                recovered.term_runs.push(entry.id);
+            }
+            if let Payload::Membership(membership) = &entry.payload {
+                recovered.memberships.push((entry.id, Arc::clone(membership)));
+            }
+            recovered.last = entry.id;
+        }
+        // One entry per message, so that old entries can be replicated without the leader's no-op.
+        let config = Config { append_bytes_max: 1, ..Config::new(id, id.get()) };
+        let core = RaftCore::new(config, recovered, NOW).expect("the durable state is consistent");
+        let (log, pending) = (disk.log.clone(), VecDeque::new());
+        let mut node = Self { id, defers_sync, core, disk, log, pending, applied: 0 };
+        node.poll(&mut Vec::new());
+        node
+    }
+
+    /// A 128-bit hash of the whole state. Derived `Debug` output cannot omit a new field.
+    pub(crate) fn fingerprint(&self) -> [u64; 2] {
+        let mut hasher = DefaultHasher::new();
+        format!("{self:?}").hash(&mut hasher);
+        let first = hasher.finish();
+        hasher.write_u8(1);
+        [first, hasher.finish()]
+    }
+
+    pub(crate) fn has_pending_write(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(crate) fn is_enabled(&self, event: &Event) -> bool {
+        match event {
+            Event::Receive(..) | Event::Timeout | Event::Crash => true,
+            Event::Sync => self.has_pending_write(),
+            Event::Heartbeat | Event::Propose | Event::Remove(_) => {
+                self.core.status().soft_state.role == Role::Leader
+            }
+        }
+    }
+
+    /// Processes `event` and returns the messages sent.
+    pub(crate) fn step(&mut self, event: &Event) -> Vec<Envelope> {
+        let mut sent = Vec::new();
+        let id = ProposalId(1);
+        match event.clone() {
+            Event::Receive(from, message) => self.core.step(NOW, Input::Message { from, message }),
+            Event::Sync => self.sync(),
+            Event::Timeout => self.core.step(NOW + LONG_DELAY, Input::Timeout),
+            Event::Heartbeat => {
+                let deadline = self.core.next_deadline().expect("a leader has a heartbeat timer");
+                self.core.step(deadline, Input::Timeout);
+            }
+            Event::Propose => {
+                let command = Bytes::from(format!("{}-{}", self.id, self.log.len()));
+                let proposal = Proposal { id, command, is_session: false };
+                self.core.step(NOW, Input::Propose(vec![proposal]));
+            }
+            Event::Remove(member) => {
+                let change = ChangeSet::one(Change::Remove(member));
+                self.core.step(NOW, Input::ChangeMembership { id, change });
+            }
+            Event::Crash => *self = Self::start(self.id, self.defers_sync, self.disk.clone()),
+        }
+        self.poll(&mut sent);
+        while !self.defers_sync && self.has_pending_write() {
+            self.sync();
+            self.poll(&mut sent);
+        }
+        sent
+    }
+
+    fn sync(&mut self) {
+        let PendingWrite(batch, ticket) = self.pending.pop_front().expect("a write is pending");
+        self.disk.hard_state = batch.hard_state.unwrap_or(self.disk.hard_state);
+        overwrite(&mut self.disk.log, &batch.entries);
+        self.core.step(NOW, Input::Persisted(ticket));
+    }
+
+    /// Executes the core's effects until there are no more entries to apply.
+    fn poll(&mut self, sent: &mut Vec<Envelope>) {
+        let mut effects = Effects::default();
+        loop {
+            self.core.normalize_for_model_checking(NOW);
+            self.core.poll(NOW, &mut effects);
+            if let Some(LogWrite { batch, ticket }) = effects.write.take() {
+                overwrite(&mut self.log, &batch.entries);
+                self.pending.push_back(PendingWrite(batch, ticket));
+            }
+            sent.extend(effects.messages.drain(..).map(|outbound| self.load(outbound)));
+            if effects.apply.is_empty() {
+                break;
+            }
+            effects.apply.iter().for_each(|work| self.apply(work));
+            let upto = self.log[self.applied - 1].id.index;
+            self.core.step(NOW, Input::Applied { upto, durable: Index::ZERO });
+        }
+        self.core.normalize_for_model_checking(NOW);
+    }
+
+    /// Completes a message whose entry is not in the core's cache.
+    fn load(&self, outbound: Outbound) -> Envelope {
+        match outbound {
+            Outbound::Send(envelope) => envelope,
+            Outbound::SendStored { mut envelope, range, .. } => {
+                if let Body::AppendEntries(append) = &mut envelope.message.body {
+                    append.entries.push(self.log[length(*range.start()) - 1].clone());
+                }
+                envelope
+            }
+        }
+    }
+
+    fn apply(&mut self, work: &Apply) {
+        let durable = &self.disk.log[self.applied..];
+        self.applied += match work {
+            Apply::Entries(entries) => {
+                assert!(durable.starts_with(entries), "applied entries are not next on the disk");
+                entries.len()
+            }
+            Apply::Stored(range) => {
+                let count = length(*range.end()) - self.applied;
+                let is_next = length(*range.start()) == self.applied + 1 && count <= durable.len();
+                assert!(is_next, "applied entries are not next on the disk");
+                count
+            }
+            Apply::Snapshot(_) => unreachable!("the model does not compact logs"),
+        };
+    }
+}
+
+fn overwrite(log: &mut Vec<Entry>, entries: &[Entry]) {
+    if let Some(first) = entries.first() {
+        log.truncate(length(first.id.index.prev()));
+        log.extend_from_slice(entries);
+    }
+}

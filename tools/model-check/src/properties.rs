@@ -1,0 +1,232 @@
+//! The safety properties (Figure 3) and the reachability properties.
+
+use std::collections::BTreeMap;
+
+use kontiki_raft::{Entry, NodeId, Payload, Role, Term};
+
+use crate::node::{Node, length};
+
+/// What the properties need to know about a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct View {
+    pub(crate) id: NodeId,
+    pub(crate) term: Term,
+    pub(crate) is_leader: bool,
+    pub(crate) commit: usize,
+    pub(crate) applied: usize,
+    pub(crate) log: Vec<Item>,
+    pub(crate) durable: Vec<Item>,
+}
+
+/// A log entry without its index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Item {
+    pub(crate) term: Term,
+    pub(crate) content: Content,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Content {
+    NoOp,
+    Command { checksum: u32 },
+    Membership { voter_bits: u64, is_joint: bool },
+}
+
+impl View {
+    pub(crate) fn of(node: &Node) -> Self {
+        let status = node.core.status();
+        Self {
+            id: status.id,
+            term: status.term(),
+            is_leader: status.soft_state.role == Role::Leader,
+            commit: length(status.commit_index),
+            applied: node.applied,
+            log: node.log.iter().map(Item::of).collect(),
+            durable: node.disk.log.iter().map(Item::of).collect(),
+        }
+    }
+}
+
+impl Item {
+    pub(crate) fn of(entry: &Entry) -> Self {
+        let content = match &entry.payload {
+            Payload::Blank => Content::NoOp,
+            Payload::Command(_) | Payload::Session(_) => {
+                Content::Command { checksum: entry.checksum }
+            }
+            Payload::Membership(membership) => Content::Membership {
+                voter_bits: membership.voters().map(|id| 1 << id.get()).sum(),
+                is_joint: membership.is_joint(),
+            },
+        };
+        Self { term: entry.id.term, content }
+    }
+}
+
+/// Facts about the past that the nodes may have forgotten.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct History {
+    leaders: BTreeMap<Term, NodeId>,
+    /// The committed log, with the earliest term in which each entry was known to be committed.
+    committed: Vec<(Item, Term)>,
+}
+
+impl History {
+    /// Records the state of the nodes and checks the safety properties.
+    pub(crate) fn observe(&mut self, nodes: [&View; 3]) -> Result<(), String> {
+        for node in nodes {
+            self.record(node)?;
+        }
+        check_log_matching(nodes)?;
+        for (position, (item, committed_in)) in self.committed.iter().enumerate() {
+            let entry = || format!("committed entry {}@{}", position + 1, item.term);
+            let holds = |log: &[Item]| log.get(position) == Some(item);
+            for View { id, term, is_leader, log, .. } in nodes {
+                if *is_leader && committed_in <= term && !holds(log) {
+                    let entry = entry();
+                    return Err(format!("leader completeness: {id} in term {term} lacks {entry}"));
+                }
+            }
+            // Every membership of the model has two or three voters, so a quorum is two nodes.
+            if nodes.iter().filter(|node| holds(&node.durable)).count() < 2 {
+                return Err(format!("durability: {} is not on a quorum of disks", entry()));
+            }
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, node: &View) -> Result<(), String> {
+        let View { id, term, .. } = *node;
+        if node.is_leader {
+            let first = *self.leaders.entry(term).or_insert(id);
+            if first != id {
+                return Err(format!("election safety: {first} and {id} both won term {term}"));
+            }
+        }
+        for (position, item) in node.log.iter().take(node.commit).enumerate() {
+            match self.committed.get_mut(position) {
+                None => self.committed.push((*item, term)),
+                Some((known, committed_in)) if known == item => {
+                    *committed_in = term.min(*committed_in);
+                }
+                Some(_) => {
+                    let index = position + 1;
+                    return Err(format!(
+                        "state machine safety: {id} committed a different entry at index {index}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_log_matching(nodes: [&View; 3]) -> Result<(), String> {
+    let logs = || nodes.iter().flat_map(|node| [(node.id, &node.log), (node.id, &node.durable)]);
+    for (skip, (a, left)) in (1..).zip(logs()) {
+        for (b, right) in logs().skip(skip) {
+            let last = left.iter().zip(right).rposition(|(x, y)| x.term == y.term);
+            if let Some(last) = last.filter(|&last| left[..=last] != right[..=last]) {
+                let entry = format!("{}@{}", last + 1, left[last].term);
+                return Err(format!("log matching: {a} and {b} have {entry} but differ up to it"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A situation that a configuration must reach. It guards against a vacuous model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// Two nodes are leaders at once, in different terms.
+    TwoLeaders,
+    /// Some entry is committed.
+    Commit,
+    /// Every node has applied a command.
+    CommandApplied,
+    /// An entry is committed in a later term than its own.
+    OldEntryCommitted,
+    /// A node has a durable entry that conflicts with a committed one.
+    Conflict,
+    /// An entry of an earlier term is on a quorum of disks, and conflicts with a leader's log.
+    QuorumOverruled,
+    /// A node has an entry that is not durable.
+    UnsyncedEntry,
+    /// The final membership of a change is committed.
+    MembershipChanged,
+}
+
+impl Goal {
+    pub(crate) fn is_reached(self, nodes: [&View; 3], history: &History) -> bool {
+        let mut committed = history.committed.iter();
+        let mut leaders = nodes.iter().filter(|node| node.is_leader);
+        match self {
+            Self::TwoLeaders => 1 < leaders.count(),
+            Self::Commit => committed.next().is_some(),
+            Self::CommandApplied => nodes.iter().all(|node| {
+                let mut applied = node.log.iter().take(node.applied);
+                applied.any(|item| matches!(item.content, Content::Command { .. }))
+            }),
+            Self::OldEntryCommitted => committed.any(|(item, term)| item.term < *term),
+            Self::Conflict => nodes.iter().any(|node| {
+                node.durable.iter().zip(committed.clone()).any(|(own, (item, _))| own != item)
+            }),
+            Self::QuorumOverruled => leaders.any(|leader| {
+                leader.log.iter().enumerate().any(|(position, own)| {
+                    let mut older = nodes
+                        .iter()
+                        .filter_map(|node| node.durable.get(position))
+                        .filter(|item| item.term < own.term);
+                    older.next().is_some_and(|first| older.any(|second| first == second))
+                })
+            }),
+            Self::UnsyncedEntry => nodes.iter().any(|node| node.log != node.durable),
+            Self::MembershipChanged => committed.any(|(item, _)| {
+                matches!(item.content, Content::Membership { is_joint: false, .. })
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A follower in term 3 whose durable log has no-op entries of the given terms.
+    fn follower(id: u64, terms: &[u64], commit: usize) -> View {
+        let item = |&term| Item { term: Term(term), content: Content::NoOp };
+        let log: Vec<_> = terms.iter().map(item).collect();
+        View { id: NodeId(id), term: Term(3), commit, durable: log.clone(), log, ..View::default() }
+    }
+
+    fn leader(id: u64, terms: &[u64]) -> View {
+        View { is_leader: true, ..follower(id, terms, 0) }
+    }
+
+    /// Returns the property that `next` violates after n1 has committed `1@1` as the leader.
+    fn violated(next: &[View; 3]) -> Option<String> {
+        let mut history = History::default();
+        history.observe([&leader(1, &[1]), &follower(2, &[1], 1), &follower(3, &[], 0)]).unwrap();
+        let message = history.observe(next.each_ref()).err()?;
+        message.split(':').next().map(str::to_owned)
+    }
+
+    #[test]
+    fn each_safety_property_detects_its_violation() {
+        let later_leader = View { term: Term(4), ..leader(3, &[2]) };
+        let earlier_leader = View { term: Term(2), ..leader(3, &[2]) };
+        for (third, property) in [
+            (follower(3, &[2], 0), None),
+            (earlier_leader, None),
+            (leader(3, &[1]), Some("election safety")),
+            (follower(3, &[2, 3], 0), Some("log matching")),
+            (later_leader, Some("leader completeness")),
+            (follower(3, &[2], 1), Some("state machine safety")),
+        ] {
+            let next = [follower(1, &[1, 3], 0), follower(2, &[1], 0), third];
+            assert_eq!(violated(&next).as_deref(), property);
+        }
+        let next = [follower(1, &[1], 0), follower(2, &[], 0), follower(3, &[], 0)];
+        assert_eq!(violated(&next).as_deref(), Some("durability"));
+    }
+}
