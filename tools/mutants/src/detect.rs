@@ -1,4 +1,4 @@
-//! Runs tests and simulations against mutants.
+//! Runs tests, simulations and the model checker against mutants.
 //!
 //! A failure counts as a detection only if the same test or seed passes without the mutant.
 
@@ -163,6 +163,40 @@ impl Simulator {
 
     fn run(&self, mutant: &str, arguments: [&str; 2]) -> Result<Output> {
         Ok(Command::new(&self.0).args(arguments).env(ACTIVE, mutant).output()?)
+    }
+}
+
+/// The model checker.
+#[derive(Debug)]
+pub struct ModelChecker(PathBuf);
+
+impl ModelChecker {
+    /// Builds `tools/model-check` with the mutated protocol.
+    ///
+    /// # Errors
+    ///
+    /// If it does not compile.
+    pub fn build(workspace: &Workspace) -> Result<Self> {
+        workspace.build_model_checker().map(Self)
+    }
+
+    /// Returns the property that `mutant` violates in `configuration`.
+    ///
+    /// # Errors
+    ///
+    /// If no property is violated, or the configuration also fails without the mutant.
+    pub fn detect(&self, mutant: &str, configuration: &str) -> Result<String> {
+        let run = |mutant| Command::new(&self.0).arg(configuration).env(ACTIVE, mutant).output();
+        let result = failure(&run(mutant)?);
+        let Some(property) = result.strip_prefix("violation: ") else {
+            return Err(format!("not detected by model checking {configuration}: {result}").into());
+        };
+        let original = run(ORIGINAL)?;
+        if !original.status.success() {
+            let cause = failure(&original);
+            return Err(format!("{configuration} fails without a mutant: {cause}").into());
+        }
+        Ok(format!("{configuration}: {property}"))
     }
 }
 

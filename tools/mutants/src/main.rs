@@ -9,13 +9,13 @@ use std::{
 use kontiki_mutants::{
     Result,
     catalog::{self, Mutant},
-    detect::{Simulator, Suite, for_each_parallel},
+    detect::{ModelChecker, Simulator, Suite, for_each_parallel},
     report::{self, Outcome},
     workspace::{self, Workspace},
 };
 
 const USAGE: &str = "usage: kontiki-mutants [PART-OF-NAME]... [--crate DIR]... [--seeds N] \
-                     [--check | --simulation-only | --full]";
+                     [--check | --simulation-only | --model | --full]";
 
 /// The crates whose tests are run, in order.
 const SUITES: [&str; 6] = ["raft", "disk", "log", "store", "kontiki", "sim"];
@@ -28,6 +28,8 @@ enum Mode {
     /// Only check that the patches apply.
     Check,
     SimulationOnly,
+    /// Only run the model checker, on the mutants that it must detect.
+    Model,
     /// Run both tests and simulation.
     Full,
 }
@@ -47,6 +49,7 @@ impl Options {
             match argument.as_str() {
                 "--check" => options.mode = Mode::Check,
                 "--simulation-only" => options.mode = Mode::SimulationOnly,
+                "--model" => options.mode = Mode::Model,
                 "--full" => options.mode = Mode::Full,
                 "--crate" => options.crates.push(arguments.next()?),
                 "--seeds" => options.seeds = arguments.next()?.parse().ok()?,
@@ -60,6 +63,7 @@ impl Options {
     fn selects(&self, mutant: &Mutant) -> bool {
         (self.names.is_empty() || self.names.iter().any(|part| mutant.name.contains(part)))
             && (self.crates.is_empty() || self.crates.iter().any(|krate| krate == mutant.krate))
+            && (self.mode != Mode::Model || mutant.model().is_some())
     }
 }
 
@@ -76,7 +80,7 @@ fn run() -> Result<Vec<String>> {
     let mut outcomes = Vec::new();
     for mutant in catalog::all().filter(|mutant| options.selects(mutant)) {
         let error = woven.stale.remove(mutant.name);
-        outcomes.push(Outcome { mutant, test: None, simulation: None, error });
+        outcomes.push(Outcome { mutant, test: None, simulation: None, model: None, error });
     }
     if outcomes.is_empty() {
         return Err("no mutant matches the filters".into());
@@ -87,10 +91,15 @@ fn run() -> Result<Vec<String>> {
         outcomes.retain(|outcome| outcome.error.is_some());
     } else {
         let workspace = Workspace::sync(woven.sources)?;
-        if options.mode != Mode::SimulationOnly {
+        if matches!(options.mode, Mode::FirstDetection | Mode::Full) {
             problems = run_tests(&workspace, &mut outcomes)?;
         }
-        run_simulations(&workspace, &options, &mut outcomes)?;
+        if options.mode != Mode::Model {
+            run_simulations(&workspace, &options, &mut outcomes)?;
+        }
+        if options.mode != Mode::SimulationOnly {
+            run_model_checker(&workspace, &mut outcomes)?;
+        }
         report::write(&workspace.dir(), &outcomes)?;
         println!("results: {}", workspace.dir().join(report::TABLE).display());
     }
@@ -153,6 +162,26 @@ fn run_simulations(
             Err(error) => outcome.error = Some(error.to_string()),
         });
     }
+    Ok(())
+}
+
+fn run_model_checker(workspace: &Workspace, outcomes: &mut [Outcome]) -> Result<()> {
+    let open = outcomes.iter_mut().filter(|it| it.error.is_none());
+    let pending: Vec<_> = open.filter_map(|it| Some((it.mutant.model()?, it))).collect();
+    if pending.is_empty() {
+        return Ok(());
+    }
+    let checker = ModelChecker::build(workspace)?;
+    for_each_parallel(pending, |(configuration, outcome)| {
+        let name = outcome.mutant.name;
+        match checker.detect(name, configuration) {
+            Ok(violation) => {
+                println!("{name}: {violation}");
+                outcome.model = Some(violation);
+            }
+            Err(error) => outcome.error = Some(error.to_string()),
+        }
+    });
     Ok(())
 }
 

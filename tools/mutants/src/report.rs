@@ -18,6 +18,8 @@ pub struct Outcome {
     pub test: Option<String>,
     /// The seed that detected it, and the failure.
     pub simulation: Option<String>,
+    /// The configuration of the model checker that detected it, and the violated property.
+    pub model: Option<String>,
     /// Why it could not be evaluated.
     pub error: Option<String>,
 }
@@ -26,7 +28,7 @@ impl Outcome {
     /// Returns why this outcome fails the run, if it does.
     #[must_use]
     pub fn problem(&self) -> Option<&str> {
-        let survived = self.test.is_none() && self.simulation.is_none();
+        let survived = self.test.is_none() && self.simulation.is_none() && self.model.is_none();
         self.error.as_deref().or(survived.then_some("survived"))
     }
 }
@@ -43,11 +45,14 @@ pub fn detecting_tests(dir: &Path) -> BTreeMap<String, String> {
 ///
 /// On I/O errors.
 pub fn write(dir: &Path, outcomes: &[Outcome]) -> Result<()> {
-    let mut table = "| Mutant | Result | Test | Simulation |\n|---|---|---|---|\n".to_owned();
+    let mut table =
+        "| Mutant | Result | Test | Simulation | Model checking |\n|---|---|---|---|---|\n"
+            .to_owned();
     for outcome in outcomes {
-        let Outcome { mutant, test, simulation, .. } = outcome;
+        let Outcome { mutant, test, simulation, model, .. } = outcome;
         let result = outcome.problem().or(Some("detected"));
-        let cells = [Some(mutant.name), result, test.as_deref(), simulation.as_deref()];
+        let cells =
+            [Some(mutant.name), result, test.as_deref(), simulation.as_deref(), model.as_deref()];
         let cells = cells.map(|cell| cell.unwrap_or("-").replace('|', "\\|").replace('\n', " "));
         table += &format!("| {} |\n", cells.join(" | "));
     }

@@ -118,7 +118,7 @@ impl Workspace {
         let mut arguments = vec!["test", "--no-run"];
         // The library's tests also need its examples.
         arguments.extend((krate != "kontiki").then_some("--tests"));
-        let built = self.cargo(krate, &arguments)?;
+        let built = self.cargo(&self.crate_dir(krate), &arguments)?;
         let tests = built.iter().filter(|artifact| artifact["profile"]["test"] == true);
         Ok(tests.filter_map(executable).collect())
     }
@@ -127,15 +127,22 @@ impl Workspace {
     pub(crate) fn build_driver(&self, name: &str) -> Result<PathBuf> {
         let example = format!("mutants_{name}");
         let features = if name == "server" { "--features=server" } else { "--features=" };
-        let built = self.cargo("sim", &["build", features, "--example", &example])?;
+        let arguments = ["build", features, "--example", &example];
+        let built = self.cargo(&self.crate_dir("sim"), &arguments)?;
         built
             .iter()
             .find_map(executable)
             .ok_or_else(|| format!("cargo did not build {example}").into())
     }
 
+    /// Builds the model checker.
+    pub(crate) fn build_model_checker(&self) -> Result<PathBuf> {
+        let built = self.cargo(&self.dir().join(PREFIX).join("tools/model-check"), &["build"])?;
+        Ok(built.iter().find_map(executable).ok_or("cargo did not build the model checker")?)
+    }
+
     /// Runs Cargo and returns its JSON messages.
-    fn cargo(&self, krate: &str, arguments: &[&str]) -> Result<Vec<Value>> {
+    fn cargo(&self, package: &Path, arguments: &[&str]) -> Result<Vec<Value>> {
         let mut cargo = Command::new(env!("CARGO"));
         // `cargo run` sets these for this package. Build scripts that watch them would rerun.
         for (name, _) in env::vars_os() {
@@ -147,7 +154,7 @@ impl Workspace {
         let output = cargo
             .args(arguments)
             .args(["--message-format=json-render-diagnostics", "--manifest-path"])
-            .arg(self.crate_dir(krate).join("Cargo.toml"))
+            .arg(package.join("Cargo.toml"))
             .current_dir(root()) // for .cargo/config.toml
             .env("CARGO_TARGET_DIR", &self.target_dir)
             .stderr(Stdio::inherit())

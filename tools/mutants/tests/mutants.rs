@@ -20,6 +20,13 @@ fn every_mutant_still_fits_the_sources() {
 }
 
 #[test]
+fn each_model_checked_name_selects_one_mutant() {
+    for (start, _) in catalog::MODEL_CHECKED {
+        assert_eq!(catalog::all().filter(|it| it.name.starts_with(start)).count(), 1, "{start}");
+    }
+}
+
+#[test]
 fn the_copied_crates_need_no_others_of_ours() {
     let manifest = include_str!("../../../Cargo.toml");
     let members = manifest.lines().skip_while(|line| !line.starts_with("members"));

@@ -25,6 +25,24 @@ pub struct Mutant {
     pub patches: &'static [Patch],
 }
 
+/// The mutants that the model checker must detect: the start of the name, and the configuration.
+pub const MODEL_CHECKED: &[(&str, &str)] = &[
+    ("vote twice in a term", "election"),
+    ("commit by counting an old term's entry", "figure-8"),
+    ("forget to persist the vote", "voter-crash"),
+    ("grant a vote to an older log", "election"),
+    ("compare the terms of logs only", "failover"),
+    ("take a refused vote for a granted one", "election"),
+    ("send what speaks for a term before the term is durable", "election-crash"),
+    ("acknowledge before the disk", "election-crash"),
+    ("count the leader's own entry before the disk", "election-crash"),
+    ("agree where the terms differ", "figure-8"),
+    ("keep an entry that conflicts", "election"),
+    ("half is a majority", "election"),
+    ("commit what half of an even cluster holds", "membership"),
+    ("take a higher term and lead on", "election"),
+];
+
 /// Returns all mutants.
 pub fn all() -> impl Iterator<Item = &'static Mutant> {
     [
@@ -61,6 +79,13 @@ impl Mutant {
     #[must_use]
     pub fn seeds(&self, base: u64) -> u64 {
         if self.name.ends_with("(regression)") { base.saturating_mul(10) } else { base }
+    }
+
+    /// The configuration of the model checker that must detect this mutant, if any.
+    #[must_use]
+    pub fn model(&self) -> Option<&'static str> {
+        let row = MODEL_CHECKED.iter().find(|(start, _)| self.name.starts_with(start));
+        row.map(|(_, configuration)| *configuration)
     }
 
     /// The book chapter whose trace must change under this mutant, if any.
