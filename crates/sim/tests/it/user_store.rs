@@ -65,10 +65,10 @@ fn request(kv: &Kv, rng: &mut Draws) -> Bytes {
     let key = Bytes::from(rng.below(8).to_string());
     let request = match rng.below(10) {
         0 => Request::Compact(CompactRequest { revision: kv.0.revision(), ..<_>::default() }),
-        1 | 2 => Request::DeleteRange(DeleteRangeRequest { key, prev_kv: true, ..<_>::default() }),
+        1 | 2 => Request::DeleteRange(DeleteRangeRequest { key, ..<_>::default() }),
         _ => {
             let value = rng.bits().to_string().into();
-            Request::Put(PutRequest { key, value, prev_kv: true, ..<_>::default() })
+            Request::Put(PutRequest { key, value, ..<_>::default() })
         }
     };
     request.encode().into()
