@@ -11,7 +11,15 @@
 //! - [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
 //! - [`Picture`], [`JsonTrace`] and [`ShivizLog`] record runs for inspection.
 //!
-//! With the `server` feature, the nodes can also run the etcd-compatible server.
+//! # Features
+//!
+//! - `store` (default): the nodes can run `kontiki-store` as their state machine. Without it,
+//!   [`swarm`] generates only the other machine kinds, a node with [`MachineKind::Store`] fails to
+//!   start, and `Action::Lease` does not exist.
+//! - `server`: the nodes can also run the etcd-compatible server. Implies `store`.
+//!
+//! To simulate only your own state machine, set `default-features = false`. Neither the store nor
+//! the server is then compiled.
 
 mod check;
 pub mod labs;

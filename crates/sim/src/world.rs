@@ -13,10 +13,13 @@ mod congestion;
 pub mod disk;
 mod faults;
 pub(crate) mod host;
+#[cfg(feature = "store")]
 pub(crate) mod kv;
 pub(crate) mod machine;
 mod members;
 pub(crate) mod network;
+#[cfg(not(feature = "store"))]
+mod no_store;
 pub(crate) mod node;
 pub(crate) mod rng;
 
@@ -32,8 +35,11 @@ use std::{
 
 use kontiki_log::LogOptions;
 use kontiki_raft::{Bytes, Config, Index, Membership, NodeId};
+#[cfg(feature = "store")]
 use kontiki_store::StoreOptions;
 
+#[cfg(feature = "store")]
+use crate::workload::{leases::Holder, locks::Locker, watchers::Watchers};
 use crate::{
     check::{
         invariants::{InvariantChecker, Violation},
@@ -42,7 +48,7 @@ use crate::{
         requests::{Request, Requests},
     },
     report::trace::{Failure, Note, Recorder},
-    workload::{leases::Holder, locks::Locker, versions::Versions, watchers::Watchers},
+    workload::versions::Versions,
     world::{
         application::Application,
         disk::{Habits, SimDisk},
@@ -52,6 +58,8 @@ use crate::{
         rng::{Dice, Stream},
     },
 };
+#[cfg(not(feature = "store"))]
+use no_store::{self as kv, StoreOptions};
 
 /// The parameters of a simulation run.
 #[derive(Clone, Debug)]
@@ -200,8 +208,11 @@ pub struct World {
     /// State machines that had to be resynchronized from a peer.
     pub(crate) lost_states: u64,
     pub(crate) versions: Versions,
+    #[cfg(feature = "store")]
     pub(crate) watchers: Watchers,
+    #[cfg(feature = "store")]
     pub(crate) holders: Vec<Holder>,
+    #[cfg(feature = "store")]
     pub(crate) lockers: Vec<Locker>,
     /// When each entry was committed, from index 1 on.
     pub(crate) commit_times: Vec<u64>,
@@ -291,13 +302,17 @@ impl World {
             damaged_stores: 0,
             lost_states: 0,
             versions: Versions::default(),
+            #[cfg(feature = "store")]
             watchers: Watchers::new(dice, setup.watchers),
+            #[cfg(feature = "store")]
             holders: (1..=setup.lease_holders).map(|number| Holder::new(dice, number)).collect(),
+            #[cfg(feature = "store")]
             lockers: (1..=setup.lockers).map(|number| Locker::new(dice, number)).collect(),
             commit_times: Vec::new(),
             expired_leases: 0,
             setup,
         };
+        #[cfg(feature = "store")]
         if world.setup.machine == MachineKind::Store {
             world.model.keep_history();
         }

@@ -249,11 +249,13 @@ pub(crate) enum Note {
         request: u64,
         how: How,
     },
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store has watchers"))]
     Watches {
         node: NodeId,
         client: u64,
         from: i64,
     },
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store has watchers"))]
     Told {
         node: NodeId,
         client: u64,

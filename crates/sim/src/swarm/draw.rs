@@ -200,7 +200,8 @@ fn draw_setup(seed: u64, shape: &mut Draws) -> Setup {
 fn draw_more(setup: &mut Setup) {
     let mut shape = Draws::new(Dice::new(setup.seed), Stream::Shape, 1);
     setup.given_back = if shape.percent(50) { shape.log_uniform(10_000..=1_000_000) } else { 0 };
-    if !shape.percent(35) {
+    // Without the `store` feature, the seed keeps the machine kind that it has already drawn.
+    if !shape.percent(35) || cfg!(not(feature = "store")) {
         return;
     }
     setup.machine = MachineKind::Store;

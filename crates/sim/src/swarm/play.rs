@@ -491,10 +491,13 @@ impl Play {
         seen.store_audits += world.store_audits;
         seen.damaged_stores += world.damaged_stores;
         seen.lost_states += world.lost_states;
-        seen.watched_events += world.watchers.counts.events;
-        seen.watched_history += world.watchers.counts.read_on;
-        seen.watchers_moved += world.watchers.counts.moved;
-        seen.watchers_refused += world.watchers.counts.refused;
+        #[cfg(feature = "store")]
+        {
+            seen.watched_events += world.watchers.counts.events;
+            seen.watched_history += world.watchers.counts.read_on;
+            seen.watchers_moved += world.watchers.counts.moved;
+            seen.watchers_refused += world.watchers.counts.refused;
+        }
         seen.expired_leases += world.expired_leases;
         seen.revoked_leases += world.model.revoked_leases();
         seen.locks += world.model.locks();

@@ -1,6 +1,7 @@
 //! The commands of simulated clients: each is unique, so that the checker can follow it.
 
 use kontiki_raft::Bytes;
+#[cfg(feature = "store")]
 use kontiki_store::{LeaseCommand, StoreCommand};
 
 /// A simulated client's command.
@@ -70,6 +71,7 @@ pub enum Action {
         lease: i64,
     },
     /// A lease command. Requires a store.
+    #[cfg(feature = "store")]
     Lease(LeaseCommand),
     /// Puts a key with a lease unless the key exists. Requires a store.
     Lock {
@@ -90,6 +92,7 @@ const APPEND: u8 = 2;
 const COMPACT: u8 = 3;
 const DELETE: u8 = 4;
 const PUT_WITH_LEASE: u8 = 5;
+#[cfg(feature = "store")]
 const LEASE: u8 = 6;
 const LOCK: u8 = 7;
 
@@ -104,6 +107,7 @@ impl Command {
             Action::Compact { keep } => (COMPACT, *keep),
             Action::Delete { key } => (DELETE, *key),
             Action::PutWithLease { key, .. } => (PUT_WITH_LEASE, *key),
+            #[cfg(feature = "store")]
             Action::Lease(_) => (LEASE, 0),
             Action::Lock { key, .. } => (LOCK, *key),
         };
@@ -123,6 +127,7 @@ impl Command {
                 bytes.extend_from_slice(&lease.to_le_bytes());
                 bytes.extend_from_slice(value);
             }
+            #[cfg(feature = "store")]
             Action::Lease(command) => bytes.extend_from_slice(&command.encode()),
             Action::Compact { .. } | Action::Delete { .. } => {}
         }
@@ -155,6 +160,7 @@ impl Command {
                     _ => Action::PutWithLease { key: word, value, lease },
                 }
             }
+            #[cfg(feature = "store")]
             LEASE => match StoreCommand::decode(rest).ok()? {
                 StoreCommand::Lease(command) => Action::Lease(command),
                 _ => return None,
@@ -190,6 +196,7 @@ mod tests {
             Action::Append { key: 2, value: value.clone() },
             Action::PutWithLease { key: 2, value: value.clone(), lease: 5 },
             Action::Lock { key: 2, value, lease: 5 },
+            #[cfg(feature = "store")]
             Action::Lease(LeaseCommand::Expire { leases: vec![(5, 9)] }),
             Action::Compact { keep: 9 },
             Action::Delete { key: 3 },

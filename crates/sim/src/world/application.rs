@@ -4,10 +4,11 @@
 //! therefore track it like any other request, and the application's checkers can trace each
 //! committed entry back to its proposer.
 
-use std::{any::Any, fmt, io, sync::Arc};
+use std::{any::Any, fmt, io};
 
 use kontiki::StateHash;
 use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
+#[cfg(feature = "store")]
 use kontiki_store::Store;
 
 use super::{Checked, World, node::Asked};
@@ -59,7 +60,8 @@ impl World {
 /// A node's store, in which an application keeps its state.
 #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the server has a store"))]
 pub(crate) struct OpenedStore {
-    pub(crate) store: Arc<Store>,
+    #[cfg(feature = "store")]
+    pub(crate) store: std::sync::Arc<Store>,
     pub(crate) was_quarantined: bool,
 }
 
@@ -86,6 +88,7 @@ pub(crate) trait Application: fmt::Debug {
     fn on_commit(&self, entry: &Entry) -> Checked;
 
     /// Checks a store against the committed log.
+    #[cfg(feature = "store")]
     fn audit(&self, _id: NodeId, _store: &Store) -> Checked {
         Ok(())
     }

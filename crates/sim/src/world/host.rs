@@ -5,6 +5,7 @@
 
 pub(crate) mod apply;
 mod compare;
+#[cfg(feature = "store")]
 mod kv;
 mod log_writer;
 mod members;

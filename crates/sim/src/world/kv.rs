@@ -5,14 +5,16 @@
 
 use std::{collections::BTreeMap, io, ops::ControlFlow, path::Path, sync::Arc, time::Duration};
 
+use kontiki::StateHash;
 use kontiki_disk::Disk;
 use kontiki_raft::{EntryId, Index};
 use kontiki_store::{
-    Bytes, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, Fatal,
-    LeaseExpiry, LeaseResponse, OpenError, Outcome, PutRequest, QuickHash, RangeRequest,
-    ReadBounds, Request, RequestOp, Response, ResponseOp, RestoreError, Store, StoreCommand,
-    StoreError, StoreOptions, StoreSnapshot, TxnRequest,
+    Bytes, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseExpiry,
+    LeaseResponse, OpenError, Outcome, PutRequest, QuickHash, RangeRequest, ReadBounds, Request,
+    RequestOp, Response, ResponseOp, RestoreError, Store, StoreCommand, StoreError, StoreOptions,
+    TxnRequest,
 };
+pub(crate) use kontiki_store::{Fatal, StoreSnapshot};
 
 use crate::{
     workload::command::{Action, Command, Stamp, take_word},
@@ -158,6 +160,21 @@ impl Kv {
             }
         }
         Ok(())
+    }
+
+    /// Restores a snapshot and returns the store's new contents.
+    pub(crate) fn restore_machine(
+        &mut self,
+        at: EntryId,
+        from: &mut dyn io::Read,
+    ) -> io::Result<Machine> {
+        self.restore(at, from).map_err(restore_failed)?;
+        self.machine().map_err(io::Error::other)
+    }
+
+    pub(crate) fn state_hash(&self) -> StateHash {
+        let hash = self.quick_hash();
+        StateHash::new(2, hash.state).with_changes(hash.changes)
     }
 
     /// Updates the deadlines of changed leases.
@@ -419,4 +436,14 @@ fn repeated(txn: &TxnRequest, mut newest: &[u8]) -> Effect {
         _ => 0,
     };
     if sequence == asked { Effect::Repeated(at) } else { Effect::Stale }
+}
+
+/// Preserves the error kind of a full disk, as the server does.
+fn restore_failed(error: RestoreError) -> io::Error {
+    let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
+    let kind = match &fatal {
+        Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
+        _ => None,
+    };
+    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
 }

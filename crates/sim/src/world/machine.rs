@@ -4,14 +4,18 @@
 //! Machine Safety, §5.4.3). After a restore, the digest is recomputed from the data. [`SimMachine`]
 //! is the state machine that the host drives.
 
+#[cfg(feature = "store")]
 mod leases;
 
 use std::{collections::BTreeMap, io};
 
 use kontiki::{Batch, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
-use kontiki_store::{Fatal, LeaseCommand, RestoreError, StoreSnapshot};
+#[cfg(feature = "store")]
+use kontiki_store::LeaseCommand;
 
+#[cfg(not(feature = "store"))]
+use super::no_store::Granted;
 use crate::{
     workload::{
         command::{Action, Command, Stamp, take_word},
@@ -19,10 +23,11 @@ use crate::{
     },
     world::{
         application::{ApplicationMachine, ENVELOPE_WITHOUT_SPACE, open_envelope},
-        kv::Kv,
+        kv::{Fatal, Kv, StoreSnapshot},
         rng::splitmix,
     },
 };
+#[cfg(feature = "store")]
 use leases::Granted;
 
 /// The type of state machine that the nodes run.
@@ -34,7 +39,7 @@ pub enum MachineKind {
     /// A state machine that periodically persists its state and applied index. The log is purged up
     /// to that index.
     Durable,
-    /// The server's key-value store, on the same disk as the log.
+    /// The server's key-value store, on the same disk as the log. Requires the `store` feature.
     Store,
 }
 
@@ -77,6 +82,7 @@ impl Machine {
     }
 
     /// The newest guarded operation of a client, and where it took effect.
+    #[cfg(feature = "store")]
     pub(crate) fn restore_guard(&mut self, client: u64, newest: (u64, Index)) {
         self.set_guard(client, newest);
     }
@@ -98,6 +104,7 @@ impl Machine {
             Action::PutWithLease { key, value, lease } => {
                 return Some(self.put_with_lease(key, value, lease));
             }
+            #[cfg(feature = "store")]
             Action::Lease(command) => return Some(self.apply_lease(&command)),
             Action::Lock { key, .. } if self.store.contains_key(&key) => {
                 return Some(Effect::Refused);
@@ -144,6 +151,29 @@ impl Machine {
         self.digest ^= value_digest(key, &value);
         if let Some(old) = self.store.insert(key, value) {
             self.digest ^= value_digest(key, &old);
+        }
+    }
+
+    /// The keys of each non-empty lease that the last command ended.
+    pub(crate) fn ended(&self) -> &[Vec<u64>] {
+        &self.ended
+    }
+
+    fn put_with_lease(&mut self, key: u64, value: Bytes, lease: i64) -> Effect {
+        if lease != 0 && !self.leases.contains_key(&lease) {
+            return Effect::Refused;
+        }
+        self.put(key, value);
+        self.set_lease_of(key, lease);
+        Effect::Done
+    }
+
+    /// Attaches a key to a lease, or detaches it if `lease` is 0.
+    fn set_lease_of(&mut self, key: u64, lease: i64) {
+        let old =
+            if lease == 0 { self.leased.remove(&key) } else { self.leased.insert(key, lease) };
+        for lease in old.into_iter().chain((lease != 0).then_some(lease)) {
+            self.digest ^= splitmix(splitmix(!key) ^ !lease.unsigned_abs());
         }
     }
 
@@ -307,6 +337,7 @@ impl StateMachine for SimMachine {
         command.is_some_and(|command| match command.action {
             Action::Delete { .. } | Action::Compact { .. } => true,
             Action::Note { value, .. } => value == ENVELOPE_WITHOUT_SPACE,
+            #[cfg(feature = "store")]
             Action::Lease(command) => !matches!(command, LeaseCommand::Grant { .. }),
             _ => false,
         })
@@ -408,8 +439,7 @@ impl StateMachine for SimMachine {
             return Ok(());
         }
         if let Some(kv) = &mut self.kv {
-            kv.restore(at, from).map_err(restore_failed)?;
-            self.content = kv.machine().map_err(io::Error::other)?;
+            self.content = kv.restore_machine(at, from)?;
             return Ok(());
         }
         let mut bytes = Vec::new();
@@ -429,8 +459,7 @@ impl StateMachine for SimMachine {
             return application.state_hash();
         }
         let Some(kv) = &self.kv else { return Some(StateHash::new(1, self.content.digest())) };
-        let hash = kv.quick_hash();
-        Some(StateHash::new(2, hash.state).with_changes(hash.changes))
+        Some(kv.state_hash())
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -454,16 +483,6 @@ fn decode_rows(bytes: &mut &[u8]) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
         Some(bytes.split_off(..len)?.to_vec())
     };
     (0..rows).map(|_| Some((part()?, part()?))).collect()
-}
-
-/// Preserves the error kind of a full disk, as the server does.
-fn restore_failed(error: RestoreError) -> io::Error {
-    let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
-    let kind = match &fatal {
-        Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
-        _ => None,
-    };
-    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
 }
 
 /// The state at one moment.

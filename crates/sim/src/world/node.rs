@@ -137,6 +137,7 @@ pub(crate) struct Process {
     /// Which components find the disk full.
     pub(crate) space: SpaceSources,
     /// The last request to expire leases.
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store has key leases"))]
     pub(crate) expiring: Option<u64>,
 }
 
@@ -183,6 +184,7 @@ impl Clock {
     }
 
     /// Like [`at`](Self::at), as a duration.
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store has key leases"))]
     pub(crate) fn time(&self, now: u64) -> Duration {
         Duration::from_nanos(self.at(now).get())
     }
@@ -262,6 +264,7 @@ pub(crate) enum NodeEvent {
         incarnation: u64,
     },
     /// Flushes the store.
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store schedules it"))]
     StoreFlush {
         incarnation: u64,
     },
@@ -270,6 +273,7 @@ pub(crate) enum NodeEvent {
         incarnation: u64,
     },
     /// Checks for expired leases.
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store schedules it"))]
     ExpiryCheck {
         incarnation: u64,
     },

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use kontiki_sim::{scenario::Scenario, swarm};
+use kontiki_sim::{MachineKind, scenario::Scenario, swarm};
 
 use crate::drawn::drawn;
 
@@ -13,6 +13,9 @@ fn what_was_found_once_does_not_come_back() {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let scenario: Scenario = fs::read_to_string(&path).unwrap().parse().unwrap();
+        if cfg!(not(feature = "store")) && scenario.setup.machine == MachineKind::Store {
+            continue;
+        }
         if let Err(failure) = swarm::play(&scenario) {
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             let replay = format!("kontiki sim --replay {}", path.display());

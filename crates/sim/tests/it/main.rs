@@ -14,4 +14,5 @@ mod reads;
 mod server;
 mod swarm;
 mod user;
+#[cfg(feature = "store")]
 mod user_store;

@@ -28,6 +28,9 @@ fn random_worlds_are_safe_and_come_round() {
         });
         panic!("{name}:\n{}\n  to replay: {replay}\n  {seen}", failed.text);
     }
+    if cfg!(not(feature = "store")) {
+        return; // many of the counters below require a store
+    }
     // A run that has not met what it is for proves nothing.
     for (what, count) in report.seen.rows() {
         assert!(0 < count || RARE.contains(&what), "{SEEDS} seeds have seen no {what}");
@@ -53,4 +56,13 @@ fn a_kind_of_trouble_that_is_asked_for_is_there() {
     assert!(0 < seen.told_lost, "{seen:?}");
     let seen = seen_with(&[Kind::SuspendedMachines, Kind::FullDisks]);
     assert!(0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks, "{seen:?}");
+}
+
+#[cfg(not(feature = "store"))]
+#[test]
+fn a_store_scenario_fails_without_the_store_feature() {
+    let mut scenario = kontiki_sim::swarm::draw(1);
+    scenario.setup.machine = kontiki_sim::MachineKind::Store;
+    let failure = kontiki_sim::swarm::play(&scenario).unwrap_err();
+    assert!(failure.to_string().contains("requires the `store` feature"), "{failure}");
 }

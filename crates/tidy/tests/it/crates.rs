@@ -47,15 +47,17 @@ fn arrows_point_downwards() {
     }
 }
 
-/// Users who simulate only their own application must not have to build the server.
+/// Users who simulate only their own application must not have to build the server or the store.
 #[test]
-fn the_server_is_an_optional_dependency_of_the_simulator() {
+fn the_server_and_the_store_are_optional_dependencies_of_the_simulator() {
     let sim = manifests().into_iter().find(|manifest| manifest.dir == "crates/sim");
     let sim = sim.expect("kontiki-sim is a member");
-    for line in sim.section("dependencies").filter(|line| line.starts_with("kontiki-server")) {
+    let is_optional =
+        |line: &&str| line.starts_with("kontiki-server") || line.starts_with("kontiki-store");
+    for line in sim.section("dependencies").filter(is_optional) {
         assert!(line.contains("optional = true"), "{line}");
     }
-    assert!(!sim.section("features").any(|line| line.starts_with("default")));
+    assert!(sim.section("features").any(|line| line == r#"default = ["store"]"#));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use kontiki::SessionCommand;
 use kontiki_raft::{
     Entry, Index, MemberRole, Membership, NodeId, Payload, Recovered, Term, VoteKind, WriteBatch,
 };
+#[cfg(feature = "store")]
 use kontiki_store::LeaseCommand;
 use serde_json::Value;
 
@@ -446,14 +447,22 @@ fn action(action: &Action) -> String {
             format!("put {key} = {} with lease {lease}", shown(value))
         }
         Action::Lock { key, lease, .. } => format!("lock {key} with lease {lease}"),
-        Action::Lease(LeaseCommand::Grant { id, ttl }) => format!("grant lease {id} for {ttl} s"),
-        Action::Lease(LeaseCommand::Revoke { id }) => format!("revoke lease {id}"),
-        Action::Lease(LeaseCommand::Renew { ids }) => format!("renew leases {ids:?}"),
-        Action::Lease(LeaseCommand::Expire { leases }) => {
+        #[cfg(feature = "store")]
+        Action::Lease(command) => lease_command(command),
+    }
+}
+
+#[cfg(feature = "store")]
+fn lease_command(command: &LeaseCommand) -> String {
+    match command {
+        LeaseCommand::Grant { id, ttl } => format!("grant lease {id} for {ttl} s"),
+        LeaseCommand::Revoke { id } => format!("revoke lease {id}"),
+        LeaseCommand::Renew { ids } => format!("renew leases {ids:?}"),
+        LeaseCommand::Expire { leases } => {
             let ids: Vec<i64> = leases.iter().map(|(id, _)| *id).collect();
             format!("expire leases {ids:?}")
         }
-        Action::Lease(_) => "lease command".to_owned(),
+        _ => "lease command".to_owned(),
     }
 }
 

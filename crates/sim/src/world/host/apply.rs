@@ -12,12 +12,12 @@ use kontiki::{
     with_causes,
 };
 use kontiki_raft::{Apply, Entry, EntryId, Index, NodeId, SnapshotMeta};
-use kontiki_store::Fatal;
 
 use crate::{
     report::trace::Note,
     world::{
         Checked, World,
+        kv::Fatal,
         machine::{MachineKind, SimMachine, SimSnapshot, Step},
         network::nanos,
         node::{NodeEvent, Saved},

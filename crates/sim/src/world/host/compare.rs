@@ -1,16 +1,13 @@
 //! Divergence detection between nodes. It must have no false positives.
 
-use std::sync::Arc;
-
 use kontiki::{AppliedHash, codec::encode_hashes, host::remove_snapshots};
 use kontiki_raft::{Bytes, Index, NodeId};
 
-use super::kv::kv_dir;
 use crate::{
     report::trace::Failure,
     world::{
-        Checked, World, kv,
-        machine::{Flip, MachineKind},
+        Checked, World,
+        machine::Flip,
         network::nanos,
         node::{NO_MESSAGE, NodeEvent, Saved},
         place,
@@ -61,13 +58,7 @@ impl World {
             remove_snapshots(&snapshots);
         }
         self.stop(id);
-        let disk = Arc::clone(&self.node(id).disk);
-        if self.setup.machine == MachineKind::Store {
-            let removed = kv::remove(&disk, &kv_dir(id));
-            removed.map_err(|error| {
-                self.failure(format!("cannot remove the store of {id}: {error}"))
-            })?;
-        }
+        self.remove_kv(id).map_err(|error| self.failure(error))?;
         let node = self.node_mut(id);
         node.saved = Saved::default();
         node.kv_durable = Index::ZERO;

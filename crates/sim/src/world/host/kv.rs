@@ -3,20 +3,23 @@
 //! The store's background thread is a delayed event here. A crash can interrupt it after any disk
 //! operation.
 
-use std::{error::Error, io, iter, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use kontiki::host::{FULL_RETRY, SpaceSource};
-use kontiki_log::LogError;
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};
 
+use super::start::is_full;
 use crate::{
     report::trace::Note,
+    workload::versions::Features,
     world::{
-        Checked, World, data_dir,
+        Checked, World,
+        application::OpenedStore,
+        data_dir,
         disk::SimDisk,
         kv::{self, Kv},
-        machine::{Flip, MachineKind},
+        machine::{Flip, Machine, MachineKind, SimMachine},
         network::nanos,
         node::NodeEvent,
         rng::Stream,
@@ -32,9 +35,41 @@ const INTERRUPTED_OPS: u64 = 12;
 impl World {
     // ------------------------------------------------------------------------ starting
 
+    /// Opens a state machine that is backed by the store. Returns `None` if the disk is full.
+    pub(super) fn open_store_machine(
+        &mut self,
+        id: NodeId,
+        features: Features,
+    ) -> Checked<Option<SimMachine>> {
+        let damaged_before = self.damaged_stores;
+        let Some(kv) = self.open_kv(id)? else { return Ok(None) };
+        let (applied, durable) = (kv.applied(), self.node(id).kv_durable);
+        if applied.index < durable {
+            return Err(format!(
+                "the store of {id} was durable up to {durable}, but reopened at {applied}"
+            ));
+        }
+        if let Some(application) = &self.application {
+            let was_quarantined = damaged_before < self.damaged_stores;
+            let store = OpenedStore { store: Arc::clone(kv.store()), was_quarantined };
+            let application = match application.open(self, id, Some(store)) {
+                Ok(machine) => Some(machine),
+                Err(error) if is_full(&error) => return Ok(None),
+                Err(error) => {
+                    return Err(format!("{id} cannot start its application: {error}"));
+                }
+            };
+            let machine = SimMachine::new(Machine::at(applied.index), Some(kv), None, features);
+            return Ok(Some(SimMachine { application, ..machine }));
+        }
+        let content =
+            kv.machine().map_err(|fatal| format!("cannot read the store of {id}: {fatal}"))?;
+        Ok(Some(SimMachine::new(content, Some(kv), None, features)))
+    }
+
     /// Opens the store, replacing a corrupt one with an empty one. Returns `None` if the disk is
     /// full.
-    pub(super) fn open_kv(&mut self, id: NodeId) -> Checked<Option<Kv>> {
+    fn open_kv(&mut self, id: NodeId) -> Checked<Option<Kv>> {
         let disk = Arc::clone(&self.node(id).disk);
         let is_corrupt = std::mem::take(&mut self.node_mut(id).kv_is_corrupt);
         if is_corrupt {
@@ -83,6 +118,15 @@ impl World {
         let kv = Kv::open(disk, &kv_dir(id), options)?;
         kv.store().set_watch_bytes_max(self.setup.watch_bytes_max);
         Ok(kv)
+    }
+
+    /// Deletes the files of a stopped node's store, if it has one.
+    pub(super) fn remove_kv(&self, id: NodeId) -> Checked {
+        if self.setup.machine != MachineKind::Store {
+            return Ok(());
+        }
+        kv::remove(&self.node(id).disk, &kv_dir(id))
+            .map_err(|error| format!("cannot remove the store of {id}: {error}"))
     }
 
     /// Compares an entire store with the reference model.
@@ -228,16 +272,6 @@ impl World {
     }
 }
 
-pub(super) fn kv_dir(id: NodeId) -> PathBuf {
+fn kv_dir(id: NodeId) -> PathBuf {
     data_dir(id).join("store")
-}
-
-/// Whether a full disk is behind an error.
-pub(super) fn is_full(error: &(dyn Error + 'static)) -> bool {
-    let mut causes = iter::successors(Some(error), |&error| error.source());
-    causes.any(|cause| {
-        let kind = cause.downcast_ref().map(io::Error::kind);
-        kind == Some(io::ErrorKind::StorageFull)
-            || matches!(cause.downcast_ref(), Some(LogError::NoSpace { .. }))
-    })
 }

@@ -2,6 +2,8 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    error::Error,
+    io, iter,
     sync::Arc,
 };
 
@@ -16,15 +18,13 @@ use kontiki::{
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
 use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
-use super::{apply::WatchedReader, compare::WINDOW, kv::is_full, snapshots::SnapshotTransfers};
+use super::{apply::WatchedReader, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
     check::watched_log::WatchedLog,
     report::trace::{Detail, Note},
     workload::versions::Features,
     world::{
-        CLUSTER_ID, Checked, Setup, World,
-        application::OpenedStore,
-        data_dir,
+        CLUSTER_ID, Checked, Setup, World, data_dir,
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Clock, Process, Saved},
@@ -224,32 +224,8 @@ impl World {
                 (SimMachine { session_rows, ..machine }, Some(Sessions::new(codec)))
             }
             MachineKind::Store => {
-                let damaged_before = self.damaged_stores;
-                let Some(kv) = self.open_kv(id)? else { return Ok(None) };
-                let (applied, durable) = (kv.applied(), self.node(id).kv_durable);
-                if applied.index < durable {
-                    return Err(format!(
-                        "the store of {id} was durable up to {durable}, but reopened at {applied}"
-                    ));
-                }
-                if let Some(application) = &self.application {
-                    let was_quarantined = damaged_before < self.damaged_stores;
-                    let store = OpenedStore { store: Arc::clone(kv.store()), was_quarantined };
-                    let application = match application.open(self, id, Some(store)) {
-                        Ok(machine) => Some(machine),
-                        Err(error) if is_full(&error) => return Ok(None),
-                        Err(error) => {
-                            return Err(format!("{id} cannot start its application: {error}"));
-                        }
-                    };
-                    let machine =
-                        SimMachine::new(Machine::at(applied.index), Some(kv), None, features);
-                    return Ok(Some((SimMachine { application, ..machine }, None)));
-                }
-                let content = kv
-                    .machine()
-                    .map_err(|fatal| format!("cannot read the store of {id}: {fatal}"))?;
-                (SimMachine::new(content, Some(kv), None, features), None)
+                let Some(machine) = self.open_store_machine(id, features)? else { return Ok(None) };
+                (machine, None)
             }
         }))
     }
@@ -345,4 +321,14 @@ impl World {
         let offset = self.dice.below(1 << 50, Stream::Clock, !id.get(), count);
         Clock { started: self.now, offset, rate, jumped: 0 }
     }
+}
+
+/// Whether an error was caused by a full disk.
+pub(super) fn is_full(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = iter::successors(Some(error), |&error| error.source());
+    causes.any(|cause| {
+        let kind = cause.downcast_ref().map(io::Error::kind);
+        kind == Some(io::ErrorKind::StorageFull)
+            || matches!(cause.downcast_ref(), Some(LogError::NoSpace { .. }))
+    })
 }

@@ -1,6 +1,6 @@
 //! The model of a store's leases.
 
-use kontiki_raft::{Bytes, Index};
+use kontiki_raft::Index;
 use kontiki_store::LeaseCommand;
 
 use super::{Effect, Machine};
@@ -19,11 +19,6 @@ impl Machine {
         !self.leases.is_empty()
     }
 
-    /// The keys of each non-empty lease that the last command ended.
-    pub(crate) fn ended(&self) -> &[Vec<u64>] {
-        &self.ended
-    }
-
     /// A lease exists, and has these keys.
     pub(crate) fn restore_lease(
         &mut self,
@@ -32,15 +27,6 @@ impl Machine {
     ) {
         self.set_lease(id, Some(Granted { ttl, renewed_at: Index(renewed_at) }));
         keys.for_each(|key| self.set_lease_of(key, id));
-    }
-
-    pub(super) fn put_with_lease(&mut self, key: u64, value: Bytes, lease: i64) -> Effect {
-        if lease != 0 && !self.leases.contains_key(&lease) {
-            return Effect::Refused;
-        }
-        self.put(key, value);
-        self.set_lease_of(key, lease);
-        Effect::Done
     }
 
     pub(super) fn apply_lease(&mut self, command: &LeaseCommand) -> Effect {
@@ -99,15 +85,6 @@ impl Machine {
         for Granted { ttl, renewed_at } in old.into_iter().chain(lease) {
             let ttl = splitmix(ttl.unsigned_abs());
             self.digest ^= splitmix(splitmix(id.unsigned_abs()) ^ ttl ^ renewed_at.get());
-        }
-    }
-
-    /// A key belongs to this lease from now on. 0 is none.
-    pub(super) fn set_lease_of(&mut self, key: u64, lease: i64) {
-        let old =
-            if lease == 0 { self.leased.remove(&key) } else { self.leased.insert(key, lease) };
-        for lease in old.into_iter().chain((lease != 0).then_some(lease)) {
-            self.digest ^= splitmix(splitmix(!key) ^ !lease.unsigned_abs());
         }
     }
 }
