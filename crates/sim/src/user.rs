@@ -168,9 +168,10 @@ impl<S: 'static, C: 'static> Check<S, C> {
     ///
     /// # Panics
     ///
-    /// Panics if no command generator is set.
+    /// Panics if no command generator is set, or there are no seeds.
     pub fn try_run(mut self) -> Result<CheckSummary, Box<CheckFailure>> {
         let (seeds, is_upgrade) = (std::mem::take(&mut self.seeds), self.previous.is_some());
+        assert!(!seeds.is_empty(), "`seeds` must not be empty");
         self.run_all(seeds.into_iter().map(|seed| run::draw(seed, is_upgrade)))
     }
 

@@ -24,6 +24,7 @@ use tempfile::NamedTempFile;
 /// The result rows of a statement, one per line, or an error message.
 pub type Answer = Result<String, String>;
 
+const CREATE_SESSIONS: &str = "CREATE TABLE IF NOT EXISTS raft_sessions (key BLOB PRIMARY KEY, value BLOB)";
 const STORE_SESSION_ROW: &str = "INSERT OR REPLACE INTO raft_sessions VALUES (?1, ?2)";
 
 /// One node's copy of the database.
@@ -45,9 +46,9 @@ impl Database {
         // With `synchronous = full`, a transaction is durable when COMMIT returns.
         let setup = "PRAGMA journal_mode = wal; PRAGMA synchronous = full;
                      CREATE TABLE IF NOT EXISTS raft (applied INTEGER NOT NULL);
-                     CREATE TABLE IF NOT EXISTS raft_sessions (key BLOB PRIMARY KEY, value BLOB);
                      INSERT INTO raft SELECT 0 WHERE NOT EXISTS (SELECT * FROM raft);";
         connection.execute_batch(setup).map_err(failed)?;
+        connection.execute_batch(CREATE_SESSIONS).map_err(failed)?;
         refuse_what_differs(&connection).map_err(failed)?;
         let applied = applied(&connection).map_err(failed)?;
         Ok(Self { path: path.to_owned(), connection, applied, restores: 0 })
@@ -121,6 +122,7 @@ impl StateMachine for Database {
         io::copy(from, &mut file)?;
         let copy = Connection::open(file.path()).map_err(failed)?;
         copy.execute("UPDATE raft SET applied = ?1", [at.index.get()]).map_err(failed)?;
+        copy.execute_batch(CREATE_SESSIONS).map_err(failed)?; // older snapshots lack it
         // The backup runs in one transaction, so a crash leaves the old or the new state.
         Backup::new(&copy, &mut self.connection)
             .and_then(|backup| backup.run_to_completion(i32::MAX, Duration::ZERO, None))
@@ -188,7 +190,11 @@ fn is_allowed(context: AuthContext<'_>) -> Authorization {
         | AuthAction::AlterTable { table_name, .. } => {
             ["raft", "raft_sessions"].contains(&table_name)
         }
-        AuthAction::Attach { .. }
+        // Temporary objects are lost at a restart, and could shadow those tables.
+        AuthAction::CreateTempTable { .. }
+        | AuthAction::CreateTempView { .. }
+        | AuthAction::CreateTempTrigger { .. }
+        | AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Pragma { .. }
         | AuthAction::Savepoint { .. }

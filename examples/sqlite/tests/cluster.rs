@@ -173,6 +173,8 @@ async fn a_statement_does_the_same_everywhere_or_nothing() -> Done {
         "UPDATE raft SET applied = 0",
         "PRAGMA synchronous = off",
         "COMMIT",
+        "DELETE FROM raft_sessions",
+        "CREATE TEMP TABLE raft_sessions (key, value)",
         "INSERT OR ROLLBACK INTO t VALUES (1, 2)",
         "nonsense",
     ] {

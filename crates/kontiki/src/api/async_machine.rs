@@ -67,6 +67,16 @@ pub trait AsyncStateMachine: Send + 'static {
         Err(super::machine::sessions_unsupported(&batch))
     }
 
+    /// Checks a command before this node proposes it.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::validate`].
+    fn validate(command: &crate::Bytes) -> io::Result<()> {
+        let _ = command;
+        Ok(())
+    }
+
     /// See [`StateMachine::is_storage_full`].
     fn is_storage_full(&self) -> bool {
         false
@@ -95,6 +105,9 @@ pub trait AsyncStateMachine: Send + 'static {
 /// The futures use the node's tokio runtime for timers, sockets and spawned tasks. They never block
 /// that runtime. For a linearizable read, call [`Raft::read_barrier`](crate::Raft::read_barrier) and
 /// then query the store directly.
+///
+/// Await [`Raft::shutdown`](crate::Raft::shutdown) before the runtime ends, or a pending future may
+/// panic or be canceled. Return such a failure as an error, never as a response.
 #[doc(alias = "async")]
 #[derive(Debug, Default)]
 pub struct BlockOn<M>(pub M);
@@ -137,6 +150,10 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
     fn apply_with_sessions(&mut self, batch: SessionBatch<'_, M::Response>) -> io::Result<()> {
         block_on(self.0.apply_with_sessions(batch))
+    }
+
+    fn validate(command: &crate::Bytes) -> io::Result<()> {
+        M::validate(command)
     }
 
     fn is_storage_full(&self) -> bool {

@@ -33,8 +33,11 @@ impl<S: StateMachine> Raft<S> {
     pub async fn leadership(&self) -> Result<Leadership<S>, ReadError> {
         let mut soft_state = self.watch();
         loop {
-            let elected = soft_state.wait_for(|state| state.role == Role::Leader).await;
-            let term = elected.map_err(|_| ReadError::Stopped(self.fault()))?.term;
+            let term = self.while_member(async {
+                let elected = soft_state.wait_for(|state| state.role == Role::Leader).await;
+                Ok(elected.map_err(|_| ReadError::Stopped(self.fault()))?.term)
+            });
+            let term = term.await?;
             let leadership = Leadership { raft: self.clone(), term };
             // A leader serves reads only after it has committed an entry of its own term.
             let barrier = tokio::select! {

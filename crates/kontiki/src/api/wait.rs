@@ -5,7 +5,7 @@ use std::panic::{self, AssertUnwindSafe};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{client_session::RETRY_BACKOFF, handle::Request};
-use crate::{Raft, ReadError, Retry, StateMachine, host::WatchFn};
+use crate::{Raft, ReadError, Rejection, Retry, StateMachine, host::WatchFn};
 
 impl<S: StateMachine> Raft<S> {
     /// Waits until `predicate` holds for the local state.
@@ -18,7 +18,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// # Errors
     ///
-    /// Fails if the node stops or the predicate panics.
+    /// Fails if the node stops or is removed, or if the predicate panics.
     ///
     /// # Cancel safety
     ///
@@ -64,6 +64,28 @@ impl<S: StateMachine> Raft<S> {
             reply.is_none()
         });
         self.send(Request::Watch(watch)).await;
-        response.await.unwrap_or_else(|_| Err(ReadError::Stopped(self.fault())))
+        let found = async { response.await.map_err(|_| ReadError::Stopped(self.fault()))? };
+        self.while_member(found).await
+    }
+
+    /// Fails if this node is removed before `work` completes, because its state no longer changes.
+    pub(super) async fn while_member<T>(
+        &self,
+        work: impl Future<Output = Result<T, ReadError>>,
+    ) -> Result<T, ReadError> {
+        let removed = async {
+            loop {
+                match self.removed().await {
+                    Ok(()) => return ReadError::Rejected(Rejection::Stopped),
+                    Err(error) if error.retry() == Retry::Safe => sleep(RETRY_BACKOFF).await,
+                    Err(error) => return error,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            error = removed => Err(error),
+        }
     }
 }

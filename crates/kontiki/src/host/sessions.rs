@@ -339,7 +339,8 @@ impl SessionTable {
         if sequence < session.lowest_unanswered {
             return SessionStep::Refused(SessionRefusal::Answered);
         }
-        match session.answers.get(&sequence) {
+        let is_newest = session.answers.last_key_value().is_none_or(|(last, _)| *last < sequence);
+        match if is_newest { None } else { session.answers.get(&sequence) } {
             Some(answer) => SessionStep::Repeated(answer.clone()),
             None => SessionStep::Fresh { session: id, sequence, command },
         }

@@ -16,6 +16,7 @@ use std::io;
 use kontiki_raft::{Bytes, Index, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
+use super::structure;
 use crate::LevelStatement;
 
 const MAGIC: u8 = 0xc1;
@@ -25,7 +26,10 @@ const RAISE: u8 = 3;
 const SNAPSHOT: u8 = 4;
 
 /// Most commands fit, which avoids reallocation.
-const CAPACITY: usize = 128;
+const CAPACITY: usize = 512;
+
+/// Decoding is recursive, and a committed command that overflowed the stack would abort every node.
+const DEPTH_MAX: usize = 128;
 
 /// A decoded header and its payload.
 pub(super) enum Record<'a> {
@@ -87,36 +91,118 @@ pub(super) fn raise(version: u32) -> Bytes {
 
 /// Appends the encoding of `value` to `bytes`.
 pub(super) fn append(mut bytes: Vec<u8>, value: &impl Serialize) -> io::Result<Vec<u8>> {
-    rmp_serde::encode::write_named(&mut bytes, value).map_err(invalid)?;
-    Ok(bytes)
+    write(&mut bytes, value).map(|()| bytes)
+}
+
+/// Types such as `IpAddr` must use their readable form, because serde expects that inside tagged,
+/// untagged and flattened types.
+fn write(to: impl io::Write, value: &impl Serialize) -> io::Result<()> {
+    let mut serializer = rmp_serde::Serializer::new(to).with_struct_map().with_human_readable();
+    value.serialize(&mut serializer).map_err(invalid)
+}
+
+/// Encodes a value with one allocation if it is small.
+pub(super) fn encode(value: &impl Serialize) -> io::Result<Bytes> {
+    let mut small = io::Cursor::new([0; 128]);
+    match write(&mut small, value).ok().and_then(|()| usize::try_from(small.position()).ok()) {
+        Some(length) => Ok(Bytes::copy_from_slice(&small.get_ref()[..length])),
+        None => append(Vec::new(), value).map(Bytes::from),
+    }
 }
 
 /// Decodes a value, and ignores unknown fields.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    rmp_serde::from_slice(bytes).map_err(invalid)
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    T::deserialize(&mut deserializer).map_err(invalid)
 }
 
-/// Decodes a value, and rejects unknown fields. A node that ignored one would apply a different
-/// command than its peers.
+/// Decodes a command, and rejects unknown fields. A node that ignored one would apply a different
+/// command than its peers. serde does not report them, so the command is encoded again.
 pub(super) fn decode_strictly<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    let mut unknown = None;
-    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
-    let value = serde_ignored::deserialize(&mut deserializer, |path| {
-        unknown.get_or_insert_with(|| path.to_string());
-    });
-    match (unknown, value) {
-        (Some(field), _) => Err(invalid(format!("unknown field `{field}`"))),
-        (None, Ok(value)) => Ok(value),
-        // `serde_ignored` also fails on map keys such as tuples. Compare the sizes instead, which
-        // does not depend on the order of maps.
-        (None, Err(_)) => {
-            let value = decode(bytes)?;
-            let is_complete = bytes.len() <= append(Vec::new(), &value)?.len();
-            if is_complete { Ok(value) } else { Err(invalid("unknown field")) }
-        }
+    let (value, mut expected) = (decode(bytes)?, Expected(Some(bytes)));
+    write(&mut expected, &value)?;
+    if expected.0.is_none_or(|rest| !rest.is_empty())
+        && let Some(field) = structure::lost_field(bytes, &append(Vec::new(), &value)?)
+    {
+        return Err(invalid(format!("unknown field `{field}`")));
+    }
+    Ok(value)
+}
+
+/// Rejects a command that is nested too deeply.
+pub(super) fn check_depth(bytes: &[u8]) -> io::Result<()> {
+    if bytes.len() <= DEPTH_MAX || structure::depth(bytes).is_some_and(|it| it <= DEPTH_MAX) {
+        return Ok(());
+    }
+    Err(invalid(format!("the command is malformed, or nested more than {DEPTH_MAX} levels deep")))
+}
+
+/// The bytes that remain to be written, or `None` after a difference.
+struct Expected<'a>(Option<&'a [u8]>);
+
+impl io::Write for Expected<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.and_then(|rest| rest.strip_prefix(bytes));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
 pub(super) fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        collections::{BTreeMap, HashMap, HashSet},
+        net::IpAddr,
+    };
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Old {
+        Add { to: IpAddr, note: Option<u8> },
+    }
+
+    #[derive(Serialize)]
+    #[serde(tag = "kind")]
+    enum New {
+        Add { times: Option<u8>, to: IpAddr },
+    }
+
+    #[test]
+    fn an_unknown_field_is_detected_inside_tagged_enums_and_maps_with_tuple_keys() {
+        let read = |times| {
+            let new = BTreeMap::from([((1, 2), New::Add { times, to: [127, 0, 0, 1].into() })]);
+            decode_strictly::<BTreeMap<(u8, u8), Old>>(&encode(&new).unwrap()).map(drop)
+        };
+        read(None).unwrap();
+        assert_eq!(read(Some(5)).unwrap_err().to_string(), "unknown field `times`");
+    }
+
+    #[test]
+    fn the_order_of_hash_maps_is_no_difference() {
+        type Value = HashMap<String, (HashSet<i64>, f64)>;
+        let value: Value = (0..300)
+            .map(|n| (n.to_string(), ((-n..n << 20).step_by(1 << 24).collect(), 0.5)))
+            .collect();
+        assert_eq!(decode_strictly::<Value>(&encode(&value).unwrap()).unwrap(), value);
+        assert_eq!(structure::depth(&encode(&value).unwrap()), Some(3));
+    }
+
+    #[test]
+    fn deep_or_truncated_commands_are_rejected() {
+        let nested = |depth| [vec![0x91; depth], vec![0xc0]].concat();
+        check_depth(&nested(DEPTH_MAX)).unwrap();
+        check_depth(&nested(DEPTH_MAX + 1)).unwrap_err();
+        check_depth(&[0xdd; 200]).unwrap_err();
+    }
 }

@@ -19,6 +19,9 @@ use crate::{
     api::client_session::{DEFAULT_TIMEOUT, Sequencer, deadline_after},
 };
 
+/// A timeout while opening a session. The command itself has not been proposed.
+const UNAVAILABLE: SessionError = SessionError::Rejected(Rejection::NoQuorum);
+
 /// The error returned when a typed command does not produce a response.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -131,9 +134,10 @@ impl<A: Application> Raft<Typed<A>> {
         }
     }
 
-    /// Assigns a sequence number to `command` without proposing it. Persist the result to retry it
-    /// with [`execute_prepared`](Self::execute_prepared) after this process has crashed, or on
-    /// another node. Keep the value until you have the response.
+    /// Opens a client session for `command` alone, without proposing it. Persist the result to retry
+    /// it with [`execute_prepared`](Self::execute_prepared) after this process has crashed, or on
+    /// another node. It stays valid until its session is evicted, which by default takes 4,096
+    /// newer sessions.
     ///
     /// # Errors
     ///
@@ -145,7 +149,7 @@ impl<A: Application> Raft<Typed<A>> {
     pub async fn prepare(&self, command: A::Command) -> Result<NumberedCommand, ExecuteError> {
         let deadline = deadline_after(DEFAULT_TIMEOUT);
         let command = self.admit(command, deadline).await?;
-        self.number(&command, deadline).await
+        Ok(self.new_session(deadline).await?.number(command))
     }
 
     /// Applies a [prepared](Self::prepare) command, or returns its original response if it was
@@ -162,11 +166,7 @@ impl<A: Application> Raft<Typed<A>> {
         &self,
         command: &NumberedCommand,
     ) -> Result<A::Response, ExecuteError> {
-        let result = self.propose_numbered(command).await;
-        if matches!(result, Err(SessionError::Expired)) {
-            self.client().on_expired(command.session());
-        }
-        response(result?)
+        response(self.propose_numbered(command).await?)
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -200,18 +200,20 @@ impl<A: Application> Raft<Typed<A>> {
         if let Some(numbered) = client.number(command) {
             return Ok(numbered);
         }
-        // The command itself has not been proposed, so a timeout is a definite rejection.
-        let unavailable = SessionError::Rejected(Rejection::NoQuorum);
         let opening = timeout_at(deadline, client.opening.lock()).await;
-        let _opening = opening.map_err(|_| unavailable.clone())?;
+        let _opening = opening.map_err(|_| UNAVAILABLE)?;
         if let Some(numbered) = client.number(command) {
             return Ok(numbered);
         }
-        let session = Box::pin(self.open_session(deadline)).await.map_err(|error| match error {
-            SessionError::Unknown => unavailable,
-            other => other,
-        })?;
+        let session = self.new_session(deadline).await?;
         Ok(client.session().insert(session).number(command.clone()))
+    }
+
+    async fn new_session(&self, deadline: Instant) -> Result<Sequencer, SessionError> {
+        let opened = Box::pin(self.open_session(deadline)).await;
+        opened.map_err(
+            |error| if matches!(error, SessionError::Unknown) { UNAVAILABLE } else { error },
+        )
     }
 }
 
@@ -228,7 +230,13 @@ impl<A: Application> Leadership<Typed<A>> {
     ///
     /// If the future is dropped, the command may or may not be applied.
     pub async fn execute(&self, command: A::Command) -> Result<A::Response, ExecuteError> {
-        let command = self.raft().admit(command, deadline_after(DEFAULT_TIMEOUT)).await?;
+        let command = tokio::select! {
+            biased;
+            command = self.raft().admit(command, deadline_after(DEFAULT_TIMEOUT)) => command?,
+            () = self.lost() => {
+                return Err(ProposeError::Rejected(Rejection::NotLeader { leader: None }).into());
+            }
+        };
         response(self.propose(command).await?)
     }
 }

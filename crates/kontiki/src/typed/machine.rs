@@ -61,6 +61,13 @@ impl<A: Application> Typed<A> {
         Ok((encoding::command(version, command)?.into(), version))
     }
 
+    /// Decodes a command. Returns `None` for other entries.
+    #[doc(hidden)] // public for the simulator
+    pub fn decode(entry: &[u8]) -> Option<A::Command> {
+        let Record::Command(_, value) = Record::parse(entry)? else { return None };
+        encoding::decode_strictly(value).ok()
+    }
+
     /// Returns the next entry of the version negotiation, and the value for `queried_in` once that
     /// entry is applied.
     #[doc(hidden)] // public for the simulator
@@ -76,8 +83,8 @@ impl<A: Application> Typed<A> {
                 let command = encoding::decode_strictly(value).map_err(|error| {
                     invalid(format!(
                         "cannot decode the command at {id}: {error}; run a version of the \
-                         application that supports it, and declare new commands in \
-                         `Application::version_of`"
+                         application that supports it. Declare new commands in \
+                         `Application::version_of`, and keep old names with `#[serde(rename)]`"
                     ))
                 })?;
                 return Ok(Some(self.state.apply(command, &Context::new(id, self.version))));
@@ -153,6 +160,7 @@ impl<A: Application> StateMachine for Typed<A> {
         let Some(Record::Command(_, value)) = Record::parse(command) else {
             return Err(invalid("a typed application accepts no raw bytes; use `execute`"));
         };
+        encoding::check_depth(value)?;
         encoding::decode_strictly::<A::Command>(value).map(drop)
     }
 
@@ -207,8 +215,8 @@ impl<R> TypedResponse<R> {
 /// A response that does not survive its encoding fails one retry instead of stopping the node.
 impl<R: Serialize + DeserializeOwned> SessionResponse for TypedResponse<R> {
     fn to_bytes(&self) -> Bytes {
-        let encoded = self.0.as_ref().and_then(|it| encoding::append(Vec::new(), it).ok());
-        encoded.unwrap_or_default().into()
+        let encoded = self.0.as_ref().and_then(|it| encoding::encode(it).ok());
+        encoded.unwrap_or_default()
     }
 
     fn from_bytes(bytes: &Bytes) -> Option<Self> {

@@ -4,6 +4,7 @@
 mod encoding;
 mod execute;
 mod machine;
+mod structure;
 mod versions;
 
 use kontiki_raft::EntryId;

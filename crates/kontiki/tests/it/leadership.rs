@@ -98,3 +98,21 @@ async fn wait_until_fails_if_the_predicate_panics_or_the_node_stops() {
     cluster.stop(1).await;
     assert!(matches!(waiting.await.unwrap(), Err(ReadError::Stopped(_))));
 }
+
+#[tokio::test]
+async fn waiting_fails_on_a_removed_node() {
+    let cluster = Cluster::new(3, List::default).await;
+    let leader = cluster.leader().await;
+    let follower = cluster.node(leader % 3 + 1);
+    let remove = kontiki::ChangeSet::one(kontiki::Change::Remove(follower.identity().id));
+    let leader = cluster.node(leader);
+    let all = async {
+        tokio::join!(
+            follower.leadership(),
+            follower.wait_until(|_| false),
+            leader.change_membership(remove)
+        )
+    };
+    let (leadership, waited, removed) = timeout(PATIENCE, all).await.unwrap();
+    assert!(leadership.is_err() && waited.is_err() && removed.is_ok());
+}

@@ -121,13 +121,14 @@ async fn commands_apply_exactly_once_across_leader_failures() {
 async fn a_prepared_command_keeps_its_response_across_a_snapshot_and_a_restart() {
     let mut cluster = Cluster::new(1, Typed::<Old>::default).await;
     let stored = cluster.node(1).prepare(ONE).await.unwrap().to_bytes();
-    for _ in 0..2 {
+    for sum in [10, 21] {
+        assert_eq!(cluster.node(1).execute(OldCommand::Add { step: 10 }).await.unwrap(), Ok(sum));
         let command = NumberedCommand::from_bytes(stored.clone()).unwrap();
-        assert_eq!(cluster.node(1).execute_prepared(&command).await.unwrap(), Ok(1));
+        assert_eq!(cluster.node(1).execute_prepared(&command).await.unwrap(), Ok(11));
         cluster.node(1).snapshot_now().await.unwrap();
         cluster.restart(1).await;
     }
-    assert_eq!(cluster.node(1).execute(ONE).await.unwrap(), Ok(2));
+    assert_eq!(cluster.node(1).execute(ONE).await.unwrap(), Ok(22));
 }
 
 #[tokio::test]

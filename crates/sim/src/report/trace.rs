@@ -161,7 +161,7 @@ impl Hasher for Digest {
 }
 
 /// One event of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Note {
     Sent {
         message: Summary,
@@ -264,6 +264,8 @@ pub(crate) enum Note {
     Fault(Fault),
     /// An annotation from a script.
     Remark(&'static str),
+    /// An annotation from a user's application.
+    Annotation(String),
     /// A client of the server has sent or received a message, or an RPC has ended.
     #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the server has RPCs"))]
     Rpc {
@@ -526,6 +528,7 @@ impl fmt::Display for Note {
             Self::Rpc { node, id, method, event, .. } => {
                 write!(f, "RPC {id}, {method} on {node}: {event}")
             }
+            Self::Annotation(text) => f.write_str(text),
             Self::Remark(text) => write!(f, "# {text}"),
         }
     }

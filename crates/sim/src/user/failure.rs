@@ -54,7 +54,10 @@ pub(super) fn report(
     };
     let shrunk = shrink(scenario, SHRINK_ATTEMPTS_MAX, &mut fails).expect("the first run failed");
     let (seed, scenario) = (scenario.setup.seed, shrunk.scenario);
-    let name = state_type.split('<').next().and_then(|path| path.rsplit("::").next());
+    // The test harness names each thread after its test.
+    let thread = std::thread::current();
+    let name = thread.name().filter(|name| *name != "main").unwrap_or(state_type);
+    let name = name.split('<').next().and_then(|path| path.rsplit("::").next());
     let files = save(plan, &format!("{}-{seed}", name.unwrap_or_default()), &scenario, out);
     Box::new(CheckFailure { seed, message: shrunk.what, scenario, files })
 }

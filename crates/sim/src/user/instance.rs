@@ -52,6 +52,9 @@ pub(super) trait Instance: Send {
 
     fn version(&self) -> u32;
 
+    /// Formats a command for reports.
+    fn describe(&self, command: &Bytes) -> String;
+
     /// See `Typed::negotiate`.
     fn negotiate(&self, me: NodeId, queried_in: Option<u64>) -> Option<(Bytes, u64)>;
 }
@@ -87,6 +90,7 @@ struct Adapter<M, S, C> {
     state: fn(&M) -> &S,
     /// Also returns the required version.
     encode: fn(&C) -> io::Result<(Bytes, u32)>,
+    describe: fn(&Bytes) -> Option<String>,
     version: fn(&M) -> u32,
     negotiate: Negotiate<M>,
 }
@@ -102,6 +106,7 @@ where
             hooks,
             state: |machine| &**machine,
             encode: Typed::<A>::encode,
+            describe: |entry| serde_json::to_string(&Typed::<A>::decode(entry)?).ok(),
             version: Typed::cluster_version,
             negotiate: Typed::negotiate,
         })
@@ -120,6 +125,7 @@ where
             hooks,
             state: |machine| machine,
             encode: |command: &Bytes| Ok((command.clone(), 1)),
+            describe: |_| None,
             version: |_| 1,
             negotiate: |_, _, _| None,
         })
@@ -196,6 +202,10 @@ where
         let (command, version) = guarded("commands", generate)?;
         guarded("validate", || M::validate(&command))?;
         Ok((version <= self.version()).then_some(command))
+    }
+
+    fn describe(&self, command: &Bytes) -> String {
+        (self.adapter.describe)(command).unwrap_or_else(|| super::machine::shown(command))
     }
 
     fn version(&self) -> u32 {

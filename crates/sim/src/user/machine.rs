@@ -63,7 +63,7 @@ impl Replay {
             let checked = response.and_then(|it| self.instance.check_invariants().map(|()| it));
             responses.push(checked.map_err(|why| {
                 let state = shown(self.instance.state());
-                format!("{why}\n  command {id}: {}\n  state: {state}", shown(data))
+                format!("{why}\n  command {id}: {}\n  state: {state}", self.instance.describe(data))
             })?);
         }
         Ok(responses)
@@ -117,7 +117,7 @@ impl UserMachine {
         let difference = match pairs.find(|(_, (found, expected))| !found.equals(&***expected)) {
             Some((Command { id, data }, (found, expected))) => Some(format!(
                 "\n  command {id}: {}\n  response: {}\n  expected: {}",
-                shown(data),
+                self.instance.describe(data),
                 shown(found),
                 shown(expected)
             )),
@@ -161,7 +161,7 @@ impl UserMachine {
                 {
                     return format!(
                         "{NONDETERMINISTIC}\n  first differing command {id}: {}{found}",
-                        shown(data)
+                        self.instance.describe(data)
                     );
                 }
             }
@@ -169,7 +169,7 @@ impl UserMachine {
         if self.has_restored {
             format!(
                 "a node that restored a snapshot differs from a replay of the log: the snapshot is \
-                 incomplete, or comes from an incompatible release{difference}"
+                 incomplete, or comes from an incompatible release, or `apply` reads a clock{difference}"
             )
         } else {
             format!("{NONDETERMINISTIC}, or depends on batch boundaries{difference}")

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     Dice, Draws, Failure, MachineKind, Outcome, Recorder, Setup, Stream, World,
+    report::trace::Note,
     scenario::{Scenario, Step, What},
     swarm::{self, Play, Trial},
     world::{
@@ -111,7 +112,7 @@ fn check_clock(program: &Arc<dyn Program>, Shared { log, .. }: &Shared) -> Check
     let mut pairs = log.iter().zip(responses.iter().zip(&expected));
     let response = pairs.find(|(_, (found, expected))| !found.equals(&***expected));
     let response = response.map(|((id, data), (found, expected))| {
-        let (data, found, expected) = (shown(data), shown(found), shown(expected));
+        let (data, found, expected) = (late.instance.describe(data), shown(found), shown(expected));
         format!("\n  command {id}: {data}\n  response: {found}\n  expected: {expected}")
     });
     match response.or_else(|| difference(&*late.instance, &*early.instance)) {
@@ -174,6 +175,12 @@ impl Run {
             let Some(machine) = machine(world, id) else { break };
             let command = machine.instance.generate(rng).map_err(|it| world.failure(it))?;
             let Some(command) = command else { continue };
+            let text = format!(
+                "#{} is {}",
+                world.requests.next_number(),
+                machine.instance.describe(&command)
+            );
+            world.note(Note::Annotation(text));
             let term = process.led_in.filter(|_| rng.percent(30));
             self.term_bound.borrow_mut().extend(term.map(|it| (world.requests.next_number(), it)));
             world.propose_for_application(id, ENVELOPE, &command, term)?;
@@ -194,13 +201,13 @@ impl Run {
         new.advance(log, last.index)
             .map_err(|why| format!("the new release cannot replay the log: {why}"))?;
         let (from_old, from_new) = (old.instance.snapshot()?, new.instance.snapshot()?);
-        for (reader, written, expected) in
-            [(&self.plan.current, from_old, new), (previous, from_new, old)]
+        for (reader, written, expected, name) in
+            [(&self.plan.current, from_old, new, "new"), (previous, from_new, old, "previous")]
         {
             check_snapshot(reader, *last, &written, &*expected.instance).map_err(|why| {
                 format!(
                     "the releases are incompatible: a snapshot of one does not restore to the state \
-                     that the other computes from the same log{why}"
+                     that the other computes from the same log\n  restored and replayed by: the {name} release{why}"
                 )
             })?;
         }
@@ -245,7 +252,11 @@ impl Application for Run {
         Ok(Box::new(UserMachine::new(id, program, Arc::clone(&self.shared), rng)))
     }
 
-    fn on_start(&self, _: &World, id: NodeId) {
+    fn on_start(&self, world: &World, id: NodeId) {
+        if self.plan.previous.is_some() {
+            let release = if self.outdated.borrow().contains(&id) { "previous" } else { "new" };
+            world.note(Note::Annotation(format!("{id} runs the {release} release")));
+        }
         self.processes.borrow_mut().insert(id, Process::default());
     }
 

@@ -1,5 +1,7 @@
 //! The simulation of a user's application finds planted bugs, and accepts a correct upgrade.
 
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
 use std::{collections::BTreeMap, fs, io};
 
 use kontiki::{Application, Bytes, Command, Context, EntryId, StateMachine};

@@ -1,5 +1,7 @@
 //! The key-value store, simulated through the same public interface as a user's state machine.
 
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
 use std::{fmt, io, path::Path, sync::Arc};
 
 use kontiki::{Bytes, Command, EntryId, MemoryDisk, StateHash, StateMachine};

@@ -43,15 +43,16 @@ fn banned_words_do_not_occur() {
 }
 
 /// Tests of logic do not wait for time to pass: they say what time it is. Tests of real
-/// processes poll with a deadline, and are not asked here. One file of the product waits for the
-/// real system; its tests do not.
+/// processes poll with a deadline, and are not asked here. Two files of the product wait for the
+/// real system; their tests do not.
 #[test]
 fn tests_of_logic_do_not_sleep() {
     let logic = ["raft", "disk", "log", "store", "sim"];
     for file in sources() {
         let is_measured = file.path.contains("/benches/");
         let is_logic = logic.iter().any(|dir| file.path.starts_with(&format!("crates/{dir}/")));
-        let waits_for_system = file.path == "crates/disk/src/patience.rs";
+        let waits_for_system =
+            ["crates/disk/src/patience.rs", "crates/sim/src/user/run.rs"].contains(&&*file.path);
         if is_measured || !is_logic || waits_for_system {
             continue;
         }

@@ -13,7 +13,11 @@ use serde_json::Value;
 use super::{
     Detail, Event, Fate, Fault, How, Kind, Listener, Note, Run, RunName, Summary, Undelivered,
 };
-use crate::{check::model::command_of, workload::command::Action};
+use crate::{
+    check::model::command_of,
+    workload::command::Action,
+    world::application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
+};
 
 /// Changes with the meaning of a field. New fields and events do not change it.
 const VERSION: u64 = 1;
@@ -198,7 +202,7 @@ const fn name(note: &Note) -> &'static str {
             Fault::Narrow { .. } => "narrow",
             Fault::Slow { .. } => "slow",
         },
-        Note::Remark(_) | Note::Rpc { .. } => "remark",
+        Note::Remark(_) | Note::Rpc { .. } | Note::Annotation(_) => "remark",
     }
 }
 
@@ -268,7 +272,7 @@ fn describe<'a>(line: Line<'a>, event: &Event<'_>) -> Line<'a> {
             line.node("node", *node).field("client", *client).field("upto_revision", *upto)
         }
         Note::Fault(fault) => fault_fields(line, fault),
-        Note::Rpc { .. } => line.text("text", event.note),
+        Note::Rpc { .. } | Note::Annotation(_) => line.text("text", event.note),
         Note::Remark(text) => line.text("text", text),
     }
 }
@@ -438,6 +442,7 @@ fn members(membership: &Membership) -> String {
 
 fn action(action: &Action) -> String {
     match action {
+        Action::Note { value: ENVELOPE | ENVELOPE_WITHOUT_SPACE, .. } => "command".to_owned(),
         Action::Note { value, .. } => format!("note {value}"),
         Action::Put { key, value } => format!("put {key} = {}", shown(value)),
         Action::Append { key, value } => format!("append to {key}: {}", shown(value)),

@@ -116,6 +116,6 @@ const fn node_of(note: &Note) -> Option<NodeId> {
                 None
             }
         },
-        Note::Undelivered { .. } | Note::Remark(_) | Note::Rpc { .. } => None,
+        Note::Undelivered { .. } | Note::Remark(_) | Note::Rpc { .. } | Note::Annotation(_) => None,
     }
 }
