@@ -1024,10 +1024,10 @@ impl Shared {
         if !self.options.background {
             return self.flush();
         }
-        let mut signal = self.signal.lock();
+        // Compaction takes `signal` while it holds the state, so never hold it while reading that.
         while self.is_patient.load(Ordering::Acquire) && max < self.state.read().tail.bytes() {
             self.check()?;
-            let _timed_out = self.room.wait_for(&mut signal, ROOM_INTERVAL);
+            let _timed_out = self.room.wait_for(&mut self.signal.lock(), ROOM_INTERVAL);
         }
         self.check()
     }

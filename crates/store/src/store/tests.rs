@@ -475,3 +475,28 @@ fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
     store.watch(&stream, &watched).unwrap();
     assert!(!store.is_brief(&command), "somebody wants to hear what is on disk");
 }
+
+/// Compaction wakes the writer while it holds the state, so nobody may hold `signal` while waiting
+/// for the state.
+#[test]
+fn waiting_for_room_does_not_deadlock_with_compaction() {
+    let options = StoreOptions { pending_bytes_max: 1, ..StoreOptions::default() };
+    let store = Store::open_on(Arc::new(MemoryDisk::default()), Path::new("/s"), options).unwrap();
+    let shared = store.shared();
+    let put = |index| {
+        let request = Request::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        store.apply(&[(index, 1, request)], (index, 1)).unwrap();
+    };
+    std::thread::scope(|scope| {
+        let _no_flush = shared.flushed.lock();
+        put(1);
+        scope.spawn(|| put(2));
+        // Wakes the second batch while the state is locked.
+        let states = std::iter::repeat_with(|| shared.state.write());
+        let _state = states.into_iter().find(|_| shared.room.notify_one());
+        for _ in 0..10_000 {
+            assert!(shared.signal.try_lock_for(Duration::from_secs(5)).is_some(), "deadlock");
+            std::thread::yield_now();
+        }
+    });
+}
