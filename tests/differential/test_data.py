@@ -109,5 +109,5 @@ def test_a_backup_that_etcdutl_has_modified_restores_without_its_checksum(tmp_pa
     assert run(THEIRS / "etcdutl", "hashkv", tmp_path / "db").returncode == 0
     for tools in (THEIRS, OURS):
         restore = [tools / "etcdutl", "snapshot", "restore", tmp_path / "db", f"--data-dir={tmp_path / tools.name}"]
-        assert run(*restore).returncode != 0
+        assert run(*restore[:-1], f"{restore[-1]}-rejected").returncode != 0
         assert run(*restore, "--skip-hash-check").returncode == 0
