@@ -44,7 +44,8 @@ fn the_rules_use_exported_metrics_and_detect_a_dead_member_in_an_idle_cluster() 
         let leader = servers.leader().await;
         let endpoint = servers.endpoint(leader);
         // Gauges are first set up to a second after startup.
-        for name in names {
+        // This cluster has no certificates. `drop_in` checks the TLS metric.
+        for name in names.into_iter().filter(|name| !name.starts_with("kontiki_tls_")) {
             let is_exported = async || (!values(&scrape(&endpoint), name).is_empty()).then_some(());
             until(&format!("the metric {name}"), is_exported).await;
         }
