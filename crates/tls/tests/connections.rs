@@ -89,7 +89,7 @@ async fn members_of_one_authority_meet_and_others_hear_why_not() {
     let [caller, _] = meet(&tls(&self::member(&theirs)), &tls(&member), "localhost").await;
     let file = theirs.ca_file.display();
     let expected = format!("the remote certificate is not signed by a CA in {file}");
-    assert!(told(&caller).starts_with(&expected), "{}", told(&caller));
+    assert_eq!(told(&caller), expected + ", or has an RSA key below 2048 bits");
 
     let mut bare = TlsOptions::default();
     bare.trusted_ca_file = Some(ours.ca_file.clone());
