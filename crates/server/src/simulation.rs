@@ -143,8 +143,10 @@ impl Handlers {
             );
         }
         let task = async move {
-            let handler =
-                routes::unary(&service, &caller, &share, path, Call::Messages(vec![request]));
+            let handler = async {
+                let (rpc, call) = (routes::unary_rpc(path)?, Call::Messages(vec![request]));
+                routes::unary(&service, &caller, &share, rpc, call).await
+            };
             let response = tokio::select! {
                 biased;
                 () = sender.closed() => return,

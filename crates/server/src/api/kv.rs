@@ -49,19 +49,19 @@ pub(crate) async fn range(
     let read = move |service: &Service, bounds: ReadBounds<'_>| {
         service.store.range_within(&request, bounds).map(|answer| answered(service, answer))
     };
-    service.read(&call.share, read).await
+    Box::pin(service.read(&call.share, read)).await
 }
 
 /// `KV.Put`.
 pub(crate) async fn put(
     service: &Arc<Service>,
     call: Admitted<pb::PutRequest>,
-) -> Result<pb::PutResponse, Failure> {
+) -> Result<grpc::Response, Failure> {
     let request = Request::Put(from_wire::put(call.message));
     match write(service, Some(&call.permit), request, call.bytes).await? {
         Response::Put(answer) => {
             let header = service.header(answer.revision);
-            Ok(to_wire::put(answer, header))
+            Ok(grpc::reply_within(&to_wire::put(answer, header), &call.share))
         }
         other => unreachable!("unexpected response to a put: {other:?}"),
     }
@@ -98,7 +98,7 @@ pub(crate) async fn txn(
             let header = service.header(answer.revision);
             Ok(to_wire::txn(answer, header))
         };
-        return service.read(&call.share, read).await;
+        return Box::pin(service.read(&call.share, read)).await;
     }
     match write(service, Some(&call.permit), Request::Txn(request), call.bytes).await? {
         Response::Txn(answer) => {
@@ -176,7 +176,7 @@ pub(crate) async fn write(
                 let bounds = ReadBounds { is_wanted, ..ReadBounds::NONE };
                 Ok(service.report_corruption(unread.read(bounds))?)
             };
-            service.run_blocking(read).await
+            Box::pin(service.run_blocking(read)).await
         }
         other => unreachable!("unexpected response to a request: {other:?}"),
     }

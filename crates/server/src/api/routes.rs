@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use ::http::{HeaderMap, header::CONTENT_TYPE, uri::PathAndQuery};
+use ::http::{HeaderMap, header::CONTENT_TYPE};
 use prost::Message;
 use tonic::Status;
 
@@ -29,25 +29,28 @@ use crate::{
 };
 
 /// Serves one gRPC or HTTP request.
-pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
+///
+/// The future is moved several times before it runs, so its size matters. Only the key-value
+/// handlers are part of it, and everything else is boxed.
+pub(crate) async fn answer(
+    service: &Arc<Service>,
+    share: &Arc<Share>,
+    call: Box<Request>,
+) -> Response {
     if !is_grpc(&call) {
-        if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
-            return refused;
-        }
-        if gateway::is_for(call.uri().path()) {
-            return gateway::answer(service, share, call).await;
-        }
-        if let Some(answer) = page::answer(service, &call).await {
-            return answer;
-        }
-        return http::answer(service, call).await;
+        return boxed(|| answer_http(service, share, *call)).await;
     }
-    let path = call.uri().path_and_query().cloned();
-    let path = path.as_ref().map_or("", PathAndQuery::path);
+    let path = call.uri().path();
     trace::begin(&service.telemetry, path, timeout(call.headers()));
-    let answer = match check_metadata(service, path, call.headers()) {
-        Ok(()) => dispatch(service, share, call).await,
-        Err(failure) => Err(failure),
+    let answer = match (check_metadata(service, path, call.headers()), UnaryRpc::from_path(path)) {
+        (Err(failure), _) => Err(failure),
+        (Ok(()), Some(rpc)) => {
+            let caller = Caller::of(call.headers(), call.extensions().get(), true);
+            let deadline = lock_deadline(path, call.headers());
+            within(service, deadline, pin!(unary(service, &caller, share, rpc, Call::Http(call))))
+                .await
+        }
+        (Ok(()), None) => boxed(|| answer_other(service, share, call)).await,
     };
     match answer {
         Ok(answer) => {
@@ -61,6 +64,25 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
             grpc::refuse(&status)
         }
     }
+}
+
+/// Boxes a future. Creating it here keeps it off the caller's stack frame as well.
+#[inline(never)]
+fn boxed<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::pin(create())
+}
+
+async fn answer_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
+    if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
+        return refused;
+    }
+    if gateway::is_for(call.uri().path()) {
+        return gateway::answer(service, share, call).await;
+    }
+    if let Some(answer) = page::answer(service, &call).await {
+        return answer;
+    }
+    http::answer(service, call).await
 }
 
 pub(crate) fn is_grpc(call: &Request) -> bool {
@@ -109,26 +131,23 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-async fn dispatch(
+/// Serves a gRPC request that is not one of etcd's unary RPCs.
+async fn answer_other(
     service: &Arc<Service>,
     share: &Arc<Share>,
-    call: Request,
+    call: Box<Request>,
 ) -> Result<Response, Failure> {
     let path = call.uri().path().to_owned();
     if path.starts_with("/grpc.health.v1.Health/") {
-        return Ok(Health::new(service.shutdown.subscribe()).answer(call).await);
+        return Ok(Health::new(service.shutdown.subscribe()).answer(*call).await);
     }
+    let rpc = StreamingRpc::from_path(&path).ok_or_else(|| not_there(&path))?;
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
-    let Some(rpc) = StreamingRpc::from_path(&path) else {
-        let deadline = lock_deadline(&path, call.headers());
-        let handler = pin!(unary(service, &caller, share, &path, Call::Http(Box::new(call))));
-        return within(service, deadline, handler).await;
-    };
     let needs_leader = needs_leader(call.headers());
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
     let (service, share) = (Arc::clone(service), Arc::clone(share));
     let client = Client { service, caller, share, needs_leader };
-    tokio::spawn(client.stream(rpc, path, Call::Http(Box::new(call)), answers));
+    tokio::spawn(client.stream(rpc, path, Call::Http(call), answers));
     Ok(response)
 }
 
@@ -225,32 +244,43 @@ fn requests<M: Message + Default>(
     requests.counted(method)
 }
 
-/// Serves the unary RPC at `path`.
+/// Looks up the unary RPC at `path`.
+pub(crate) fn unary_rpc(path: &str) -> Result<UnaryRpc, Status> {
+    UnaryRpc::from_path(path).ok_or_else(|| not_there(path))
+}
+
+/// Serves a unary RPC.
 pub(crate) async fn unary(
     service: &Arc<Service>,
     caller: &Caller,
     share: &Arc<Share>,
-    path: &str,
+    rpc: UnaryRpc,
     call: Call,
 ) -> Result<Response, Failure> {
     macro_rules! serve {
         ($handler:path) => {{
-            let request = receive(service, caller, share, call).await?;
-            let permit = Arc::clone(&request.permit);
-            let response = $handler(service, request).await;
+            let permit;
+            // The block ends the request's lifetime, so the future does not hold it twice.
+            let response = {
+                let request = receive(service, caller, share, call).await?;
+                permit = Arc::clone(&request.permit);
+                $handler(service, request)
+            }
+            .await;
             permit.check_response(service).and(response)
         }};
     }
     macro_rules! unary {
         ($handler:path) => {
-            serve!($handler).map(|message| grpc::reply_within(&message, share))
+            boxed(|| async { serve!($handler).map(|message| grpc::reply_within(&message, share)) })
+                .await
         };
     }
-    match UnaryRpc::from_path(path).ok_or_else(|| not_there(path))? {
+    match rpc {
         UnaryRpc::Range => serve!(kv::range),
-        UnaryRpc::Put => unary!(kv::put),
-        UnaryRpc::DeleteRange => unary!(kv::delete_range),
+        UnaryRpc::Put => serve!(kv::put),
         UnaryRpc::Txn => serve!(kv::txn),
+        UnaryRpc::DeleteRange => unary!(kv::delete_range),
         UnaryRpc::Compact => unary!(kv::compact),
         UnaryRpc::LeaseGrant => unary!(leases::grant),
         UnaryRpc::LeaseRevoke => unary!(leases::revoke),
@@ -306,7 +336,7 @@ async fn receive<M: Message + Default + Guarded + 'static>(
 ) -> Result<Admitted<M>, Failure> {
     let limits = &service.settings.limits;
     let received: Received<M> = match call {
-        Call::Http(call) => grpc::receive(*call, limits, share).await?,
+        Call::Http(mut call) => grpc::receive(&mut call, limits, share).await?,
         Call::Messages(mut messages) => {
             grpc::received(messages.pop().unwrap_or_default(), limits, share).await?
         }
@@ -347,6 +377,15 @@ mod tests {
             let status = not_there(path);
             assert_eq!((status.code(), status.message()), (Code::Unimplemented, message));
         }
+    }
+
+    #[test]
+    fn the_future_of_a_request_is_small() {
+        fn future_size<A, B, C, F>(_: impl Fn(A, B, C) -> F) -> usize {
+            size_of::<F>()
+        }
+        let size = future_size(answer);
+        assert!(size <= 2048, "{size} bytes; box the futures of rare requests");
     }
 
     #[test]

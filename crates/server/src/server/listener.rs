@@ -240,6 +240,7 @@ async fn serve_connection(
         if let Some(name) = &common_name {
             call.extensions_mut().insert(name.clone());
         }
+        let call = Box::new(call);
         let (service, share, open) =
             (Arc::clone(&service), Arc::clone(&request_share), client.begin_call());
         async move {
@@ -360,7 +361,7 @@ struct TrackedBody {
     body: Body,
     share: Arc<Share>,
     /// Ends when the body is dropped.
-    trace: Option<Trace>,
+    trace: Option<Box<Trace>>,
     _open: OpenCall,
 }
 

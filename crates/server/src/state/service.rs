@@ -138,7 +138,7 @@ impl Service {
         let command = if self.registry.has_level(features::GUARDS) {
             command::guarded(guards, command)
         } else {
-            self.wait_for_known_level().await?;
+            Box::pin(self.wait_for_known_level()).await?;
             // Older members cannot check guards at apply, so check them on current state here.
             self.read_barrier().await?;
             let auth = self.auth.state();

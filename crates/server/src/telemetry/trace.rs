@@ -35,7 +35,8 @@ tokio::task_local! {
 /// The task-local state of a request.
 struct Slot {
     client: SocketAddr,
-    trace: Option<Trace>,
+    /// Boxed, because the slot is swapped in and out on every poll.
+    trace: Option<Box<Trace>>,
 }
 
 /// The trace of an in-flight request.
@@ -104,7 +105,7 @@ pub(crate) fn follow<T>(
 }
 
 /// Takes the current trace, if any, so that the response body can finish it.
-pub(crate) fn take() -> Option<Trace> {
+pub(crate) fn take() -> Option<Box<Trace>> {
     CURRENT.try_with(|slot| slot.borrow_mut().trace.take()).ok().flatten()
 }
 
@@ -115,20 +116,20 @@ pub(crate) fn begin(telemetry: &Arc<Telemetry>, path: &str, timeout: Option<Dura
     let began = Instant::now();
     let begin = |slot: &RefCell<Slot>| {
         let slot = &mut *slot.borrow_mut();
-        slot.trace = Some(Trace {
+        slot.trace = Some(Box::new(Trace {
             telemetry: Arc::clone(telemetry),
             method,
             began,
             deadline: timeout.and_then(|timeout| began.checked_add(timeout)),
             answered: None,
             notes: Notes { client: Some(slot.client), ..Notes::default() },
-        });
+        }));
     };
     CURRENT.try_with(begin).unwrap_or_default();
 }
 
 fn note(note: impl FnOnce(&mut Trace)) {
-    let note = |slot: &RefCell<Slot>| slot.borrow_mut().trace.as_mut().map_or((), note);
+    let note = |slot: &RefCell<Slot>| slot.borrow_mut().trace.as_deref_mut().map_or((), note);
     CURRENT.try_with(note).unwrap_or_default();
 }
 

@@ -124,7 +124,8 @@ async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Res
     let share = Arc::new(service.budget.share());
     let message = Call::Messages(vec![Bytes::new()]);
     let Some(rpc) = StreamingRpc::from_path(path) else {
-        let answer = routes::unary(service, caller, &share, path, message);
+        let answer =
+            routes::unary(service, caller, &share, routes::unary_rpc(path).unwrap(), message);
         // `Lock` blocks behind the earlier `Campaign`, because both use the empty name.
         let timeout = Duration::from_secs(if path.ends_with("/Lock") { 1 } else { 60 });
         return time::timeout(timeout, answer).await.ok().map(|answer| answer.map(drop));

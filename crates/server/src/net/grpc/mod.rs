@@ -80,7 +80,7 @@ pub(crate) struct Received<M> {
 ///
 /// The status for the client, with grpc-go's text.
 pub(crate) async fn receive<M, B>(
-    call: http::Request<B>,
+    call: &mut http::Request<B>,
     limits: &Limits,
     share: &Arc<Share>,
 ) -> Result<Received<M>, Failure>
@@ -89,28 +89,28 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (head, mut body) = call.into_parts();
-    let mut frame = next_data(&mut body).await?.ok_or_else(cut_short)?;
+    let body = call.body_mut();
+    let mut frame = next_data(body).await?.ok_or_else(cut_short)?;
     let mut charge = None;
     while !is_complete(&frame, limits.message_bytes_max())? {
         let length = announced(&frame).unwrap_or_default();
         if charge.is_none() && CHARGED_BYTES_MIN < length {
-            charge = Some(share.take(length).await?);
+            charge = Some(Box::pin(share.take(length)).await?);
         }
         let mut joined = frame.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        joined.put(next_data(&mut body).await?.ok_or_else(cut_short)?);
+        joined.put(next_data(body).await?.ok_or_else(cut_short)?);
         frame = joined.freeze();
     }
     // END_STREAM may arrive in a separate empty frame. Responding before reading it would reset the
     // stream.
-    if !body.is_end_stream() && next_data(&mut body).await?.is_some_and(|data| !data.is_empty()) {
+    if !body.is_end_stream() && next_data(body).await?.is_some_and(|data| !data.is_empty()) {
         return Err(Status::internal("grpc: more than one message in a unary call").into());
     }
 
     let is_compressed = frame[0] != 0;
     frame.advance(HEADER_LEN);
     if is_compressed {
-        check_encoding(head.headers.get("grpc-encoding"))?;
+        check_encoding(call.headers().get("grpc-encoding"))?;
     }
     decode(Payload { bytes: frame, is_compressed, charge }, limits, share).await
 }
@@ -122,7 +122,8 @@ pub(crate) async fn received<M: Message + Default + 'static>(
     share: &Arc<Share>,
 ) -> Result<Received<M>, Failure> {
     check_length(bytes.len(), limits.message_bytes_max())?;
-    let charge = if is_charged(&bytes) { Some(share.take(bytes.len()).await?) } else { None };
+    let charge =
+        if is_charged(&bytes) { Some(Box::pin(share.take(bytes.len())).await?) } else { None };
     decode(Payload { bytes, is_compressed: false, charge }, limits, share).await
 }
 
@@ -220,7 +221,7 @@ where
     // The data is usually ready, so avoid creating a timer.
     let frame = match poll_fn(|cx| Poll::Ready(Pin::new(&mut next).poll(cx))).await {
         Poll::Ready(frame) => frame,
-        Poll::Pending => match time::timeout(BODY_TIMEOUT, next).await {
+        Poll::Pending => match Box::pin(time::timeout(BODY_TIMEOUT, next)).await {
             Ok(frame) => frame,
             Err(_) => {
                 return Err(Status::cancelled("timed out reading the request body"));
@@ -442,7 +443,7 @@ mod tests {
         call.headers_mut().insert("grpc-encoding", HeaderValue::from_static(encoding));
         let share = Arc::new(Budget::new().share());
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let received = runtime.block_on(receive(call, &LIMITS, &share));
+        let received = runtime.block_on(receive(&mut call, &LIMITS, &share));
         received.map(|received| received.message).map_err(|Failure(status)| status)
     }
 
@@ -512,8 +513,8 @@ mod tests {
         let share = Arc::new(budget.share());
         let begun = Bytes::from_static(&[0, 0, 16, 0, 0, 1, 2, 3]);
         for piece in [None, Some(begun)] {
-            let call = http::Request::new(Endless(piece));
-            let received = receive::<PutRequest, _>(call, &LIMITS, &share).await;
+            let mut call = http::Request::new(Endless(piece));
+            let received = receive::<PutRequest, _>(&mut call, &LIMITS, &share).await;
             assert_eq!(received.unwrap_err().0.code(), Code::Cancelled);
             assert_eq!(budget.usage().1, 0);
         }
@@ -546,7 +547,7 @@ mod tests {
         let charged = async |message: Vec<u8>| {
             let mut call = http::Request::new(Pieces([gzipped(&message)].into()));
             call.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
-            let received = receive::<TxnRequest, _>(call, &LIMITS, &share).await;
+            let received = receive::<TxnRequest, _>(&mut call, &LIMITS, &share).await;
             received.map(|_held| budget.usage().1 / 100_000).map_err(|failure| failure.0.code())
         };
         assert_eq!(charged(field(1, &field(3, &vec![7; 300_000]))).await, Ok(3));

@@ -228,7 +228,7 @@ impl Invocation {
             tokio::spawn(client.stream(rpc, path.clone(), call, answers));
             return Ok(Body::Stream(tonic::body::Body::new(Lines::new(answered, method.output()))));
         }
-        let handler = pin!(routes::unary(service, caller, share, path, call));
+        let handler = pin!(routes::unary(service, caller, share, routes::unary_rpc(path)?, call));
         let answer = routes::within(service, self.deadline, handler).await?;
         let Body::Message(frame) = answer.into_body() else {
             return Err(Status::internal("response contains no message").into());
