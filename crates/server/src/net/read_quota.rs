@@ -1,8 +1,7 @@
 //! Limits how much input one connection processes before other tasks run.
 //!
-//! `h2` reads until the socket is empty, and hyper spawns a task for each request. Flow control and the
-//! stream limit do not restrain a client that cancels its requests, so a single poll could queue
-//! thousands of tasks ahead of Raft and all other clients.
+//! `h2` reads until the socket is empty. Flow control and the stream limit do not restrain a client
+//! that cancels its requests, so a single poll could run thousands of requests ahead of Raft and all other clients.
 //!
 //! This is deficit round robin: each poll of the connection's task (a turn) pays for a fixed number of
 //! HTTP/2 frames, and the connection reads no more while it is in debt. Counting frames instead of
@@ -180,13 +179,12 @@ impl<R: AsyncRead + Unpin> AsyncRead for QuotaReader<R> {
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, io::Cursor, pin::pin};
+    use std::{io::Cursor, pin::pin};
 
-    use hyper::{server::conn::http2, service::service_fn};
-    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::io::{AsyncReadExt as _, duplex, join, sink};
 
     use super::*;
+    use crate::net::http2;
 
     const DATA: u8 = 0;
     const HEADERS: u8 = 1;
@@ -236,13 +234,16 @@ mod tests {
         let quota = Arc::<ReadQuota>::default();
         let socket = join(quota.reader(Cursor::new(input).chain(stays_open)), sink());
         let accepted = AtomicUsize::new(0);
-        let service = service_fn(|_| {
+        let settings = http2::Settings {
+            streams_max: u32::MAX,
+            keepalive_interval: None,
+            keepalive_timeout: std::time::Duration::ZERO,
+        };
+        let is_closing = AtomicBool::new(false);
+        let connection = pin!(http2::serve(socket, settings, &is_closing, |_| {
             accepted.fetch_add(1, Relaxed);
-            async { Ok::<_, Infallible>(http::Response::new(String::new())) }
-        });
-        let mut http = http2::Builder::new(TokioExecutor::new());
-        http.max_pending_accept_reset_streams(usize::MAX);
-        let connection = pin!(http.serve_connection(TokioIo::new(socket), service));
+            async { http::Response::new(String::new()) }
+        }));
         let mut connection = pin!(quota.run(connection));
         let mut turns = Vec::new();
         poll_fn(|cx| {

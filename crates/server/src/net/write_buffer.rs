@@ -133,10 +133,6 @@ impl<'a, C: Future, W> Turns<'a, C, W> {
     pub(crate) fn new(connection: Pin<&'a mut C>, buffer: WriteBuffer<W>) -> Self {
         Self { connection, buffered: buffer.0, ended: None }
     }
-
-    pub(crate) fn connection(&mut self) -> Pin<&mut C> {
-        self.connection.as_mut()
-    }
 }
 
 impl<C: Future<Output: Unpin>, W: AsyncWrite + Unpin> Future for Turns<'_, C, W> {

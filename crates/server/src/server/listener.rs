@@ -6,24 +6,27 @@
 
 use std::{
     convert::Infallible,
+    error::Error,
+    future::poll_fn,
     io,
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http_body::{Frame, SizeHint};
-use hyper::{Version, service::service_fn};
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::conn::auto,
-};
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_tls::{Stream, Tls};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
     sync::watch,
     task::JoinSet,
@@ -47,25 +50,16 @@ use crate::{
         connections::{Connection, Connections, OpenCall},
         grpc::{self, Body, Request, Response},
         hang_up::HangUpReader,
-        http2_fields::{FIELDS_BYTES_MAX, Tolerant},
+        http2,
+        http2_fields::Tolerant,
         read_quota::ReadQuota,
+        request_body::RequestBody,
         sockets::Listener,
         write_buffer::{Turns, WriteBuffer},
     },
     state::service::Service,
     telemetry::trace::{self, Trace},
 };
-
-/// The flow control window of a stream fits the largest default request. An adaptive window would
-/// cost a ping per measurement.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-
-/// The flow control window of a connection.
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-
-/// The limit on requests that are canceled before they are accepted. Legitimate clients cancel
-/// hundreds at once. Exceeding it closes the connection.
-const PENDING_RESETS_MAX: usize = 10_000;
 
 /// etcd's `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
@@ -75,10 +69,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Manner {
     protocols: Protocols,
-    streams_max: u32,
-    /// `None` disables keepalive pings.
-    keepalive_interval: Option<Duration>,
-    keepalive_timeout: Duration,
+    http2: http2::Settings,
 }
 
 /// The protocols that a listener serves.
@@ -98,9 +89,11 @@ impl Manner {
         let interval = options.grpc_keepalive_interval.unwrap_or(KEEPALIVE_INTERVAL);
         Self {
             protocols: if has_http { Protocols::Grpc } else { Protocols::All },
-            streams_max,
-            keepalive_interval: (!interval.is_zero()).then_some(interval),
-            keepalive_timeout: options.grpc_keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT),
+            http2: http2::Settings {
+                streams_max,
+                keepalive_interval: (!interval.is_zero()).then_some(interval),
+                keepalive_timeout: options.grpc_keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT),
+            },
         }
     }
 
@@ -149,20 +142,6 @@ pub(crate) async fn serve(
     manner: Manner,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    let mut http = auto::Builder::new(TokioExecutor::new());
-    // A client may half-close the connection and still read the response.
-    http.http1().timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT).half_close(true);
-    http.http2()
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(manner.streams_max)
-        .max_header_list_size(FIELDS_BYTES_MAX)
-        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        .keep_alive_interval(manner.keepalive_interval)
-        .keep_alive_timeout(manner.keepalive_timeout)
-        .auto_date_header(false);
-
     let clients: &Arc<Connections> = &service.connections;
     let mut connections = JoinSet::new();
     let mut thread_kept = time::interval(THREAD_INTERVAL);
@@ -175,11 +154,10 @@ pub(crate) async fn serve(
                 Ok((stream, address)) => {
                     // Dropping the socket closes it, and the client retries.
                     let Some(client) = clients.admit().await else { continue };
-                    let (http, service) = (http.clone(), Arc::clone(&service));
+                    let service = Arc::clone(&service);
                     let (tls, is_stopping) = (tls.clone(), is_stopping.clone());
                     let socket = (stream, address, tls);
-                    let client = (client, manner.protocols);
-                    connections.spawn(serve_connection(http, socket, client, service, is_stopping));
+                    connections.spawn(serve_connection(socket, client, manner, service, is_stopping));
                     // Let existing connections run during a burst of new ones.
                     tokio::task::yield_now().await;
                 }
@@ -209,9 +187,9 @@ pub(crate) async fn serve(
 
 /// Serves one connection until it closes.
 async fn serve_connection(
-    http: auto::Builder<TokioExecutor>,
     (stream, address, tls): (TcpStream, SocketAddr, Option<Tls>),
-    (client, protocols): (Connection, Protocols),
+    client: Connection,
+    manner: Manner,
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
@@ -224,39 +202,46 @@ async fn serve_connection(
     let Some(stream) = accepted else { return };
     let is_trusted = service.settings.auth.trusts_common_name;
     let common_name = kontiki_tls::common_name(&stream).filter(|_| is_trusted).map(CommonName);
+    let (share, protocols) = (Arc::new(service.budget.share()), manner.protocols);
+    let handler = Handler { service, share, client, address, common_name, protocols };
+    drive(stream, &handler, manner.http2, is_stopping).await;
+}
+
+/// Runs HTTP on an accepted stream, and closes it when it stalls, is evicted or the server stops.
+async fn drive(
+    stream: Stream,
+    handler: &Handler,
+    settings: http2::Settings,
+    mut is_stopping: watch::Receiver<bool>,
+) {
+    let Handler { client, share, .. } = handler;
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();
     let received = &HangUpReader::new(received);
     let quota = Arc::<ReadQuota>::default();
-    let stream = tokio::io::join(Tolerant::new(quota.reader(received.share())), sent);
-    let (client, share) = (&client, Arc::new(service.budget.share()));
-    let (request_share, session) = (Arc::clone(&share), &SessionSlot::default());
-    let answer = service_fn(move |mut call: Request| {
-        if call.version() < Version::HTTP_2 {
-            received.set_armed(ends_with_connection(call.uri().path()));
-            session.offer_to(&mut call);
+    let mut reader = Tolerant::new(quota.reader(received.share()));
+    let (session, is_closing) = (&SessionSlot::default(), &AtomicBool::new(false));
+    let connection = pin!(async move {
+        let detected = tokio::select! {
+            biased;
+            detected = http2::detect(&mut reader) => detected,
+            () = is_set(is_closing) => return Ok(()),
+        };
+        let (start, is_http2) = detected?;
+        let stream = tokio::io::join(io::Cursor::new(start).chain(reader), sent);
+        if is_http2 {
+            let handle = |request| handler.handle(request);
+            return Ok(http2::serve(stream, settings, is_closing, handle).await?);
         }
-        if let Some(name) = &common_name {
-            call.extensions_mut().insert(name.clone());
-        }
-        let call = Box::new(call);
-        let (service, share, open) =
-            (Arc::clone(&service), Arc::clone(&request_share), client.begin_call());
-        async move {
-            // Construct the future in place, because passing it on would copy it.
-            let (answer, trace) = trace::follow(address, async {
-                let answer = match protocols.refuse(&call) {
-                    Some(refused) => refused,
-                    None => routes::answer(&service, &share, call).await,
-                };
-                (answer, trace::take())
-            })
-            .await;
-            Ok::<_, Infallible>(answer.map(|body| TrackedBody { body, share, trace, _open: open }))
-        }
+        serve_http1(stream, is_closing, |mut request| {
+            received.set_armed(ends_with_connection(request.uri().path()));
+            session.offer_to(&mut request);
+            handler.handle(Box::new(request))
+        })
+        .await
+        .map_err(Box::<dyn Error + Send + Sync>::from)
     });
-    let connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), answer));
     let mut turns = Turns::new(connection, buffer.share());
     let ended = tokio::select! {
         biased;
@@ -264,7 +249,7 @@ async fn serve_connection(
         () = never_established(&quota) => return,
         () = received.hung_up() => return,
         () = client.must_go() => {
-            turns.connection().graceful_shutdown();
+            is_closing.store(true, Ordering::Relaxed);
             time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
         }
         () = share.stalled() => {
@@ -272,7 +257,7 @@ async fn serve_connection(
             return;
         }
         () = stopped(&mut is_stopping) => {
-            turns.connection().graceful_shutdown();
+            is_closing.store(true, Ordering::Relaxed);
             tokio::select! {
                 ended = quota.run(&mut turns) => ended,
                 () = share.quiet(DRAIN_TIMEOUT) => return,
@@ -284,8 +269,65 @@ async fn serve_connection(
         tracing::debug!(%error, "client connection closed with an error");
     } else if let Some(session) = session.take() {
         let _open = client.begin_call();
-        serve_upgraded(Turns::new(pin!(session), buffer), client, &share, is_stopping).await;
+        serve_upgraded(Turns::new(pin!(session), buffer), client, share, is_stopping).await;
     }
+}
+
+/// Handles the requests of one connection.
+struct Handler {
+    service: Arc<Service>,
+    share: Arc<Share>,
+    client: Connection,
+    address: SocketAddr,
+    common_name: Option<CommonName>,
+    protocols: Protocols,
+}
+
+impl Handler {
+    fn handle(
+        &self,
+        mut request: Box<Request>,
+    ) -> impl Future<Output = hyper::Response<TrackedBody>> {
+        if let Some(name) = &self.common_name {
+            request.extensions_mut().insert(name.clone());
+        }
+        let open = self.client.begin_call();
+        trace::follow(self.address, async move {
+            let response = if let Some(rejection) = self.protocols.refuse(&request) {
+                rejection
+            } else {
+                routes::answer(&self.service, &self.share, request).await
+            };
+            let (share, trace) = (Arc::clone(&self.share), trace::take());
+            response.map(|body| TrackedBody { body, share, trace, _open: open })
+        })
+    }
+}
+
+/// Like [`http2::serve`], for HTTP/1.
+async fn serve_http1<F: Future<Output = hyper::Response<TrackedBody>>>(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    is_closing: &AtomicBool,
+    handle: impl Fn(Request) -> F,
+) -> hyper::Result<()> {
+    let service = service_fn(|request: hyper::Request<_>| {
+        handle(request.map(RequestBody::Http1)).map(Ok::<_, Infallible>)
+    });
+    let mut http = http1::Builder::new();
+    // A client may half-close the connection and still read the response.
+    http.timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT).half_close(true);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    tokio::select! {
+        biased;
+        () = is_set(is_closing) => connection.as_mut().graceful_shutdown(),
+        ended = connection.as_mut() => return ended,
+    }
+    connection.await
+}
+
+/// Completes once `flag` is set. It needs no waker, because only the same task sets the flag.
+async fn is_set(flag: &AtomicBool) {
+    poll_fn(|_| if flag.load(Ordering::Relaxed) { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 /// Whether an HTTP/1 request must be canceled when its client disconnects.

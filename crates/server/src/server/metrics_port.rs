@@ -13,6 +13,7 @@ use crate::{
     api::http,
     config,
     net::{
+        request_body::RequestBody,
         sockets::{self, Listener},
         unix::UnixSocket,
     },
@@ -101,7 +102,8 @@ async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<
         },
         None => Stream::Left(stream),
     };
-    let answer = service_fn(move |request| {
+    let answer = service_fn(move |request: hyper::Request<_>| {
+        let request = request.map(RequestBody::Http1);
         let service = Arc::clone(&service);
         async move { Ok::<_, Infallible>(http::answer(&service, request).await) }
     });

@@ -25,7 +25,10 @@ use tonic::{Code, Status};
 
 use crate::{
     config::settings::Limits,
-    net::budget::{Charge, Share},
+    net::{
+        budget::{Charge, Share},
+        request_body::RequestBody,
+    },
     status::{Failure, Refusal},
 };
 use limits::Lists;
@@ -34,7 +37,7 @@ use unpack::{Payload, check_encoding, decompress};
 pub(crate) use stream::{Requests, ResponseReceiver, ResponseSender, answers, stream};
 
 /// An incoming HTTP request.
-pub(crate) type Request = http::Request<hyper::body::Incoming>;
+pub(crate) type Request = http::Request<RequestBody>;
 /// The source of an RPC's request messages.
 pub(crate) enum Call {
     Http(Box<Request>),
@@ -52,10 +55,10 @@ pub(crate) const HEADER_LEN: usize = 5;
 /// The size limit for a response, which is grpc-go's default.
 pub(crate) const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
 
-/// Messages up to this size are not charged, because the request's task takes more memory.
+/// Messages up to this size are not charged, because the request's other state takes about as much.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
 
-/// The size of the pieces in which a response is passed to hyper.
+/// The size of the pieces in which a response is passed to the connection.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// The maximum pause within a request body.

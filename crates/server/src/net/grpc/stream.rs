@@ -18,13 +18,13 @@ use super::{
     Body, HEADER_LEN, PIECE_BYTES, Request, Response, announced, cut_short, decompress,
     not_decoded, response,
 };
-use crate::{status::Failure, telemetry::metrics::Method};
+use crate::{net::request_body::RequestBody, status::Failure, telemetry::metrics::Method};
 
 /// What a client sends on a stream.
 #[derive(Debug)]
 pub(crate) struct Requests<M> {
     /// None if all of it is here.
-    body: Option<hyper::body::Incoming>,
+    body: Option<RequestBody>,
     /// Replaces `body` under the simulator.
     channel: Option<mpsc::UnboundedReceiver<Bytes>>,
     received: BytesMut,
