@@ -68,11 +68,26 @@ impl StoreCommand {
     ///
     /// Same as [`Request::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_from(bytes, None)
+    }
+
+    /// Like [`decode`](Self::decode), but a request's keys and values share the memory of `bytes`.
+    /// The store does not retain them after it has applied the command.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Request::decode`].
+    pub fn decode_shared(bytes: &Bytes) -> Result<Self, DecodeError> {
+        Self::decode_from(bytes, Some(bytes))
+    }
+
+    fn decode_from(bytes: &[u8], shared: Option<&Bytes>) -> Result<Self, DecodeError> {
+        let input = Input { reader: ByteReader::new(bytes), shared };
         match bytes {
             [VERSION, GRANT..=EXPIRE, ..] => LeaseCommand::decode(bytes).map(Self::Lease),
             [VERSION, METADATA, body @ ..] => MetadataCommand::decode(body).map(Self::Metadata),
-            [BOUNDED_VERSION, ..] => Request::decode_as(BOUNDED_VERSION, bytes).map(Self::Bounded),
-            _ => Request::decode(bytes).map(Self::Request),
+            [BOUNDED_VERSION, ..] => Request::decode_as(BOUNDED_VERSION, input).map(Self::Bounded),
+            _ => Request::decode_as(VERSION, input).map(Self::Request),
         }
     }
 }
@@ -94,7 +109,7 @@ impl MetadataCommand {
     }
 
     fn decode(body: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(ByteReader::new(body));
+        let mut input = Input::copying(body);
         let changes = input.list(|input| {
             let (key, [has_value, ..]) = (input.bytes()?, input.flags(1)?);
             Ok((key, has_value.then(|| input.bytes()).transpose()?))
@@ -136,7 +151,7 @@ impl LeaseCommand {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(ByteReader::new(bytes));
+        let mut input = Input::copying(bytes);
         let command = match (input.byte()?, input.byte()?) {
             (VERSION, GRANT) => Self::Grant { id: input.number()?, ttl: input.number()? },
             (VERSION, REVOKE) => Self::Revoke { id: input.number()? },
@@ -190,11 +205,10 @@ impl Request {
     ///
     /// Returns [`DecodeError`] for any input that [`encode`](Self::encode) could not have produced.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        Self::decode_as(VERSION, bytes)
+        Self::decode_as(VERSION, Input::copying(bytes))
     }
 
-    fn decode_as(expected: u8, bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Input(ByteReader::new(bytes));
+    fn decode_as(expected: u8, mut input: Input<'_>) -> Result<Self, DecodeError> {
         let version = input.byte()?;
         if version != expected {
             return Err(DecodeError::Version(version));
@@ -329,12 +343,20 @@ fn encode_range(range: &RangeRequest, out: &mut Vec<u8>) {
 }
 
 /// What is left to decode.
-struct Input<'a>(ByteReader<'a>);
+struct Input<'a> {
+    reader: ByteReader<'a>,
+    /// The buffer that `reader` reads, if keys and values may share it.
+    shared: Option<&'a Bytes>,
+}
 
-impl Input<'_> {
+impl<'a> Input<'a> {
+    fn copying(bytes: &'a [u8]) -> Self {
+        Self { reader: ByteReader::new(bytes), shared: None }
+    }
+
     /// Returns `decoded` if the input is exhausted.
     fn finish<T>(self, decoded: T) -> Result<T, DecodeError> {
-        if self.0.rest().is_empty() {
+        if self.reader.rest().is_empty() {
             Ok(decoded)
         } else {
             Err(DecodeError::Malformed("trailing bytes"))
@@ -342,7 +364,7 @@ impl Input<'_> {
     }
 
     fn byte(&mut self) -> Result<u8, DecodeError> {
-        self.0.u8().ok_or(DecodeError::Truncated)
+        self.reader.u8().ok_or(DecodeError::Truncated)
     }
 
     fn flags(&mut self, known: u8) -> Result<[bool; 3], DecodeError> {
@@ -354,7 +376,7 @@ impl Input<'_> {
     }
 
     fn varint(&mut self) -> Result<u64, DecodeError> {
-        varint::decode(&mut self.0)
+        varint::decode(&mut self.reader)
     }
 
     fn number(&mut self) -> Result<i64, DecodeError> {
@@ -364,7 +386,8 @@ impl Input<'_> {
 
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
-        self.0.bytes(len).map(Bytes::copy_from_slice).ok_or(DecodeError::Truncated)
+        let bytes = self.reader.bytes(len).ok_or(DecodeError::Truncated)?;
+        Ok(self.shared.map_or_else(|| Bytes::copy_from_slice(bytes), |all| all.slice_ref(bytes)))
     }
 
     /// A list. Nothing is reserved ahead: the count is a claim, the items are the proof.

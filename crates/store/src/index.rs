@@ -478,7 +478,8 @@ impl KeyIndex {
         self.keys.range(bounds)
     }
 
-    /// Adds a put: `write` gets the version that it makes, and says where that will lie.
+    /// Adds a put. `write` stores the new version and returns its location. Returns the key's
+    /// previous lease, or zero.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -486,13 +487,16 @@ impl KeyIndex {
         lease: i64,
         value: &[u8],
         write: impl FnOnce(&Version) -> Place,
-    ) {
-        let is_cacheable = value.len() <= self.hot_bytes_max / 8;
-        let value: Option<Box<[u8]>> = is_cacheable.then(|| value.into());
+    ) -> i64 {
+        let value = (value.len() <= self.hot_bytes_max / 8).then_some(value);
+        let mut old_lease = 0;
         let entry = match self.keys.entry(key) {
             Entry::Occupied(entry) => {
                 let (create_revision, version) = match entry.live() {
-                    Some(live) => (live.create_revision, live.version + 1),
+                    Some(live) => {
+                        old_lease = live.lease;
+                        (live.create_revision, live.version + 1)
+                    }
                     None => (at.main, 1),
                 };
                 let version = Version { at, create_revision, version, lease };
@@ -500,16 +504,20 @@ impl KeyIndex {
                 self.hash = self.hash.wrapping_sub(entry.hash(key));
                 self.hot_bytes -= entry.hot_cost();
                 entry.push(&version, write(&version));
-                entry.hot = value;
+                match (&mut entry.hot, value) {
+                    (Some(old), Some(new)) if old.len() == new.len() => old.copy_from_slice(new),
+                    (hot, value) => *hot = value.map(Box::from),
+                }
                 entry
             }
             Entry::Vacant(vacant) => {
                 let version = Version { at, create_revision: at.main, version: 1, lease };
-                vacant.insert(KeyEntry::new(&version, write(&version), value))
+                vacant.insert(KeyEntry::new(&version, write(&version), value.map(Box::from)))
             }
         };
         self.hot_bytes += entry.hot_cost();
         self.hash = self.hash.wrapping_add(entry.hash(key));
+        old_lease
     }
 
     /// The keys of a span, to be deleted with [`KeyEntry::delete`] one by one.

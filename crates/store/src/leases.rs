@@ -122,11 +122,6 @@ impl LeaseKeys {
         from.take_while(move |(lease, _)| *lease == id).map(|(_, key)| key)
     }
 
-    /// Whether a key may have one.
-    pub(crate) fn have_keys(&self) -> bool {
-        !self.keys.is_empty()
-    }
-
     /// A key goes from one lease to another. 0 is none.
     pub(crate) fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
         if from == to {

@@ -78,8 +78,9 @@ impl State {
         match request {
             Request::Put(put) => {
                 self.check_lease(put)?;
-                let is_alive = self.index.get(&put.key).is_some_and(|entry| entry.live().is_some());
-                if (put.ignore_value || put.ignore_lease) && !is_alive {
+                if (put.ignore_value || put.ignore_lease)
+                    && self.index.get(&put.key).and_then(KeyEntry::live).is_none()
+                {
                     return Err(StoreError::KeyNotFound);
                 }
                 self.reserve_ops(iter::once(WriteOp::Put(put)), u64::MAX)?;
@@ -252,8 +253,8 @@ impl Write<'_> {
             _ => self.read_prev(&request.key, &Bytes::new())?.pop(),
         };
         let value = match &prev {
-            Some(prev) if request.ignore_value => prev.value.clone(),
-            _ => request.value.clone(),
+            Some(prev) if request.ignore_value => &prev.value,
+            _ => &request.value,
         };
         let lease = if request.ignore_lease {
             let live = self.state.index.get(&request.key).and_then(KeyEntry::live);
@@ -263,17 +264,15 @@ impl Write<'_> {
         };
         let at = self.next();
         let State { index, tail, news, leases, .. } = &mut *self.state;
-        if lease != 0 || leases.have_keys() {
-            let live = index.get(&request.key).and_then(KeyEntry::live);
-            leases.move_key(&request.key, live.map_or(0, |version| version.lease), lease);
-        }
-        index.put(&request.key, at, lease, &value, |version| {
+        let old_lease = index.put(&request.key, at, lease, value, |version| {
             if interest.is_some() {
-                let kv = key_value(&request.key, version, value.clone());
+                // Copied, because the request may share a much larger buffer.
+                let kv = key_value(&request.key, version, Bytes::copy_from_slice(value));
                 news.push(WatchEvent::new(kv, prev.clone().filter(|_| wants_prev)));
             }
-            tail.push(&Event { version: *version, key: &request.key, value: &value })
+            tail.push(&Event { version: *version, key: &request.key, value })
         });
+        leases.move_key(&request.key, old_lease, lease);
         self.ops += 1;
         Ok(PutResponse { revision: self.revision(), prev_kv })
     }

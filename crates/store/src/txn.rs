@@ -71,13 +71,18 @@ impl State {
 
     fn holds(&self, guard: &Compare) -> Result<bool, Fatal> {
         let mut is_empty = true;
-        for (key, entry) in self.index.span(Span::new(&guard.key, &guard.range_end)) {
-            if entry.live().is_none() {
-                continue;
+        let span = Span::new(&guard.key, &guard.range_end);
+        if let Span::One(key) = span {
+            // A range would take two searches.
+            if let Some(entry) = self.index.get(key).filter(|entry| entry.live().is_some()) {
+                return self.holds_for(guard, key, entry);
             }
-            is_empty = false;
-            if !self.holds_for(guard, key, entry)? {
-                return Ok(false);
+        } else {
+            for (key, entry) in self.index.span(span).filter(|(_, entry)| entry.live().is_some()) {
+                is_empty = false;
+                if !self.holds_for(guard, key, entry)? {
+                    return Ok(false);
+                }
             }
         }
         if !is_empty {
@@ -177,7 +182,7 @@ impl Write<'_> {
     /// Runs the operations of a transaction that has been planned.
     pub(crate) fn txn(&mut self, txn: &TxnRequest, plan: &Plan) -> Result<TxnResponse, Fatal> {
         let mut nested = plan.nested.iter();
-        let mut responses = Vec::new();
+        let mut responses = Vec::with_capacity(plan.branch(txn).len());
         for op in plan.branch(txn) {
             let plan = op_plan(op, &mut nested);
             responses.push(match (op, plan) {

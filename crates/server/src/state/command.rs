@@ -12,7 +12,7 @@
 //! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
 //! | other | a store command; the byte is the version of its encoding | |
 
-use std::error::Error;
+use std::{borrow::Cow, error::Error};
 
 use bytes::Bytes;
 use kontiki_store::StoreCommand;
@@ -48,7 +48,7 @@ pub(super) enum LogCommand {
     Disarm(Bytes),
     /// Takes effect if all guards hold.
     Store {
-        guards: Vec<Guard>,
+        guards: Cow<'static, [Guard]>,
         command: StoreCommand,
     },
     Auth(AuthChange),
@@ -95,12 +95,15 @@ impl LogCommand {
             Some(ANNOUNCE_AND_ASK) => Self::Announce { content, is_question: true },
             Some(DISARM) => Self::Disarm(content),
             Some(ANONYMOUS) => Self::Store {
-                guards: vec![Guard::default()],
-                command: StoreCommand::decode(&content)?,
+                guards: Cow::Borrowed(Guard::ANONYMOUS),
+                command: StoreCommand::decode_shared(&content)?,
             },
             Some(GUARDED) => {
                 let guards = Guards::decode_length_delimited(&mut content)?.all;
-                Self::Store { guards, command: StoreCommand::decode(&content)? }
+                Self::Store {
+                    guards: guards.into(),
+                    command: StoreCommand::decode_shared(&content)?,
+                }
             }
             Some(AUTH_CHANGE) => Self::Auth(AuthChange::decode(content)?),
             Some(LEASE_DEADLINE) => Self::Deadline(LeaseDeadline::decode(content)?),
@@ -108,7 +111,9 @@ impl LogCommand {
                 let guards = Guards::decode_length_delimited(&mut content)?.all;
                 Self::Import { guards, request: Box::new(ImportRequest::decode(content)?) }
             }
-            _ => Self::Store { guards: Vec::new(), command: StoreCommand::decode(data)? },
+            _ => {
+                Self::Store { guards: Cow::default(), command: StoreCommand::decode_shared(data)? }
+            }
         })
     }
 

@@ -74,6 +74,9 @@ struct NeedField {
 }
 
 impl Guard {
+    /// A list of only the default guard.
+    pub(crate) const ANONYMOUS: &[Self] = &[Self { identity: None, needs: Vec::new() }];
+
     pub(crate) fn new(identity: Identity, needs: &[Need]) -> Self {
         let needs = needs.iter().map(|need| NeedField { need: Some(need.clone()) }).collect();
         Self { identity: Some(identity), needs }
