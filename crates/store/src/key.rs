@@ -4,7 +4,7 @@
 //! behind a pointer each comparison is a cache miss; in place they lie side by side. Measured
 //! with a million keys of 24 bytes: lookups take half the time, and memory is less too.
 
-use std::{borrow::Borrow, cmp::Ordering, fmt, ops::Deref};
+use std::{borrow::Borrow, cmp::Ordering, fmt, hint::black_box, ops::Deref};
 
 /// The longest key that is held in place: what fits beside tag and length into 32 bytes.
 const INLINE_BYTES: usize = 30;
@@ -87,6 +87,18 @@ pub(crate) struct Probe<'a> {
     key: &'a [u8],
 }
 
+/// Four cache lines.
+const BLOCK_KEYS: usize = 8;
+
+/// About as many cache misses as a processor can overlap.
+const PREFETCHED_BLOCKS_MAX: usize = 16;
+
+impl Key {
+    fn prefetch(&self) {
+        black_box(matches!(self.0, Repr::Inline { .. }));
+    }
+}
+
 /// Stands for the length of a key that is too long to be held in place: greater than others.
 const LONG: u8 = u8::MAX;
 
@@ -106,6 +118,22 @@ impl<'a> Probe<'a> {
             Repr::Inline { len, bytes } => self.words.cmp(&words(bytes, *len)),
             Repr::Heap(bytes) => self.key.cmp(bytes),
         }
+    }
+
+    /// A binary search of ascending `keys`.
+    ///
+    /// A plain one waits for a cache miss at each step. This loads one key of each block first, and
+    /// then the keys of one block, so that the misses overlap.
+    pub(crate) fn search(&self, keys: &[Key]) -> Result<usize, usize> {
+        let (blocks, _) = keys.as_chunks::<BLOCK_KEYS>();
+        if blocks.len() <= PREFETCHED_BLOCKS_MAX {
+            blocks.iter().for_each(|[.., last]| last.prefetch());
+        }
+        let start = BLOCK_KEYS * blocks.partition_point(|[.., last]| self.compare(last).is_gt());
+        let block = &keys[start..keys.len().min(start + BLOCK_KEYS)];
+        block.iter().for_each(Key::prefetch);
+        let found = block.binary_search_by(|key| self.compare(key).reverse());
+        found.map(|at| start + at).map_err(|at| start + at)
     }
 }
 
@@ -154,6 +182,17 @@ fn words(bytes: &[u8; INLINE_BYTES], len: u8) -> [u64; 4] {
 #[cfg(test)]
 mod tests {
     use super::{Key, Probe};
+
+    #[test]
+    fn a_search_matches_a_binary_search() {
+        for len in 0..=200_u16 {
+            let keys: Vec<Key> = (0..len).map(|at| (2 * at + 1).to_be_bytes()[..].into()).collect();
+            for wanted in (0..=2 * len).map(u16::to_be_bytes) {
+                let expected = keys.binary_search(&wanted[..].into());
+                assert_eq!(Probe::new(&wanted).search(&keys), expected, "{len} {wanted:?}");
+            }
+        }
+    }
 
     #[test]
     fn a_probe_compares_with_a_key_as_the_bytes_do() {

@@ -80,7 +80,7 @@ impl<V, const N: usize> Leaf<V, N> {
 
     /// Where a key is, or else where it belongs.
     pub(super) fn search(&self, probe: &Probe<'_>) -> Result<usize, usize> {
-        self.keys.binary_search_by(|key| probe.compare(key).reverse())
+        probe.search(&self.keys)
     }
 
     pub(super) fn insert(&mut self, at: usize, key: Key, value: V) -> &mut V {

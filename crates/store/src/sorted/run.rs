@@ -28,7 +28,7 @@ impl<T> Run<T> {
 
     /// The child that holds a key, if any does.
     pub(super) fn find(&self, probe: &Probe<'_>) -> usize {
-        self.separators.partition_point(|separator| probe.compare(separator).is_ge())
+        probe.search(&self.separators).map_or_else(|after| after, |equal| equal + 1)
     }
 
     #[cfg(test)]
