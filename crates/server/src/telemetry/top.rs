@@ -24,11 +24,15 @@ use crate::{
 /// The window length. A report covers the current and the previous window.
 const WINDOW: Duration = Duration::from_secs(5);
 
-/// The number of requests per window that are recorded before sampling starts.
-const SAMPLING_THRESHOLD: u64 = 1_000;
-
-/// The sampling period. It is prime to avoid aliasing with round-robin clients.
-const SAMPLING_PERIOD: u64 = 31;
+/// The sampling period for the request with this number in its window. Periods are prime to avoid
+/// aliasing with round-robin clients.
+const fn sampling_period(number: u64) -> u64 {
+    match number {
+        ..1_000 => 1,
+        1_000..32_000 => 31,
+        _ => 211,
+    }
+}
 
 /// The number of prefix depths: `/registry/`, `/registry/pods/`, `/registry/pods/default/`.
 const DEPTHS: usize = 3;
@@ -71,7 +75,7 @@ impl Top {
         (began, ended): (Instant, Instant),
     ) {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
-        let weight = if number < SAMPLING_THRESHOLD { 1 } else { SAMPLING_PERIOD };
+        let weight = sampling_period(number);
         if !number.is_multiple_of(weight) {
             return;
         }
