@@ -8,7 +8,8 @@ use kontiki_raft::{
     WriteTicket,
 };
 
-/// A request ID, assigned by the host and unique within a process.
+/// A request ID, assigned by the host and unique within a process. Consecutive IDs are the
+/// cheapest to track.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 

@@ -14,6 +14,7 @@ mod promotions;
 mod recovery;
 pub(crate) mod replica;
 pub(crate) mod requests;
+mod sequence_map;
 pub(crate) mod sessions;
 mod snapshot_scheduler;
 mod space;

@@ -9,7 +9,7 @@
 //! Submit all pending inputs, call [`poll`](Node::poll) once, and execute the actions. Report each
 //! action's result back to the node.
 
-use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use kontiki_raft::{
     Bytes, ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, ReadMode,
@@ -20,6 +20,7 @@ use super::{
     AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn, Reply, Start,
     StoredEvent, StoredRead, WatchFn,
     promotions::{Promoted, Promotions},
+    sequence_map::SequenceMap,
     snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
 };
 use crate::{
@@ -101,7 +102,7 @@ pub struct Node<S: StateMachine, W> {
     replica: Replica,
     settings: NodeSettings,
     /// Every request that has no answer yet.
-    waiters: BTreeMap<RequestId, Waiter<S, W>>,
+    waiters: SequenceMap<RequestId, Waiter<S, W>>,
     next_request: u64,
     /// What the state machine said to entries that may be those of requests here.
     unclaimed: Unclaimed<Reply<S::Response>>,
@@ -147,7 +148,7 @@ impl<S: StateMachine, W> Node<S, W> {
         let after_bytes = is_in_memory.then_some(settings.snapshot_after_bytes);
         let mut node = Self {
             settings,
-            waiters: BTreeMap::new(),
+            waiters: SequenceMap::default(),
             next_request: 0,
             unclaimed: Unclaimed::new(),
             promotions: Promotions::default(),
@@ -192,7 +193,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Returns the reply handle of a pending request. Closure reads have none.
     pub fn waiter(&self, id: RequestId) -> Option<&W> {
-        match self.waiters.get(&id)? {
+        match self.waiters.get(id)? {
             Waiter::Host(waiter) => Some(waiter),
             Waiter::Read(_) => None,
         }
@@ -520,7 +521,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// The state machine has answered a request, which may have been given up before.
     fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
-        if let Some(Waiter::Host(waiter)) = self.waiters.remove(&id) {
+        if let Some(Waiter::Host(waiter)) = self.waiters.remove(id) {
             self.actions.push(NodeAction::Respond { id, waiter, at, reply });
         }
     }
@@ -537,7 +538,7 @@ impl<S: StateMachine, W> Node<S, W> {
         {
             return self.respond(id, at, reply);
         }
-        match (self.waiters.remove(&id), answer) {
+        match (self.waiters.remove(id), answer) {
             (None, _) => {}
             (Some(Waiter::Host(waiter)), answer) => {
                 self.actions.push(NodeAction::Answer { id, waiter, answer });
@@ -559,7 +560,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         let newest = self.replica.committed_membership();
         for (id, promoted) in self.promotions.settle(now, newest.as_ref()) {
-            let Some(Waiter::Host(waiter)) = self.waiters.remove(&id) else { continue };
+            let Some(Waiter::Host(waiter)) = self.waiters.remove(id) else { continue };
             self.actions.push(match promoted {
                 Promoted::Done(at, membership) => {
                     let answer = Answer::MembershipChanged { at, membership };

@@ -18,17 +18,14 @@
 //! A membership change follows the same states. It completes when its own entry, or the entry that
 //! leaves the joint membership, is about to be applied.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use kontiki_raft::{
     Bytes, ChangeSet, Entry, EntryId, Index, Membership, Payload, ReadMode, Rejection, Term,
     Timestamp,
 };
 
-use crate::{Answer, RequestId};
+use crate::{Answer, RequestId, host::sequence_map::SequenceMap};
 
 /// Responses to deliver, in order.
 pub(crate) type Answers = Vec<(RequestId, Answer)>;
@@ -36,15 +33,15 @@ pub(crate) type Answers = Vec<(RequestId, Answer)>;
 /// All pending requests.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    open: BTreeMap<RequestId, Request>,
+    open: SequenceMap<RequestId, Request>,
     /// Pending requests ordered by deadline.
-    deadlines: BTreeSet<(Timestamp, RequestId)>,
+    deadlines: SequenceMap<(Timestamp, RequestId), ()>,
     /// Rejected requests that await a retry.
     waiting: BTreeSet<RequestId>,
     /// Proposals forwarded to the leader, keyed by command checksum to match them to entries.
     forwarded: BTreeSet<(u32, RequestId)>,
     /// Appended but unapplied proposals, keyed by entry ID.
-    appended: BTreeMap<(Index, Term), RequestId>,
+    appended: SequenceMap<(Index, Term), RequestId>,
     /// Membership changes whose first step is committed, keyed by its index.
     changing: BTreeSet<(Index, RequestId)>,
     /// Reads that need the state machine to have applied an index.
@@ -140,12 +137,12 @@ impl Requests {
 
     /// The earliest request deadline.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        self.deadlines.first().map(|&(deadline, _)| deadline)
+        self.deadlines.first().map(|((deadline, _), ())| deadline)
     }
 
     /// Registers a request before submission. `here` is true on the leader.
     pub(crate) fn open(&mut self, id: RequestId, deadline: Timestamp, what: Operation, here: bool) {
-        self.deadlines.insert((deadline, id));
+        self.deadlines.insert((deadline, id), ());
         self.command_bytes += what.byte_len();
         self.read_count += usize::from(matches!(what, Operation::Read(_)));
         let stage = self.submitted(id, &what, here);
@@ -156,10 +153,10 @@ impl Requests {
     /// Resubmits all waiting requests, oldest first.
     pub(crate) fn retry(&mut self, here: bool, mut submit: impl FnMut(RequestId, Operation)) {
         for id in std::mem::take(&mut self.waiting) {
-            let Some(request) = self.open.get(&id) else { continue };
+            let Some(request) = self.open.get(id) else { continue };
             let what = request.what.clone();
             let stage = self.submitted(id, &what, here);
-            if let Some(request) = self.open.get_mut(&id) {
+            if let Some(request) = self.open.get_mut(id) {
                 request.stage = stage;
             }
             submit(id, what);
@@ -174,7 +171,7 @@ impl Requests {
 
     /// Returns a submitted request whose outcome the core has just reported.
     fn leave_submitted(&mut self, id: RequestId) -> Option<&mut Request> {
-        let request = self.open.get_mut(&id)?;
+        let request = self.open.get_mut(id)?;
         let Stage::Submitted(checksum) = &mut request.stage else { return None };
         if let Some(checksum) = checksum.take() {
             self.forwarded.remove(&(checksum, id));
@@ -214,7 +211,7 @@ impl Requests {
         applied: Index,
         answers: &mut Answers,
     ) {
-        match self.open.get(&id).map(|request| &request.what) {
+        match self.open.get(id).map(|request| &request.what) {
             Some(Operation::Change(_)) => {
                 self.place(id, Stage::Appended(at), at, answers);
                 self.begin_change(id, at);
@@ -228,8 +225,8 @@ impl Requests {
 
     /// The first step of a change is committed.
     fn begin_change(&mut self, id: RequestId, at: EntryId) {
-        let Some(request) = self.open.get_mut(&id) else { return };
-        self.appended.remove(&(at.index, at.term));
+        let Some(request) = self.open.get_mut(id) else { return };
+        self.appended.remove((at.index, at.term));
         request.stage = Stage::Changing(at);
         self.changing.insert((at.index, id));
     }
@@ -285,7 +282,7 @@ impl Requests {
 
     /// Delays the read until `index` is applied.
     pub(crate) fn on_ready(&mut self, id: RequestId, index: Index) {
-        let Some(request) = self.open.get_mut(&id) else { return };
+        let Some(request) = self.open.get_mut(id) else { return };
         request.stage = Stage::Ready(index);
         self.ready.insert((index, id));
     }
@@ -298,10 +295,10 @@ impl Requests {
             self.ready.pop_first();
             self.close(id, Answer::ReadReady { index }, answers);
         }
-        while let Some((&(index, term), &id)) = self.appended.first_key_value()
+        while let Some(((index, term), &id)) = self.appended.first()
             && index <= applied
         {
-            self.appended.pop_first();
+            self.appended.remove((index, term));
             let request = self.remove(id);
             if let Some(Request { stage: Stage::Overtaken(_), .. }) = request {
                 answers.push((id, Answer::Unknown { at: Some(EntryId { index, term }) }));
@@ -318,15 +315,15 @@ impl Requests {
         answers: &mut Answers,
     ) -> Vec<(Index, RequestId)> {
         let places = (first, Term(0))..=(last, Term(u64::MAX));
-        let mut waiters = Vec::new();
-        let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (*at, *id)).collect();
+        let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (at, *id)).collect();
+        let mut waiters = Vec::with_capacity(placed.len());
         for ((index, term), id) in placed {
             let at = EntryId { index, term };
             if term_at(index) != Some(term) {
                 self.close(id, Answer::Superseded { at }, answers);
                 continue;
             }
-            match self.open.get_mut(&id) {
+            match self.open.get_mut(id) {
                 Some(Request { what: Operation::Change(_), .. }) => self.begin_change(id, at),
                 Some(request) => {
                     waiters.push((index, id));
@@ -364,10 +361,10 @@ impl Requests {
     /// Handles a snapshot that replaces the entries up to `last`. Only the last entry can still be
     /// matched to a request.
     pub(crate) fn skip(&mut self, last: EntryId, answers: &mut Answers) {
-        let places = ..=(last.index, Term(u64::MAX));
-        let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (*at, *id)).collect();
+        let places = (Index::ZERO, Term(0))..=(last.index, Term(u64::MAX));
+        let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (at, *id)).collect();
         for ((index, term), id) in placed {
-            let stage = self.open.get(&id).map(|request| &request.stage);
+            let stage = self.open.get(id).map(|request| &request.stage);
             if !matches!(stage, Some(Stage::Appended(_))) {
                 continue; // already dispatched to the state machine
             }
@@ -383,7 +380,7 @@ impl Requests {
 
     /// Fails every request whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Timestamp, answers: &mut Answers) {
-        while let Some(&(deadline, id)) = self.deadlines.first()
+        while let Some(((deadline, id), ())) = self.deadlines.first()
             && deadline <= now
         {
             self.give_up(id, Rejection::NoQuorum, answers);
@@ -406,7 +403,7 @@ impl Requests {
                 if let Stage::Waiting(why) = &mut request.stage {
                     *why = Rejection::Stopped;
                 }
-                *id
+                id
             })
             .collect();
         for id in ids {
@@ -434,8 +431,8 @@ impl Requests {
 
     /// Removes a request from all indexes. Returns `None` if it already completed.
     fn remove(&mut self, id: RequestId) -> Option<Request> {
-        let request = self.open.remove(&id)?;
-        self.deadlines.remove(&(request.deadline, id));
+        let request = self.open.remove(id)?;
+        self.deadlines.remove((request.deadline, id));
         self.command_bytes -= request.what.byte_len();
         self.read_count -= usize::from(matches!(request.what, Operation::Read(_)));
         match request.stage {
@@ -448,7 +445,7 @@ impl Requests {
                 self.waiting.remove(&id);
             }
             Stage::Appended(at) | Stage::Applying(at) | Stage::Overtaken(at) => {
-                self.appended.remove(&(at.index, at.term));
+                self.appended.remove((at.index, at.term));
             }
             Stage::Changing(at) => {
                 self.changing.remove(&(at.index, id));
