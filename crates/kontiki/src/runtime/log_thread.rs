@@ -4,10 +4,14 @@
 
 use std::{
     ops::RangeInclusive,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Mutex, PoisonError,
-        mpsc::{Receiver, RecvError, RecvTimeoutError, SyncSender, TryRecvError, TrySendError},
+        mpsc::{
+            Receiver, RecvError, RecvTimeoutError, Sender, SyncSender, TryRecvError, TrySendError,
+        },
     },
+    thread,
     time::Instant,
 };
 
@@ -50,7 +54,7 @@ impl<E: From<LogEvent>> Space<E> {
     }
 }
 
-/// The log thread: feeds jobs to a [`LogWorker`] and forwards its events.
+/// Feeds jobs to a [`LogWorker`] and forwards its events.
 #[derive(Debug)]
 pub(crate) struct LogLoop<E> {
     pub(crate) log: Box<dyn LogWriter>,
@@ -62,20 +66,42 @@ pub(crate) struct LogLoop<E> {
     pub(crate) syncs: Histogram,
 }
 
+/// The component name in panic reports.
+pub(crate) const PART: &str = "log";
+
 impl<E: From<LogEvent>> LogLoop<E> {
-    /// Runs until the channel closes or the log fails.
-    pub(crate) fn run(self) {
+    pub(crate) fn into_runner(self) -> LogRunner<E> {
         let Self { log, jobs, events, space, upkeep, syncs } = self;
-        let mut worker = LogWorker::new(TimedLog { log, syncs });
-        let mut reports = Vec::new();
-        let mut next = LogNext::Wait;
+        let is_nonblocking = log.is_nonblocking();
+        let worker = LogWorker::new(TimedLog { log, syncs });
+        let (reports, next) = (Vec::new(), LogNext::Wait);
+        LogRunner { worker, is_nonblocking, jobs, events, space, upkeep, reports, next }
+    }
+}
+
+/// A running [`LogLoop`].
+#[derive(Debug)]
+pub(crate) struct LogRunner<E> {
+    worker: LogWorker<TimedLog>,
+    is_nonblocking: bool,
+    jobs: Receiver<LogJob>,
+    events: UnboundedSender<E>,
+    space: Arc<Space<E>>,
+    upkeep: Option<SyncSender<()>>,
+    reports: Vec<LogEvent>,
+    next: LogNext,
+}
+
+impl<E: From<LogEvent>> LogRunner<E> {
+    /// Runs until the channel closes or the log fails.
+    pub(crate) fn run(mut self) {
         loop {
-            let job = match next {
-                LogNext::Wait => match jobs.recv() {
+            let job = match self.next {
+                LogNext::Wait => match self.jobs.recv() {
                     Ok(job) => Some(job),
                     Err(RecvError) => return,
                 },
-                LogNext::Retry => match jobs.recv_timeout(FULL_RETRY) {
+                LogNext::Retry => match self.jobs.recv_timeout(FULL_RETRY) {
                     Ok(job) => Some(job),
                     Err(RecvTimeoutError::Timeout) => None,
                     // Shutting down. Writes that wait for space were never acknowledged.
@@ -84,24 +110,82 @@ impl<E: From<LogEvent>> LogLoop<E> {
                 LogNext::Sync => None,
                 LogNext::Stop => return,
             };
-            job.into_iter().for_each(|job| worker.add(job));
-            while next != LogNext::Sync
-                && worker.has_room()
-                && let Ok(job) = jobs.try_recv()
+            job.into_iter().for_each(|job| self.worker.add(job));
+            while self.next != LogNext::Sync
+                && self.worker.has_room()
+                && let Ok(job) = self.jobs.try_recv()
             {
-                worker.add(job);
+                self.worker.add(job);
             }
-            next = worker.step(&mut reports);
-            for report in reports.drain(..) {
-                match report {
-                    LogEvent::Space { is_full } => space.set(SpaceSource::Log, is_full),
-                    // Queued writes are completed even if the node has stopped.
-                    report => drop(events.send(E::from(report))),
-                }
+            self.step();
+        }
+    }
+
+    fn step(&mut self) {
+        self.next = self.worker.step(&mut self.reports);
+        for report in self.reports.drain(..) {
+            match report {
+                LogEvent::Space { is_full } => self.space.set(SpaceSource::Log, is_full),
+                // Queued writes are completed even if the node has stopped.
+                report => drop(self.events.send(E::from(report))),
             }
-            if next != LogNext::Sync && worker.takes_upkeep(UPKEEP_BYTES) {
-                wake(upkeep.as_ref());
+        }
+        if self.next != LogNext::Sync && self.worker.takes_upkeep(UPKEEP_BYTES) {
+            wake(self.upkeep.as_ref());
+        }
+    }
+}
+
+/// The event loop's handle for submitting jobs.
+///
+/// It runs a [nonblocking](LogWriter::is_nonblocking) log inline. A log that is out of space needs
+/// timed retries, so it moves to the log thread for good.
+#[derive(Debug)]
+pub(crate) struct LogJobs<E> {
+    inline: Option<Box<LogRunner<E>>>,
+    jobs: Sender<LogJob>,
+    /// The log thread waits for its runner here.
+    thread: Sender<LogRunner<E>>,
+}
+
+impl<E: From<LogEvent>> LogJobs<E> {
+    pub(crate) fn new(
+        runner: LogRunner<E>,
+        jobs: Sender<LogJob>,
+        thread: Sender<LogRunner<E>>,
+    ) -> Self {
+        let is_nonblocking = runner.is_nonblocking;
+        let mut this = Self { inline: Some(Box::new(runner)), jobs, thread };
+        if !is_nonblocking {
+            this.move_to_thread();
+        }
+        this
+    }
+
+    /// Runs or queues a job. Returns an error if an inline log panics.
+    pub(crate) fn submit(&mut self, job: LogJob) -> thread::Result<()> {
+        let Some(runner) = &mut self.inline else {
+            drop(self.jobs.send(job)); // a thread that exited has reported its fault
+            return Ok(());
+        };
+        runner.worker.add(job);
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            runner.step();
+            while runner.next == LogNext::Sync {
+                runner.step();
             }
+        }));
+        if result.is_err() {
+            self.inline = None;
+        } else if runner.next != LogNext::Wait {
+            self.move_to_thread();
+        }
+        result
+    }
+
+    fn move_to_thread(&mut self) {
+        if let Some(runner) = self.inline.take() {
+            drop(self.thread.send(*runner)); // the thread waits as long as this sender exists
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     runtime::{
         apply_thread::{self, ApplyWorker, apply_thread},
         event_loop::{EventLoop, LoopParts, Sources, Threads, WorkerEvent},
-        log_thread::{LogLoop, Space, run_stored_reads, run_upkeep},
+        log_thread::{self, LogJobs, LogLoop, LogRunner, Space, run_stored_reads, run_upkeep},
     },
     storage::{
         snapshot_files::DirSnapshots,
@@ -481,7 +481,9 @@ impl<R: Send + 'static> Spawner<'_, R> {
         let syncs = log_sync_seconds(self.identity.id, self.group);
         let of_machine = Arc::clone(&space);
         let log_loop = LogLoop { log: writer, jobs, events, space, upkeep: wake_upkeep, syncs };
-        self.spawn("log", move || log_loop.run())?;
+        let (log_thread, runner) = std_mpsc::channel();
+        self.spawn(log_thread::PART, move || runner.into_iter().take(1).for_each(LogRunner::run))?;
+        let log = LogJobs::new(log_loop.into_runner(), log, log_thread);
         let (tell, log_reader) = (self.events.clone(), Arc::clone(&reader));
         self.spawn("reads", move || run_stored_reads(&log_reader, &stored_jobs, &tell))?;
 

@@ -116,6 +116,13 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
     /// error stops the node.
     #[doc(alias = "compact")]
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure>;
+
+    /// Returns whether no method ever waits for I/O, as in an in-memory log. The node then calls
+    /// them on its async task, which saves two thread wakeups per write. It checks this once, at
+    /// startup. The default is `false`.
+    fn is_nonblocking(&self) -> bool {
+        false
+    }
 }
 
 /// Reads entries from any thread, concurrently with the writer. May block.

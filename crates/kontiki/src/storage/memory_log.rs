@@ -96,6 +96,10 @@ impl LogStore for MemoryLog {
 }
 
 impl LogWriter for MemoryLog {
+    fn is_nonblocking(&self) -> bool {
+        true
+    }
+
     fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure> {
         self.with(|contents| {
             for batch in batches {

@@ -15,6 +15,7 @@ use crate::{
     },
     error::with_causes,
     host::{ApplyJob, LogJob, NodeAction, Reply},
+    runtime::log_thread,
     targets,
 };
 
@@ -115,7 +116,9 @@ impl<S: StateMachine> EventLoop<S> {
         if let LogJob::Write(write) = &job {
             self.follow_log(now, &write.batch);
         }
-        drop(self.threads.log.send(job));
+        if self.threads.log.submit(job).is_err() {
+            self.node.fail(Fault::Panicked { part: log_thread::PART });
+        }
     }
 
     /// Tracks the last log index and truncations.

@@ -25,11 +25,9 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     BoxFuture, Clock, Fault, Inbox, KnownStores, Links, NodeIdentity, StateMachine, Status,
     api::handle::{Phase, QueueBudget, Request},
-    host::{
-        ApplyEvent, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead, remove_snapshots,
-    },
+    host::{ApplyEvent, LogEvent, Node, NodeAction, StoredEvent, StoredRead, remove_snapshots},
     metrics::{GAUGE_INTERVAL, NodeMetrics},
-    runtime::apply_thread::ApplyJobs,
+    runtime::{apply_thread::ApplyJobs, log_thread::LogJobs},
     transport::InboxReceiver,
 };
 
@@ -67,7 +65,7 @@ impl<R> From<io::Result<SnapshotMeta>> for WorkerEvent<R> {
 
 /// Job queues of the worker threads. Dropping them lets the threads drain and exit.
 pub(crate) struct Threads<S: StateMachine> {
-    pub(crate) log: Sender<LogJob>,
+    pub(crate) log: LogJobs<WorkerEvent<S::Response>>,
     pub(crate) apply: ApplyJobs<S>,
     pub(crate) stored: Sender<StoredRead>,
     pub(crate) joins: Vec<JoinHandle<()>>,

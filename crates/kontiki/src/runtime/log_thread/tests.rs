@@ -115,7 +115,7 @@ fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
     jobs.into_iter().for_each(|job| sender.send(job).unwrap());
     drop(sender);
     let (events, mut said) = unbounded_channel();
-    log_loop(log, jobs_of_log, events).run();
+    log_loop(log, jobs_of_log, events).into_runner().run();
     std::iter::from_fn(|| said.try_recv().ok()).collect()
 }
 
@@ -141,7 +141,7 @@ fn after_a_failed_sync_nothing_is_written_any_more() {
     let (sender, receiver) = mpsc::channel();
     let (events, mut said) = unbounded_channel();
     sender.send(LogJob::Write(writes.remove(0))).unwrap();
-    log_loop(&log, receiver, events).run();
+    log_loop(&log, receiver, events).into_runner().run();
     // It has ended by itself, and nobody can ask it for more.
     assert!(matches!(said.try_recv(), Ok(LogEvent::Failed { ticket: Some(_), .. })));
     assert!(sender.send(LogJob::Write(writes.remove(0))).is_err());
@@ -159,7 +159,7 @@ fn a_write_that_finds_no_space_is_tried_again_until_there_is_some() {
     let (events, mut said) = unbounded_channel();
     sender.send(LogJob::Write(first)).unwrap();
     let log_loop = log_loop(&log, jobs, events);
-    let thread = std::thread::spawn(move || log_loop.run());
+    let thread = thread::spawn(move || log_loop.into_runner().run());
     let full = said.blocking_recv().unwrap();
     assert!(matches!(full, LogEvent::Space { is_full: true }), "{full:?}");
     assert_eq!(log.get(), (0, 0), "nothing was written or synced");
@@ -276,7 +276,7 @@ fn votes_and_entries_reach_the_log_in_the_order_in_which_they_were_asked_for() {
         let (events, mut said) = unbounded_channel();
         writes.into_iter().for_each(|write| sender.send(LogJob::Write(write)).unwrap());
         let log_loop = log_loop(&log, jobs, events);
-        let thread = std::thread::spawn(move || log_loop.run());
+        let thread = thread::spawn(move || log_loop.into_runner().run());
         while !matches!(said.blocking_recv().unwrap(), LogEvent::Persisted { .. }) {}
         assert_eq!(*log.kept.lock().unwrap(), asked, "{refusals} refusals");
         drop(sender);
@@ -402,4 +402,61 @@ fn a_loss_that_was_repaired_is_not_noted_any_more() {
         let expected = if is_repaired { vec![] } else { vec![lost] };
         assert_eq!(worker.log().noted, expected);
     }
+}
+
+/// Declares a log to be nonblocking.
+#[derive(Debug)]
+struct Nonblocking(Counts);
+
+impl LogWriter for Nonblocking {
+    fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure> {
+        self.0.write(batches)
+    }
+
+    fn sync(&mut self) -> Result<(), LogFailure> {
+        self.0.sync()
+    }
+
+    fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
+        assert!(0 < self.0.purges_needed, "unexpected purge");
+        self.0.purge(upto)
+    }
+
+    fn is_nonblocking(&self) -> bool {
+        true
+    }
+}
+
+fn log_jobs(log: impl LogWriter) -> (LogJobs<LogEvent>, Receiver<LogRunner<LogEvent>>) {
+    let ((sender, jobs), (thread, runner)) = (mpsc::channel(), mpsc::channel());
+    let (events, _) = unbounded_channel();
+    let space = Arc::new(Space::new(events.clone()));
+    let (log, syncs) = (Box::new(log), Histogram::noop());
+    let log_loop = LogLoop { log, jobs, events, space, upkeep: None, syncs };
+    (LogJobs::new(log_loop.into_runner(), sender, thread), runner)
+}
+
+#[test]
+fn only_a_nonblocking_log_runs_inline() {
+    let counts = Counts::default();
+    let (mut jobs, runner) = log_jobs(counts.clone());
+    jobs.submit(LogJob::Write(writes(1).1.remove(0))).unwrap();
+    assert_eq!((counts.get(), runner.try_recv().is_ok()), ((0, 0), true));
+
+    let (mut jobs, runner) = log_jobs(Nonblocking(counts.clone()));
+    jobs.submit(LogJob::Write(writes(1).1.remove(0))).unwrap();
+    assert_eq!((counts.get(), runner.try_recv().is_ok()), ((1, 1), false));
+    assert!(jobs.submit(LogJob::Purge(EntryId::ZERO)).is_err(), "the panic is reported");
+}
+
+#[test]
+fn a_full_nonblocking_log_continues_on_its_thread() {
+    let counts = Counts { purges_needed: 1, ..Counts::default() };
+    let (mut jobs, runner) = log_jobs(Nonblocking(counts.clone()));
+    jobs.submit(LogJob::Write(writes(1).1.remove(0))).unwrap();
+    jobs.submit(LogJob::Purge(EntryId::ZERO)).unwrap();
+    drop(jobs);
+    assert_eq!(counts.get(), (0, 0));
+    runner.try_recv().unwrap().run();
+    assert_eq!(counts.get(), (1, 1));
 }
