@@ -317,10 +317,11 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = LOGGING)]
     log_rotation_config_json: String,
 
-    /// Number of network runtime threads; 1 is fastest on machines with few cores
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = threads)]
+    /// Number of threads that serve client and peer connections; defaults to half of the available
+    /// CPUs, from 1 to 8
+    #[arg(long, value_name = "COUNT", value_parser = threads)]
     #[arg(help_heading = LIMITS)]
-    threads: usize,
+    threads: Option<usize>,
 
     #[command(flatten)]
     tls: TlsArgs,
@@ -467,7 +468,7 @@ impl ServeArgs {
         }
     }
 
-    pub(super) const fn threads(&self) -> usize {
+    pub(super) const fn threads(&self) -> Option<usize> {
         self.threads
     }
 

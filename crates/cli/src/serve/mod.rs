@@ -11,6 +11,7 @@ mod log;
 mod log_outputs;
 mod memory_lock;
 mod preflight;
+mod runtime;
 mod settings;
 mod tls;
 mod values;
@@ -25,7 +26,6 @@ use kontiki_server::{
     Faults, RecoverError, RunningServer, Server, ServerFault, StartError, metrics,
 };
 use tokio::{
-    runtime,
     signal::unix::{SignalKind, signal},
     sync::oneshot,
 };
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         memory_lock::lock();
     }
     metrics::install();
-    let runtime = runtime(args.threads()).map_err(Failure::new)?;
+    let runtime = runtime::build(args.threads()).map_err(Failure::new)?;
     let outcome = runtime.block_on(async {
         let parent = args.stops_with_stdin().then(Faults::default);
         options.faults.clone_from(&parent);
@@ -83,27 +83,6 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         failure.into_told()
     })
 }
-
-/// One thread is the default: a wake-up on another thread costs more than a small request.
-fn runtime(threads: usize) -> io::Result<runtime::Runtime> {
-    if threads == 1 {
-        // Only what blocks runs on threads of its own then.
-        runtime::Builder::new_current_thread().enable_all().on_thread_start(stand_back).build()
-    } else {
-        runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
-    }
-}
-
-/// Lets the system prefer other threads: a long read takes the time that the others leave. The log, the
-/// state machine and the network must not wait for it.
-fn stand_back() {
-    // Where that is not allowed it goes on as it is.
-    rustix::process::nice(LONG_READS_NICENESS).unwrap_or_default();
-}
-
-/// A third of the time of the others, when there is too little for all. Reads hold locks now and then, so
-/// that they must not starve.
-const LONG_READS_NICENESS: i32 = 5;
 
 /// Signals that come this close after each other are one wish to stop.
 const SAME_SIGNAL: Duration = Duration::from_secs(1);

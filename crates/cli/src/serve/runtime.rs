@@ -1,0 +1,76 @@
+//! The server's tokio runtime and the priorities of its threads.
+
+use std::{
+    io,
+    num::NonZero,
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+};
+
+use tokio::runtime::{Builder, Runtime};
+
+/// More threads gain little, because writes are ordered and applied by one thread each.
+const DEFAULT_THREADS_MAX: usize = 8;
+
+/// Blocking reads get a third of the CPU share of other threads. They hold locks at times, so they
+/// must not starve.
+const BLOCKING_NICENESS: i32 = 5;
+
+/// Builds a runtime with `threads` workers. Its blocking threads have a lower priority, so that long
+/// reads do not delay the log, the state machine or the network.
+pub(super) fn build(threads: Option<usize>) -> io::Result<Runtime> {
+    let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+    let threads = threads.unwrap_or_else(|| default_threads(cpus));
+    if threads == 1 {
+        return Builder::new_current_thread().enable_all().on_thread_start(lower_priority).build();
+    }
+    // The hook runs for both kinds of thread. Workers are the ones that start before this returns.
+    let (started, workers) = (AtomicUsize::new(0), Arc::new(Barrier::new(threads + 1)));
+    let all_started = Arc::clone(&workers);
+    let on_start = move || {
+        if started.fetch_add(1, Ordering::Relaxed) < threads {
+            workers.wait();
+        } else {
+            lower_priority();
+        }
+    };
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(threads).enable_all().on_thread_start(on_start).build()?;
+    all_started.wait();
+    Ok(runtime)
+}
+
+/// Leaves half of the CPUs to the log, the state machine and long reads.
+fn default_threads(cpus: usize) -> usize {
+    (cpus / 2).clamp(1, DEFAULT_THREADS_MAX)
+}
+
+fn lower_priority() {
+    // If that is not permitted, the thread keeps its priority.
+    rustix::process::nice(BLOCKING_NICENESS).unwrap_or_default();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_follows_the_cpu_count() {
+        assert_eq!([1, 2, 3, 4, 8, 16, 96].map(default_threads), [1, 1, 1, 2, 4, 8, 8]);
+    }
+
+    #[cfg(target_os = "linux")] // elsewhere, niceness is per process
+    #[test]
+    fn only_blocking_threads_have_a_lower_priority() {
+        let niceness = || rustix::process::nice(0).unwrap();
+        for threads in [1, 3] {
+            let runtime = build(Some(threads)).unwrap();
+            let worker = runtime.block_on(runtime.spawn(async move { niceness() })).unwrap();
+            let blocking = runtime.block_on(runtime.spawn_blocking(niceness)).unwrap();
+            assert_eq!([worker, blocking], [niceness(), (niceness() + BLOCKING_NICENESS).min(19)]);
+        }
+    }
+}
