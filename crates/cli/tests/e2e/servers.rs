@@ -298,6 +298,8 @@ impl Servers {
             format!("--initial-cluster={}", members.join(",")),
             format!("--initial-cluster-state={state}"),
             "--stop-with-stdin".to_owned(),
+            // Every fault test covers both kinds of runtime, whatever the machine's default is.
+            format!("--threads={}", 1 + index % 3),
         ];
         // Its endpoint may be that of a proxy.
         if node.env.iter().all(|(name, _)| *name != "KONTIKI_LISTEN_CLIENT_URLS") {
