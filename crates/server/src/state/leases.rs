@@ -253,3 +253,49 @@ impl LeaseClock {
         mem::take(&mut state.requests).into_iter().map(|id| report(id, &state.expiry)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kontiki::{
+        Config, EntryId, Membership, NodeId, NodeIdentity, Recovered, Replica, StoreId, Timestamp,
+    };
+    use kontiki_store::{StoreCommand, StoreOptions};
+    use tokio::time;
+
+    use super::*;
+    use crate::environment::System;
+
+    fn follower_status() -> Status {
+        let members = Membership::of_voters([(NodeId(1), "n1"), (NodeId(2), "n2")]);
+        let memberships = vec![(EntryId::ZERO, members.into())];
+        let recovered = Recovered { memberships, is_pristine: true, ..Recovered::default() };
+        let replica = Replica::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
+        let identity = NodeIdentity { id: NodeId(1), cluster: 1, store: StoreId(1) };
+        let mut status = Status::new(identity, Timestamp(0), replica.status());
+        status.soft_state.leader = Some(NodeId(2));
+        status
+    }
+
+    /// The seconds that a follower counts against a lease in half a minute.
+    async fn counted_seconds(gets_entries: bool, passes_barriers: bool) -> u64 {
+        let store = Store::in_memory(StoreOptions::default()).unwrap();
+        let grant = StoreCommand::Lease(LeaseCommand::Grant { id: 1, ttl: 60 });
+        store.apply_commands(&[(1, 1, grant)], (1, 1)).unwrap();
+        let clock = LeaseClock::new(System::current(), &store, Duration::from_secs(1));
+        let mut status = follower_status();
+        for _ in 0..300 {
+            status.applied_index = Index(status.applied_index.get() + u64::from(gets_entries));
+            clock.confirm_current(async { passes_barriers }).await;
+            clock.sample(&status, true);
+            time::advance(Duration::from_millis(100)).await;
+        }
+        60 - clock.remaining(1).unwrap().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_clock_needs_both_entries_and_read_barriers() {
+        assert_eq!(counted_seconds(true, true).await, 30);
+        assert!(counted_seconds(false, true).await <= 3);
+        assert!(counted_seconds(true, false).await <= 3);
+    }
+}

@@ -131,7 +131,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "count outages against leases on a member that gets no entries (regression)",
         krate: "server",
-        patches: &[("LeaseClock::sample", "expects_ticks && is_silent", "false")],
+        patches: &[
+            ("LeaseClock::sample", "expects_ticks && is_silent", "false"),
+            // This rule covers the same outage, unless read barriers still succeed.
+            ("LeaseClock::sample", "&& !is_lagging", ""),
+        ],
     },
     Mutant {
         name: "never tick an idle log",
