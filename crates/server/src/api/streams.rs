@@ -50,3 +50,47 @@ async fn leaderless(service: &Service) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, pin::pin};
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::{
+        Server, ServerConfig,
+        config::features,
+        net::grpc,
+        proto::kontikipb::{ImportAction, ImportRequest},
+        state::{auth::Guard, command},
+    };
+
+    /// A lagging member applies the start and the end of an import in one batch.
+    #[tokio::test]
+    async fn a_watch_ends_even_if_it_never_saw_the_import_in_progress() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ServerConfig {
+            data_dir: dir.path().to_owned(),
+            listen_client_urls: vec!["http://127.0.0.1:0".into()],
+            listen_peer_urls: vec!["http://127.0.0.1:0".into()],
+            ..ServerConfig::default()
+        };
+        let server = Server::start(config).await.unwrap();
+        assert!(server.ready().await);
+        let service = &server.service;
+        service.wait_for_level(features::IMPORT).await.unwrap();
+        for _ in 0..2 {
+            let ((responses, _client), handler) = (grpc::answers(), pin!(pending()));
+            let mut watch = pin!(supervise(service, false, true, &responses, handler));
+            assert!(watch.as_mut().now_or_never().is_none());
+            for action in [ImportAction::Begin, ImportAction::Finish] {
+                let (action, version) = (action.into(), service.restrictions.borrow().import.version);
+                let request = ImportRequest { action, version, importer: 1, ..Default::default() };
+                service.try_propose(command::import(Guard::default(), &request)).await.unwrap();
+            }
+            let ended = watch.now_or_never().expect("the watch has ended");
+            assert_eq!(ended.unwrap_err().0.message(), status::importing().message());
+        }
+    }
+}

@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use kontiki_server::{Server, ServerOptions};
+use kontiki_server::{Server, ServerOptions, proto::etcdserverpb as pb};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{WebSocket, protocol::Role};
 
@@ -258,28 +258,30 @@ fn metadata_headers_apply_under_the_beta_path() {
     });
 }
 
-#[test]
-fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
-    let upgrade = |to: SocketAddr, origin: &str| {
+/// Requests a WebSocket. Returns the response head and the connection.
+fn upgrade(to: SocketAddr, path: &str, origin: &str) -> (String, TcpStream) {
         let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
         stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
         // The key and its accept value are the example of RFC 6455.
         let request = format!(
-            "GET /v3/watch HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\
-             Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+            "GET {path} HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\
+         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
         );
         stream.get_mut().write_all(request.as_bytes()).unwrap();
         let mut head = String::new();
         while 2 < stream.read_line(&mut head).unwrap() {}
         (head, stream.into_inner())
-    };
+    }
+
+#[test]
+fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
         let client = tokio::task::spawn_blocking(move || {
-            assert!(upgrade(to, "https://elsewhere.example").0.starts_with("HTTP/1.1 403"));
-            let (head, stream) = upgrade(to, &format!("http://{to}"));
+            assert!(upgrade(to, "/v3/watch", "https://elsewhere.example").0.starts_with("HTTP/1.1 403"));
+            let (head, stream) = upgrade(to, "/v3/watch", &format!("http://{to}"));
             assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");
             let mut socket = WebSocket::from_raw_socket(stream, Role::Client, None);
             let mut exchange = |request: &str| -> Value {
@@ -294,5 +296,47 @@ fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
             assert_eq!(exchange("{")["code"], 3);
         });
         client.await.unwrap();
+    });
+}
+
+#[test]
+fn an_unread_websocket_response_counts_against_the_memory_budget() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let mut client = cluster.client(0).await;
+        for key in 0..16 {
+            let (key, value) = (vec![b'a' + key].into(), vec![7; 1_000_000].into());
+            client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        }
+        let reader = tokio::task::spawn_blocking(move || {
+            let (_, stream) = upgrade(to, "/v3/kv/range", &format!("http://{to}"));
+            let mut socket = WebSocket::from_raw_socket(stream, Role::Client, None);
+            socket.send(r#"{"key": "YQ==", "range_end": "eg=="}"#.into()).unwrap();
+            socket.get_mut().read_exact(&mut [0]).unwrap();
+
+            let mut metrics = TcpStream::connect(to).unwrap();
+            metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+            let metrics = std::io::read_to_string(metrics).unwrap();
+            let mut lines = metrics.lines();
+            let held = lines.find_map(|line| line.strip_prefix("kontiki_client_memory_bytes "));
+            held.unwrap().parse::<f64>().unwrap()
+        });
+        let held = reader.await.unwrap();
+        assert!(16e6 <= held, "{held}");
+    });
+}
+
+#[test]
+fn an_alarm_of_an_unknown_type_is_not_raised() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        for (kind, count) in [(7, 0), (1, 1)] {
+            let raise = json!({"action": "ACTIVATE", "memberID": "1", "alarm": kind});
+            assert_eq!(post(to, "/v3/maintenance/alarm", raise).await.0, 200);
+            let (_, listed) = post(to, "/v3/maintenance/alarm", json!({})).await;
+            assert_eq!(listed["alarms"].as_array().map_or(0, Vec::len), count, "{listed}");
+        }
     });
 }
