@@ -35,8 +35,8 @@ pub(super) fn stamped_at(value: &[u8], origin: Instant) -> Option<Instant> {
     Some(origin + Duration::from_micros(digits.parse().ok()?))
 }
 
-/// A request for all events of keys with a prefix.
-pub(super) fn watch_request(prefix: &[u8], prev_kv: bool) -> pb::WatchRequest {
+/// A request for all events of keys with a prefix. Revision 0 starts at the next write.
+pub(super) fn watch_request(prefix: &[u8], prev_kv: bool, start_revision: i64) -> pb::WatchRequest {
     let mut range_end = prefix.to_vec();
     if let Some(last) = range_end.last_mut() {
         *last += 1; // prefixes here end in a slash
@@ -44,6 +44,7 @@ pub(super) fn watch_request(prefix: &[u8], prev_kv: bool) -> pb::WatchRequest {
     let create = pb::WatchCreateRequest {
         key: prefix.to_vec().into(),
         range_end: range_end.into(),
+        start_revision,
         prev_kv,
         progress_notify: prev_kv,
         filters: vec![FilterType::Nodelete.into()],
@@ -90,7 +91,7 @@ async fn follow(
     origin: Instant,
     recorder: &Recorder,
 ) -> Result<std::convert::Infallible, String> {
-    let opened = connection.watch(watch_request(prefix, false)).await;
+    let opened = connection.watch(watch_request(prefix, false, 0)).await;
     let mut events = opened.map_err(|status| describe(&status))?;
     loop {
         let answer = events.message().await.map_err(|status| describe(&status))?;

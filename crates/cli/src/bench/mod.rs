@@ -40,9 +40,16 @@ Examples:
   kontiki bench watch --watchers 1000 --clients 1      # measure event delivery latency
   kontiki bench lease --clients 64                     # renew one lease per client
   kontiki bench kubernetes --nodes 5000 --duration 3m  # simulate a Kubernetes API server
+  kontiki bench kubernetes --nodes 5000 --pods 150000 --event-rate 100 --duration 10m
 
 The benchmark uses only the etcd v3 API, so it also runs against etcd. It does not delete its keys.
-They are under bench/, or under /registry/leases/kube-node-lease/ for the kubernetes workload.";
+They are under bench/, or under /registry/ for the kubernetes workload, which also compacts history.
+Do not run that workload against the store of a real Kubernetes cluster.
+
+The kubernetes workload writes on a fixed schedule and measures latency from the scheduled time, so
+--clients does not limit its requests in flight. It retries on other endpoints until --timeout.
+Nodes and pods each have --conns connections and --watchers watchers. The exit status is 1 if a
+watcher misses a write, or receives one twice or out of order.";
 
 /// How long a client waits after a failure, so that a dead server is not hammered.
 const BACK_OFF: Duration = Duration::from_millis(10);
@@ -133,6 +140,9 @@ pub(crate) struct BenchArgs {
 
     #[command(flatten)]
     tls: TlsArgs,
+
+    #[command(flatten)]
+    kubernetes: kubernetes::KubernetesArgs,
 }
 
 /// What the clients do. The variants have no docs, so that clap's help stays short.
@@ -174,7 +184,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<String, Failure> {
     draw(&args, &[])?; // nobody measures for an hour, and hears then that there is no such place
     let connections = connect(&args).await?;
     if args.work == Work::Kubernetes {
-        return kubernetes::run(&args, &connections).await;
+        return kubernetes::run(&args, connections).await;
     }
     if !matches!(args.work, Work::Put | Work::Watch | Work::Lease) {
         load(&args, &workload, &connections).await?;

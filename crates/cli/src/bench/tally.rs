@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::{BenchArgs, timeline::Timeline, work::Done};
 
-/// Latencies are recorded to a thousandth, in microseconds up to a minute.
-const LATENCY_US_MAX: u64 = 60_000_000;
+/// Latencies are recorded to a thousandth, in microseconds up to an hour.
+const LATENCY_US_MAX: u64 = 3_600_000_000;
 
 /// Counts of one run.
 #[derive(Clone)]
@@ -111,6 +111,10 @@ impl Tally {
         self.latencies.len()
     }
 
+    pub(super) const fn longest_gap(&self) -> Duration {
+        self.longest_gap
+    }
+
     pub(super) const fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -130,7 +134,7 @@ impl Tally {
     }
 
     /// CPU of this program in microseconds an operation.
-    fn cpu_us(&self) -> Option<f64> {
+    pub(super) fn cpu_us(&self) -> Option<f64> {
         let operations = as_f64(self.latencies.len().max(1));
         self.cpu_used.map(|used| used.as_secs_f64() * 1e6 / operations)
     }
@@ -251,11 +255,13 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = (&'static str, &'a Tally)>) -
     text
 }
 
-/// The same for programs: one line.
-pub(super) fn json_of_all<'a>(rows: impl Iterator<Item = (&'static str, &'a Tally)>) -> String {
+/// The same rows as a JSON object.
+pub(super) fn json_of_all<'a>(
+    rows: impl Iterator<Item = (&'static str, &'a Tally)>,
+) -> serde_json::Value {
     let rows: serde_json::Map<String, serde_json::Value> =
         rows.map(|(name, tally)| (name.replace(' ', "_"), tally.figures())).collect();
-    format!("{}\n", serde_json::Value::from(rows))
+    rows.into()
 }
 
 pub(super) fn millis(micros: u64) -> String {

@@ -6,6 +6,7 @@
 
 mod alert_rules;
 mod backup;
+mod bench_kubernetes;
 mod careless;
 mod cert_auth;
 mod chaos;
