@@ -7,9 +7,12 @@
 //! cargo bench -p kontiki-cli --bench measure -- slow-link [MEGABYTES]
 //! cargo bench -p kontiki-cli --bench measure -- careless
 //! cargo bench -p kontiki-cli --bench measure -- careless-tls
+//! cargo bench -p kontiki-cli --bench measure -- kubernetes [MINUTES] [GB] [--FLAG=VALUE]...
 //! ```
 //!
-//! `KONTIKI` names another program than the one that was built for this.
+//! `KONTIKI` names another program than the one that was built for this. In the `kubernetes`
+//! scenario it also generates the load, unless `BENCH_KONTIKI` names a program for that. The flags
+//! override those that the scenario passes to `kontiki bench kubernetes`.
 //!
 //! Three servers and the load on loopback, data on disk, etcd's default times. The figures are
 //! for a quiet machine; `docs/performance.md` says what they mean.
@@ -18,6 +21,7 @@
 
 mod bystander;
 mod careless;
+mod kubernetes;
 #[path = "../../tests/e2e/members.rs"]
 mod members;
 mod process;
@@ -46,7 +50,8 @@ fn main() -> ExitCode {
     // Cargo adds a flag of its own.
     let mut arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
     let what = arguments.next().unwrap_or_default();
-    let number = arguments.next().and_then(|text| text.parse().ok());
+    let arguments: Vec<String> = arguments.collect();
+    let number = arguments.first().and_then(|text| text.parse().ok());
     match what.as_str() {
         "failover" => run(failover(number.unwrap_or(20))),
         "catch-up" => run(catch_up(number.unwrap_or(1024))),
@@ -61,10 +66,11 @@ fn main() -> ExitCode {
             let (servers, endpoints) = secure::cluster().await;
             careless::measure(servers, &endpoints).await;
         }),
+        "kubernetes" => return run(kubernetes::measure(&arguments)),
         _ => {
             eprintln!(
                 "measure failover [KILLS] | catch-up [MEGABYTES] | replace | slow-link [MEGABYTES] \
-                 | careless | careless-tls"
+                 | careless | careless-tls | kubernetes [MINUTES] [GB] [--FLAG=VALUE]..."
             );
             return ExitCode::FAILURE;
         }

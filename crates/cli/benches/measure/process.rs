@@ -1,6 +1,6 @@
 //! What the kernel knows of a process: its memory, in megabytes.
 
-use std::{fmt, fs, path::Path};
+use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use crate::servers::Servers;
 
@@ -61,4 +61,22 @@ pub(crate) fn files(servers: &Servers) -> String {
     walk(servers.dir.path(), servers.dir.path(), &mut lines);
     lines.sort();
     lines.join(", ")
+}
+
+/// The resident megabytes of a process, or `None` if it has ended.
+pub(crate) fn resident(process: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? / 1024)
+}
+
+/// The disk space of a directory tree. Files that are deleted meanwhile are skipped.
+pub(crate) fn allocated_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(data) if data.is_dir() => allocated_bytes(&entry.path()),
+        Ok(data) => data.blocks() * 512,
+        Err(_) => 0,
+    });
+    sizes.sum()
 }

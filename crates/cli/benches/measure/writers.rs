@@ -34,10 +34,14 @@ impl Drop for Writers {
 
 impl Writers {
     pub(crate) async fn start(servers: &Servers, count: usize) -> Self {
+        Self::on(&servers.endpoints(), count).await
+    }
+
+    pub(crate) async fn on(endpoints: &[String], count: usize) -> Self {
         let done = Rc::new(RefCell::new(Vec::new()));
         let mut tasks = Vec::new();
         for number in 0..count {
-            let mut connections = connections(servers).await;
+            let mut connections = connections(endpoints).await;
             let places = connections.len();
             connections.rotate_left(number % places);
             let done = Rc::clone(&done);
@@ -87,10 +91,10 @@ impl Writers {
     }
 }
 
-async fn connections(servers: &Servers) -> Vec<Client> {
+async fn connections(endpoints: &[String]) -> Vec<Client> {
     let mut connections = Vec::new();
-    for endpoint in servers.endpoints() {
-        connections.push(client_of(&endpoint).await);
+    for endpoint in endpoints {
+        connections.push(client_of(endpoint).await);
     }
     connections
 }
@@ -140,8 +144,13 @@ pub(crate) async fn trickle(servers: &Servers, index: usize) -> Rc<Cell<usize>> 
 
 /// Waits until a server answers a linearizable read.
 pub(crate) async fn until_caught_up(servers: &Servers, index: usize) {
+    until_readable(&servers.endpoint(index)).await;
+}
+
+/// Like [`until_caught_up`], for an endpoint.
+pub(crate) async fn until_readable(endpoint: &str) {
     let deadline = Instant::now() + PATIENCE;
-    let mut client = servers.client(index).await;
+    let mut client = client_of(endpoint).await;
     loop {
         let read = client.get("caught up?", None);
         if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_secs(1), read).await {
