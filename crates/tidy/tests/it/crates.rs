@@ -27,6 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &["kontiki-server", "kontiki-sim"]),
     ("test-support", &[]),
     ("tidy", &[]),
+    ("bench", &[]),
     ("golden", &[]),
     ("model-check", &["kontiki-raft"]),
     ("mutants", &["kontiki-server", "kontiki-sim"]),

@@ -1,0 +1,82 @@
+//! The named workloads of a comparison.
+
+use clap::builder::PossibleValuesParser;
+
+pub(super) struct Workload {
+    pub(super) name: &'static str,
+    /// The command line of the load generator.
+    pub(super) arguments: &'static str,
+}
+
+const fn workload(name: &'static str, arguments: &'static str) -> Workload {
+    Workload { name, arguments }
+}
+
+/// Reads come first, so that both systems serve them from the same data.
+static DEFAULT: [Workload; 10] = [
+    workload("get-1", "get --clients 1 --conns 1 --target-leader"),
+    workload("get-256", "get --clients 256 --conns 32"),
+    workload("get-serializable-256", "get --serializable --clients 256 --conns 32"),
+    workload("range-1000", "range --range-keys 1000 --clients 16 --conns 16"),
+    workload("put-1", "put --clients 1 --conns 1 --target-leader"),
+    workload("put-64", "put --clients 64 --conns 16"),
+    workload("put-256", "put --clients 256 --conns 32"),
+    workload("put-1000", "put --clients 1000 --conns 64"),
+    workload("txn-256", "txn --clients 256 --conns 32"),
+    workload(
+        "put-16k-64",
+        "put --prefix big/ --val-size 16384 --key-space 5000 --clients 64 --conns 16",
+    ),
+];
+
+/// Grants come last, because the expiry of their leases would slow down a later workload.
+static OPTIONAL: [Workload; 5] = [
+    workload("watch-paced", "watch --prefix w/ --watchers 1000 --rate 200 --clients 64 --conns 4"),
+    workload("watch-1", "watch --prefix w/ --watchers 1000 --watchers-per-stream 63 --clients 1"),
+    workload(
+        "watch-256",
+        "watch --prefix w/ --watchers 1000 --watchers-per-stream 63 --clients 256",
+    ),
+    workload("lease-keepalive-64", "lease-keepalive --clients 64 --conns 16"),
+    workload("lease-grant-64", "lease-grant --clients 64 --conns 16"),
+];
+
+fn all() -> impl Iterator<Item = &'static Workload> {
+    DEFAULT.iter().chain(&OPTIONAL)
+}
+
+pub(super) fn names() -> PossibleValuesParser {
+    PossibleValuesParser::new(all().map(|workload| workload.name).chain(["all"]))
+}
+
+pub(super) fn select(names: &[String]) -> Vec<&'static Workload> {
+    if names.is_empty() {
+        return DEFAULT.iter().collect();
+    }
+    names.iter().flat_map(|name| all().filter(move |it| name == it.name || name == "all")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn every_workload_is_a_valid_command() {
+        for Workload { name, arguments } in all() {
+            let words = ["kontiki-bench"].into_iter().chain(arguments.split(' '));
+            assert!(crate::Command::try_parse_from(words).is_ok(), "{name}");
+        }
+    }
+
+    #[test]
+    fn optional_workloads_run_only_on_request_and_in_the_given_order() {
+        let selected = |names: &[&str]| -> Vec<_> {
+            let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+            select(&names).iter().map(|workload| workload.name).collect()
+        };
+        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (10, 15));
+        assert_eq!(selected(&["watch-1", "get-1"]), ["watch-1", "get-1"]);
+    }
+}

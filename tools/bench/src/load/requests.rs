@@ -1,0 +1,177 @@
+//! Chooses and encodes the next request of a client.
+
+#![expect(
+    clippy::cast_possible_truncation,
+    reason = "keys and offsets are below the lengths of vectors"
+)]
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::Workload;
+use super::clients::{Clients, Kind};
+use crate::protocol::etcd;
+
+/// SplitMix64.
+pub(super) struct Rng(pub(super) u64);
+
+impl Rng {
+    #[inline]
+    pub(super) fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+    #[inline]
+    fn below(&mut self, n: u64) -> u64 {
+        ((self.next() as u128 * n as u128) >> 64) as u64
+    }
+}
+
+fn write_key(buf: &mut Vec<u8>, prefix: &[u8], size: usize, mut k: u64) {
+    buf.clear();
+    buf.extend_from_slice(prefix);
+    buf.resize(size.max(prefix.len()), b'0');
+    let mut i = buf.len();
+    while k > 0 && i > prefix.len() {
+        i -= 1;
+        buf[i] = b'0' + (k % 10) as u8;
+        k /= 10;
+    }
+}
+
+impl Clients {
+    fn pick_key(&mut self) -> u64 {
+        let n = self.plan.options.key_space;
+        if self.plan.options.sequential {
+            self.plan.next_key.fetch_add(1, Relaxed) % n
+        } else {
+            self.rng.below(n)
+        }
+    }
+
+    fn value_at(&mut self) -> usize {
+        let room = self.values.len() - self.plan.options.val_size;
+        self.rng.below(room as u64 + 1) as usize
+    }
+
+    fn pick_kind(&mut self, i: u32) -> Kind {
+        match self.plan.workload {
+            Workload::Put | Workload::Watch => Kind::Put,
+            Workload::Get => Kind::Get,
+            Workload::Mixed => {
+                if (self.rng.next() >> 11) as f64 / (1u64 << 53) as f64
+                    >= self.plan.options.read_ratio
+                {
+                    Kind::Put
+                } else {
+                    Kind::Get
+                }
+            }
+            Workload::Txn => Kind::Txn,
+            Workload::Range => Kind::Range,
+            Workload::Load => Kind::Load,
+            Workload::LeaseGrant => Kind::Grant,
+            Workload::LeaseKeepalive => {
+                if self.slots[i as usize].lease == 0 {
+                    Kind::SetupGrant
+                } else {
+                    Kind::KeepAlive
+                }
+            }
+        }
+    }
+
+    fn build_load(&mut self, i: u32) -> &'static str {
+        let plan = self.plan.clone();
+        let a = &plan.options;
+        let first = plan.next_key.fetch_add(a.batch, Relaxed);
+        let last = (first + a.batch).min(a.key_space);
+        self.slots[i as usize].key = last.saturating_sub(first);
+        for key in first..last {
+            write_key(&mut self.key_buf, a.prefix.as_bytes(), a.key_size, key);
+            let v = self.value_at();
+            etcd::txn_put_op(&mut self.body, 2, &self.key_buf, &self.values[v..v + a.val_size]);
+        }
+        etcd::TXN
+    }
+
+    /// Encodes the next request of slot `i` into `self.body`, and returns its path.
+    pub(super) fn build(&mut self, i: u32) -> &'static str {
+        let plan = self.plan.clone();
+        let a = &plan.options;
+        let prefix = a.prefix.as_bytes();
+        self.body.clear();
+        let kind = self.pick_kind(i);
+        self.slots[i as usize].kind = kind;
+        match kind {
+            Kind::Put => {
+                let key = self.pick_key();
+                write_key(&mut self.key_buf, prefix, a.key_size, key);
+                let v = self.value_at();
+                etcd::put(&mut self.body, &self.key_buf, &self.values[v..v + a.val_size]);
+                if plan.workload == Workload::Watch {
+                    let at = self.body.len() - a.val_size;
+                    let start = self.slots[i as usize].start;
+                    self.body[at..at + 8].copy_from_slice(&start.to_le_bytes());
+                }
+                etcd::PUT
+            }
+            Kind::Get => {
+                let key = self.pick_key();
+                write_key(&mut self.key_buf, prefix, a.key_size, key);
+                etcd::get(&mut self.body, &self.key_buf, a.serializable);
+                etcd::RANGE
+            }
+            Kind::Range => {
+                let first = self.rng.below(a.key_space - a.range_keys + 1);
+                write_key(&mut self.key_buf, prefix, a.key_size, first);
+                write_key(&mut self.end_buf, prefix, a.key_size, first + a.range_keys - 1);
+                self.end_buf.push(0);
+                etcd::range(&mut self.body, &self.key_buf, &self.end_buf, a.serializable);
+                etcd::RANGE
+            }
+            Kind::Txn => {
+                let key = self.pick_key();
+                self.slots[i as usize].key = key;
+                write_key(&mut self.key_buf, prefix, a.key_size, key);
+                let v = self.value_at();
+                let rev = self.revisions[key as usize];
+                etcd::txn_cas(
+                    &mut self.body,
+                    &mut self.scratch,
+                    &self.key_buf,
+                    &self.values[v..v + a.val_size],
+                    rev,
+                );
+                etcd::TXN
+            }
+            Kind::Load => self.build_load(i),
+            Kind::Grant | Kind::SetupGrant => {
+                etcd::lease_grant(&mut self.body, a.lease_ttl);
+                etcd::LEASE_GRANT
+            }
+            Kind::KeepAlive => {
+                etcd::lease_keepalive(&mut self.body, self.slots[i as usize].lease);
+                etcd::LEASE_KEEPALIVE
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::write_key;
+
+    #[test]
+    fn keys() {
+        let mut b = Vec::new();
+        write_key(&mut b, b"p/", 8, 42);
+        assert_eq!(b, b"p/000042");
+        write_key(&mut b, b"", 8, 99_999_999);
+        assert_eq!(b, b"99999999");
+        write_key(&mut b, b"", 32, 0);
+        assert_eq!(b, [b'0'; 32]);
+    }
+}
