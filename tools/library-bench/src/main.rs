@@ -1,0 +1,137 @@
+//! Compares Kontiki and openraft: three nodes in one process, an in-memory log, empty commands.
+//!
+//! `tools/bench/README.md` describes the method.
+
+mod load;
+mod with_kontiki;
+mod with_openraft;
+
+use std::{
+    env,
+    num::NonZeroUsize,
+    process::{self, Command, ExitCode, Stdio},
+};
+
+use clap::{Parser, ValueEnum};
+use tokio::runtime::Builder;
+
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// Compares the in-memory throughput of the Kontiki library and openraft.
+#[derive(Parser)]
+struct Args {
+    /// Measured seconds per run, after a warm-up of a third of that
+    #[arg(long, default_value_t = 0.8, value_parser = parse_seconds)]
+    seconds: f64,
+    /// Runs per library; the run with the median throughput is printed
+    #[arg(long, default_value = "3")]
+    rounds: NonZeroUsize,
+    /// Numbers of runtime threads
+    #[arg(long, value_delimiter = ',', default_value = "1,2")]
+    threads: Vec<NonZeroUsize>,
+    /// Numbers of concurrent callers
+    #[arg(long, value_delimiter = ',', default_value = "1,256,4096")]
+    callers: Vec<NonZeroUsize>,
+    /// Run one library once in this process, with the first --threads and --callers (for profiling)
+    #[arg(long, value_enum, value_name = "LIBRARY")]
+    single: Option<Library>,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Library {
+    Kontiki,
+    /// Kontiki with `StateMachine::is_brief`, which applies small batches inline
+    KontikiBrief,
+    Openraft,
+}
+
+impl Library {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Kontiki => "kontiki",
+            Self::KontikiBrief => "kontiki-brief",
+            Self::Openraft => "openraft",
+        }
+    }
+}
+
+fn parse_seconds(text: &str) -> Result<f64, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.01..=3600.0).contains(seconds));
+    seconds.ok_or("expected a number from 0.01 to 3600")
+}
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    let outcome = match args.single {
+        Some(library) => run(library, args.threads[0].get(), args.callers[0].get(), args.seconds),
+        None => compare(&args),
+    };
+    if let Err(error) = &outcome {
+        eprintln!("error: {error}");
+    }
+    ExitCode::from(u8::from(outcome.is_err()))
+}
+
+/// Alternates between the libraries, and prints the median run of each.
+fn compare(args: &Args) -> Outcome {
+    println!(
+        "threads callers library            ops/s   p50 us   p99 us cpu us/op switch/op errors  range"
+    );
+    for threads in args.threads.iter().map(|count| count.get()) {
+        for callers in args.callers.iter().map(|count| count.get()) {
+            // Only batches of up to four commands are applied inline.
+            let mut results: Vec<_> = Library::value_variants()
+                .iter()
+                .filter(|library| **library != Library::KontikiBrief || callers == 1)
+                .map(|library| (*library, Vec::new()))
+                .collect();
+            for _ in 0..args.rounds.get() {
+                for (library, runs) in &mut results {
+                    runs.push(run_in_child(*library, threads, callers, args.seconds)?);
+                }
+            }
+            for (library, mut runs) in results {
+                runs.sort();
+                let (low, high) = (runs[0].0, runs[runs.len() - 1].0);
+                let (name, median) = (library.name(), &runs[runs.len() / 2].1);
+                println!("{threads:7} {callers:7} {name:14} {median}  {low}-{high}");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the throughput and the result line. A new process isolates each run's heap and threads.
+fn run_in_child(
+    library: Library,
+    threads: usize,
+    callers: usize,
+    seconds: f64,
+) -> Outcome<(u64, String)> {
+    let output = Command::new(env::current_exe()?)
+        .arg(format!("--single={}", library.name()))
+        .arg(format!("--threads={threads}"))
+        .arg(format!("--callers={callers}"))
+        .arg(format!("--seconds={seconds}"))
+        .stderr(Stdio::inherit())
+        .output()?;
+    let line = String::from_utf8(output.stdout)?.trim_end().to_owned();
+    let Some(rate) = line.split_whitespace().next() else {
+        return Err(format!("the {} run failed: {}", library.name(), output.status).into());
+    };
+    Ok((rate.parse()?, line))
+}
+
+fn run(library: Library, threads: usize, callers: usize, seconds: f64) -> Outcome {
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.worker_threads(threads).enable_all().build()?.block_on(async {
+        let result = match library {
+            Library::Kontiki => with_kontiki::run(callers, seconds, false).await?,
+            Library::KontikiBrief => with_kontiki::run(callers, seconds, true).await?,
+            Library::Openraft => with_openraft::run(callers, seconds).await?,
+        };
+        println!("{result}");
+        process::exit(0) // without waiting for the nodes to shut down
+    })
+}
