@@ -38,7 +38,8 @@ pub(super) struct Summary {
 impl Summary {
     pub(super) fn of(rounds: &[Value]) -> Self {
         let latency = |round: &Value, name: &str| {
-            number(&round.get("event_latency_us").unwrap_or(&round["latency_us"])[name]) / 1000.0
+            let histogram = round.get("event_latency_us").unwrap_or(&round["latency_us"]);
+            if histogram["n"] == 0 { f64::NAN } else { number(&histogram[name]) / 1000.0 }
         };
         let other_cpu = rounds.iter().map(|round| number(&round["other_cpu_pct"]));
         Self {
@@ -121,6 +122,13 @@ mod tests {
         (watch["events_expected"], watch["events_delivered"]) = (json!(20_000), json!(19_996));
         let Summary { median, latency_ms, cpu_us, failures, .. } = Summary::of(&[watch]);
         assert_eq!((median, latency_ms[0], cpu_us, failures), (10_000.0, 5.0, 100.0, 4));
+    }
+
+    #[test]
+    fn a_round_without_samples_has_no_latency() {
+        let mut empty = round(0.0, 0.0, 0);
+        empty["latency_us"]["n"] = json!(0);
+        assert!(Summary::of(&[empty]).latency_ms[0].is_nan());
     }
 
     #[test]

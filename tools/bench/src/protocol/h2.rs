@@ -523,7 +523,7 @@ mod tests {
         v
     }
 
-    fn ready(settings: &[u8]) -> Self {
+    fn ready(settings: &[u8]) -> Conn {
         let mut c = Conn::new("x");
         assert!(!c.can_open());
         c.feed(&frame(SETTINGS, 0, 0, settings), &mut |_| {}).unwrap();
