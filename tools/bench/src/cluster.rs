@@ -4,9 +4,9 @@ use std::{
     env,
     ffi::OsString,
     fs::{self, File},
-    io::{self, Write},
+    io,
     net::{SocketAddr, TcpListener},
-    os::unix::process::CommandExt,
+    os::{fd::AsFd, unix::process::CommandExt},
     path::{Path, PathBuf},
     process::{self, Child, Command, Stdio},
     thread,
@@ -30,6 +30,10 @@ const WATCHDOG: &str = r#"
     kill -KILL $pids
     rm -rf -- "$1" || { sleep 1; rm -rf -- "$1"; }
 "#;
+
+/// Sends its process ID to the watchdog, then becomes the server. It holds the watchdog's input
+/// open until then, so a signal cannot leave a server unregistered.
+const LAUNCHER: &str = r#"echo $$ >&0; exec "$@" </dev/null"#;
 
 pub(crate) struct Cluster {
     directory: PathBuf,
@@ -76,10 +80,11 @@ impl Cluster {
         let initial: Vec<_> = (1..).zip(peers).map(|(n, it)| format!("n{n}=http://{it}")).collect();
         for (number, (&client, peer)) in (1..).zip(clients.iter().zip(peers)) {
             let name = format!("n{number}");
-            let words = [wrapper, &[server.path.clone().into()]].concat();
-            let mut command = Command::new(&words[0]);
+            let mut command = Command::new("sh");
             command
-                .args(&words[1..])
+                .args(["-c", LAUNCHER, "launcher"])
+                .args(wrapper)
+                .arg(&server.path)
                 .args(server.is_kontiki.then_some("serve"))
                 .args(["--name", &name, "--data-dir"])
                 .arg(self.directory.join(&name))
@@ -91,7 +96,7 @@ impl Cluster {
                 .arg(format!("--initial-cluster-token=bench-{}", peers[0].port()))
                 .args(&server.flags);
             self.spawn(&mut command, &name, client)
-                .map_err(|error| format!("cannot run {}: {error}", words[0].display()))?;
+                .map_err(|error| format!("cannot run {}: {error}", server.path.display()))?;
         }
         self.wait_for_leader()
             .map_err(|error| format!("cannot start {}: {error}", server.describe()))
@@ -106,11 +111,10 @@ impl Cluster {
         }
         let log = self.directory.join(format!("{name}.log"));
         let file = File::create(&log)?;
-        let process =
-            command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        let line = format!("{}\n", process.id());
-        self.members.push(Member { process, endpoint, log });
-        self.watchdog.stdin.as_mut().expect("it is piped").write_all(line.as_bytes())
+        let watchdog = self.watchdog.stdin.as_ref().expect("it is piped").as_fd();
+        command.stdin(watchdog.try_clone_to_owned()?).stdout(file.try_clone()?).stderr(file);
+        self.members.push(Member { process: command.spawn()?, endpoint, log });
+        Ok(())
     }
 
     fn wait_for_leader(&mut self) -> Result {

@@ -4,7 +4,10 @@
 
 use std::{
     fs,
-    os::unix::{fs::PermissionsExt, process::CommandExt},
+    os::unix::{
+        fs::PermissionsExt,
+        process::{CommandExt, ExitStatusExt},
+    },
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Mutex, MutexGuard, PoisonError},
@@ -80,20 +83,21 @@ fn a_failed_start_shows_the_log_and_removes_the_data() {
 
 #[test]
 fn a_signal_stops_the_servers_and_removes_the_data() {
-    for is_ctrl_c in [true, false] {
-        // Like a server during a slow shutdown, the mock survives SIGINT.
-        let mock = Mock::new("signal", "trap '' INT; echo $$ >> pids; exec sleep 60");
+    // Ctrl-C signals the whole group. SIGTERM replaces SIGINT, which background jobs ignore.
+    for is_group in [true, false] {
+        // Like a server during a slow shutdown, the mock survives the signal.
+        let mock = Mock::new("signal", "trap '' TERM; echo $$ >> pids; exec sleep 60");
         let mut command = mock.compare("./server");
         let mut bench = command.process_group(0).stderr(Stdio::null()).spawn().unwrap();
         let pids = || fs::read_to_string(mock.directory.join("pids")).unwrap_or_default();
         wait_until(|| pids().lines().count() == 3);
         assert!(mock.has_data());
-        if is_ctrl_c {
-            kill_process_group(Pid::from_child(&bench), Signal::INT).unwrap();
+        if is_group {
+            kill_process_group(Pid::from_child(&bench), Signal::TERM).unwrap();
         } else {
             kill_process(Pid::from_child(&bench), Signal::KILL).unwrap();
         }
-        bench.wait().unwrap();
+        assert!(bench.wait().unwrap().signal().is_some());
         // The command line of a zombie is empty.
         let is_running =
             |pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|it| !it.is_empty());
