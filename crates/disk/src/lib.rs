@@ -25,6 +25,7 @@ mod bytes;
 mod disk;
 mod error;
 mod frame;
+mod growth;
 mod memory;
 mod patience;
 mod real;
@@ -40,6 +41,7 @@ pub use error::DiskError;
 pub use frame::{
     Encoded, FRAME_ALIGN, FRAME_USER_BYTES, Frame, FrameSpec, encode_frame, frame_len, unmask,
 };
+pub use growth::first_segment_bytes;
 pub use memory::{Call, MemoryDisk};
 pub use patience::{spawn_thread, wait_out};
 pub use real::RealDisk;

@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use crate::{Disk, DiskError, DiskFile, SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::{Disk, DiskError, DiskFile, SEGMENT_HEADER_BYTES, SegmentHeader, growth::Sizes};
 
 /// Zeros are written and made durable in steps of this, so that they do not stand in the way of
 /// the log for long: a sync of the log waits behind one step, which takes about as long as five
@@ -28,6 +28,9 @@ const WRITE_BYTES: usize = 16 << 10;
 const PREFIX: &str = "spare-";
 
 /// A pool of preallocated segment files in one directory. Clones share the same pool.
+///
+/// Spares start at [`first_segment_bytes`](crate::first_segment_bytes), and
+/// [grow](Self::set_current) to the configured segment size.
 #[doc(alias = "preallocate")]
 #[derive(Clone, Debug)]
 pub struct SparePool {
@@ -38,13 +41,23 @@ pub struct SparePool {
 struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    segment_bytes: u64,
+    sizes: Sizes,
+    growth: Mutex<Growth>,
     wanted: usize,
     next_name: AtomicU64,
     /// The last attempt to make one found the disk full.
     is_full: AtomicBool,
-    /// Ready to be used: durable zeros of the usual length. Not held during I/O.
+    /// Ready to be used: durable zeros of a regular size, smallest first. Not held during I/O.
     ready: Mutex<Vec<Blank>>,
+}
+
+/// How far the segments have grown. Both fields are regular sizes.
+#[derive(Clone, Copy, Debug)]
+struct Growth {
+    /// The size of the segment that is being written.
+    current: u64,
+    /// The size of new spares, if the disk has room for it.
+    next: u64,
 }
 
 /// A preallocated segment file, zero-filled and synced.
@@ -130,6 +143,7 @@ impl SparePool {
         segment_bytes: u64,
         wanted: usize,
     ) -> Result<Self, DiskError> {
+        let sizes = Sizes::up_to(segment_bytes);
         let mut ready = Vec::new();
         let mut next_name = 0;
         for name in disk.list(dir).map_err(DiskError::io("list", dir))? {
@@ -139,19 +153,23 @@ impl SparePool {
             next_name = next_name.max(number.parse::<u64>().map_or(0, |number| number + 1));
             let path = dir.join(&name);
             let file = disk.open(&path).map_err(DiskError::io("open", &path))?;
+            let bytes = file.len().map_err(DiskError::io("stat", &path))?;
             let is_spare = ready.len() < wanted
-                && is_unused(&*file, &path, segment_bytes)?
+                && sizes.contains(bytes)
+                && is_unused(&*file, &path, bytes)?
                 && is_durable(&*file, &path)?;
             if is_spare {
-                ready.push(Blank { path, file, bytes: segment_bytes });
+                ready.push(Blank { path, file, bytes });
             } else {
                 disk.remove(&path).map_err(DiskError::io("remove", &path))?;
             }
         }
+        ready.sort_by_key(|blank| blank.bytes);
         let shared = Shared {
             disk,
             dir: dir.to_owned(),
-            segment_bytes,
+            sizes,
+            growth: Mutex::new(Growth { current: sizes.first(), next: sizes.first() }),
             wanted,
             next_name: AtomicU64::new(next_name),
             is_full: AtomicBool::new(false),
@@ -160,18 +178,41 @@ impl SparePool {
         Ok(Self { shared: Arc::new(shared) })
     }
 
+    /// Tells the pool which segment is being written, which determines the size of new spares.
+    ///
+    /// They are one size larger than that segment. They have the same size while it is segment 1,
+    /// so that a log that is hardly used stays small.
+    pub fn set_current(&self, number: u64, bytes: u64) {
+        let sizes = self.shared.sizes;
+        let current = sizes.round_down(bytes);
+        let next = if number == 1 { current } else { sizes.after(current) };
+        *lock(&self.shared.growth) = Growth { current, next };
+    }
+
     /// Preallocates one spare if the pool has fewer than the configured number. Returns `true` if
     /// it created one.
+    ///
+    /// A spare that is smaller than the current segment does not count, because the records may no
+    /// longer fit into it. It is deleted once its replacement exists.
     ///
     /// # Errors
     ///
     /// Returns [`DiskError::NoSpace`] if the disk is full. Existing files are unaffected.
     pub fn fill(&self) -> Result<bool, DiskError> {
-        if self.shared.wanted <= self.ready().len() {
+        let Growth { current, .. } = *lock(&self.shared.growth);
+        let usable = self.ready().iter().filter(|blank| current <= blank.bytes).count();
+        if self.shared.wanted <= usable {
             return Ok(false);
         }
-        let spare = self.make(self.shared.segment_bytes)?;
-        self.ready().push(spare);
+        self.add(self.make_next(0)?);
+        let outgrown = {
+            let mut ready = self.ready();
+            (self.shared.wanted < ready.len() && ready[0].bytes < current).then(|| ready.remove(0))
+        };
+        if let Some(Blank { path, .. }) = outgrown {
+            // If this fails, the next start removes the file.
+            drop(self.shared.disk.remove(&path));
+        }
         Ok(true)
     }
 
@@ -183,26 +224,27 @@ impl SparePool {
     ///
     /// Returns [`DiskError::NoSpace`] if no spare is available and the disk is full.
     pub fn take(&self, bytes: u64, may_take_reserve: bool) -> Result<Spare, DiskError> {
-        if self.shared.segment_bytes < bytes {
-            return self.make(bytes).map(|blank| self.spare(blank));
-        }
         let is_full = self.shared.is_full.load(Ordering::Relaxed);
-        if is_full && !may_take_reserve && self.ready().len() <= 1 {
-            // There may be room again.
-            return self.make(self.shared.segment_bytes).map(|blank| self.spare(blank));
-        }
-        let ready = self.ready().pop();
-        let blank = ready.map_or_else(|| self.make(self.shared.segment_bytes), Ok)?;
-        Ok(self.spare(blank))
+        let found = {
+            let mut ready = self.ready();
+            let is_reserved = is_full && !may_take_reserve && ready.len() <= 1;
+            let smallest = ready.iter().position(|blank| bytes <= blank.bytes);
+            smallest.filter(|_| !is_reserved).map(|at| ready.remove(at))
+        };
+        // Even if the disk was full, there may be room again.
+        let blank = found.map_or_else(|| self.make_next(bytes), Ok)?;
+        Ok(Spare { blank, pool: self.clone() })
     }
 
-    fn spare(&self, blank: Blank) -> Spare {
-        Spare { blank, pool: self.clone() }
+    fn add(&self, blank: Blank) {
+        let mut ready = self.ready();
+        ready.push(blank);
+        ready.sort_by_key(|blank| blank.bytes);
     }
 
     fn take_back(&self, blank: Blank) {
-        if blank.bytes == self.shared.segment_bytes {
-            self.ready().push(blank);
+        if self.shared.sizes.contains(blank.bytes) {
+            self.add(blank);
         } else {
             // Made for one segment. What cannot be removed is removed at the next start.
             drop(self.shared.disk.remove(&blank.path));
@@ -225,6 +267,17 @@ impl SparePool {
     #[must_use]
     pub fn count(&self) -> usize {
         self.ready().len()
+    }
+
+    /// Creates a spare of the next size, and of at least `bytes`. If that does not fit, it falls
+    /// back to the current size, so that growth alone never makes the disk count as full.
+    fn make_next(&self, bytes: u64) -> Result<Blank, DiskError> {
+        let Growth { current, next } = *lock(&self.shared.growth);
+        let least = self.shared.sizes.round_up(bytes).max(current);
+        match self.make(least.max(next)) {
+            Err(DiskError::NoSpace { .. }) if least < next => self.make(least),
+            result => result,
+        }
     }
 
     fn make(&self, bytes: u64) -> Result<Blank, DiskError> {
@@ -258,16 +311,17 @@ impl SparePool {
     }
 
     fn ready(&self) -> MutexGuard<'_, Vec<Blank>> {
-        self.shared.ready.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.ready)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether nothing but zeros was ever written to it. A spare that was being put into use has a
 /// header, and its first word is the first to be written.
 fn is_unused(file: &dyn DiskFile, path: &Path, bytes: u64) -> Result<bool, DiskError> {
-    if file.len().map_err(DiskError::io("stat", path))? != bytes {
-        return Ok(false);
-    }
     let mut head = [0; 8];
     let header_fits = SEGMENT_HEADER_BYTES <= bytes;
     if header_fits {

@@ -17,7 +17,7 @@ use std::{
 
 use kontiki_disk::{
     ByteReader, Disk, DiskError, DiskFile, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES,
-    SegmentHeader, SmallFile, encode_frame,
+    SegmentHeader, SmallFile, encode_frame, first_segment_bytes,
 };
 use kontiki_raft::{EntryId, HardState, Index, Membership, StoreId};
 
@@ -73,7 +73,7 @@ pub(crate) struct Patient<'a> {
     pub(crate) segments_dir: &'a Path,
     pub(crate) store: StoreId,
     pub(crate) seed: u64,
-    /// Of a segment that is made anew.
+    /// The configured segment size.
     pub(crate) segment_bytes: u64,
     pub(crate) genesis: &'a Arc<Membership>,
 }
@@ -226,7 +226,7 @@ impl Patient<'_> {
             magic: MAGIC,
             salt,
             seq: number.into(),
-            bytes: self.segment_bytes.max(needed),
+            bytes: first_segment_bytes(self.segment_bytes).max(needed),
             prev_frame_seq: 0,
             prev_frame_crc: 0,
             store: self.store.get(),

@@ -35,9 +35,12 @@ use crate::{
 /// A record is never larger than this: batches that wait together come nowhere near.
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// This part of a segment is kept for terms, votes and purges while there is no spare: of 64 MiB
-/// it is room for 16,000 votes.
+/// This part of the configured segment size is kept for terms, votes and purges while there is no
+/// spare.
 const RESERVE_PART: u64 = 64;
+
+/// Room for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
+const RESERVE_BYTES_MAX: u64 = 1 << 20;
 
 /// The buffer is given back after a record larger than this.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -45,8 +48,11 @@ const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Configuration for a [`Log`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The size of a segment file, from 5 KiB to 2 GiB, rounded down to a multiple of 64. Defaults
-    /// to 64 MiB.
+    /// The size that segment files grow to, from 5 KiB to 2 GiB, rounded down to a multiple of 64.
+    /// Defaults to 64 MiB.
+    ///
+    /// A new log starts with segments of a sixteenth of this size, at most 4 MiB, and doubles their
+    /// size as it fills them.
     ///
     /// Purging removes whole segments. A record that does not fit gets a larger segment.
     pub segment_bytes: u64,
@@ -232,6 +238,7 @@ impl Log {
         };
         let (mut recovery, damage) = recover_or_set_aside(&patient, on_damage)?;
         recovery.report.is_new = is_new;
+        spares.set_current(recovery.current.number.into(), recovery.current_bytes);
         let is_damaged = damage.is_some();
         let opened = opened(identity, &recovery, damage);
         let log = Self {
@@ -244,7 +251,7 @@ impl Log {
             spares,
             current: recovery.current,
             current_bytes: recovery.current_bytes,
-            reserve_bytes: (segment_bytes / RESERVE_PART).next_multiple_of(FRAME_ALIGN as u64),
+            reserve_bytes: reserve_bytes(segment_bytes),
             tail: recovery.tail,
             hard_state: recovery.hard_state,
             unsynced: None,
@@ -579,6 +586,7 @@ impl Log {
         let offset = SEGMENT_HEADER_BYTES;
         self.tail = Tail { offset, seq: seal.seq, crc: seal.crc, remains_end: offset };
         self.entries().segments.insert(segment.number, Arc::clone(&segment));
+        self.spares.set_current(segment.number.into(), bytes);
         self.current = segment;
         self.current_bytes = bytes;
         Ok(())
@@ -644,6 +652,10 @@ impl Log {
 
 /// Room for the seal is kept at the end of every segment.
 const SEAL_BYTES: u64 = FRAME_ALIGN as u64;
+
+fn reserve_bytes(segment_bytes: u64) -> u64 {
+    (segment_bytes / RESERVE_PART).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)
+}
 
 /// Where segments are made, and whose they are.
 struct Place<'a> {

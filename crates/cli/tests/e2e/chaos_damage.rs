@@ -76,6 +76,8 @@ fn flip_a_byte(data_dir: &Path) -> (PathBuf, usize) {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
         .collect();
+    // A server may be killed before it writes the first record of a new segment.
+    segments.retain(|path| fs::read(path).unwrap()[4096..].iter().any(|&byte| byte != 0));
     segments.sort();
     let path = segments.pop().unwrap();
     let mut bytes = fs::read(&path).unwrap();

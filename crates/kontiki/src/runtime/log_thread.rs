@@ -28,8 +28,9 @@ use crate::{
     targets,
 };
 
-/// Bytes written between maintenance runs. A fraction of a segment.
-const UPKEEP_BYTES: usize = 4 << 20;
+/// Bytes written between maintenance runs. A fraction of the first segment, even if tiny commands
+/// take four times their counted size on disk.
+const UPKEEP_BYTES: usize = 512 << 10;
 
 /// Reports to the event loop whether the disk is full.
 #[derive(Debug)]

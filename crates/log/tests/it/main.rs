@@ -2,6 +2,7 @@
 
 mod full_disk;
 mod golden;
+mod growth;
 mod real_disk;
 mod replay;
 mod torn_sector;

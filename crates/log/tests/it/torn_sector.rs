@@ -27,7 +27,8 @@ fn open(disk: &MemoryDisk) -> (Log, Opened) {
         genesis: Membership::of_voters([(NodeId(1), "n1:1")]),
         new_store: StoreId(0x5701),
     };
-    let options = LogOptions { segment_bytes: 64 << 10, seed: 7, ..LogOptions::default() };
+    // The first segment has 16 KiB and holds all records of a test.
+    let options = LogOptions { segment_bytes: 256 << 10, seed: 7, ..LogOptions::default() };
     Log::open(Arc::new(disk.clone()), Path::new("/n1"), &request, options).unwrap()
 }
 

@@ -4,6 +4,7 @@ mod bit_flips;
 mod crash_points;
 mod damage;
 mod force;
+mod growth;
 mod model;
 mod set_aside;
 mod snapshots;

@@ -4,9 +4,9 @@
 //! be there or not, but whole and in order: a write that survives has all earlier ones under
 //! it.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{ops::RangeInclusive, path::Path, sync::Arc};
 
-use kontiki_log::{Log, LogError, Opened};
+use kontiki_log::{Log, LogError, LogOptions, OnDamage, Opened};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, Term,
     WriteBatch,
@@ -16,7 +16,16 @@ use kontiki_sim::{
     disk::{Fault, SimDisk},
 };
 
-use super::model::{DIR, Expected, Model, open_setting_aside as open};
+use super::model::{DIR, Expected, Model, options, request};
+
+/// Opens the log with quarantine. With odd seeds, segments grow from 8 KiB to 32 KiB.
+fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
+    let mut options = LogOptions { on_damage: OnDamage::SetAside, ..options() };
+    if seed % 2 == 1 {
+        (options.segment_bytes, options.spares) = (32 << 10, 2);
+    }
+    Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options)
+}
 
 /// What happened, to know whether the run was worth something.
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,7 +80,7 @@ pub(crate) struct Torture {
 impl Torture {
     pub(crate) fn new(seed: u64) -> Self {
         let disk = SimDisk::with_seed(seed);
-        let (log, opened) = open(&disk).expect("an empty disk");
+        let (log, opened) = open(&disk, seed).expect("an empty disk");
         let durable = Model::observe(&log, &opened);
         assert_eq!(durable, Model::new());
         Self {
@@ -271,7 +280,7 @@ impl Torture {
         self.log = None;
         self.disk.kill();
         let latest = self.latest().clone();
-        let (log, opened) = open(&self.disk).expect("nothing was lost");
+        let (log, opened) = open(&self.disk, self.seed).expect("nothing was lost");
         let found = Model::observe(&log, &opened);
         assert!(found == latest, "{}: a killed process loses nothing", self.place());
         drop(log);
@@ -349,12 +358,12 @@ impl Torture {
     fn reopen(&mut self) {
         while self.draws.percent(25) {
             self.disk.halt_after(self.disk.ops() + self.draws.below(8));
-            if open(&self.disk).is_err() {
+            if open(&self.disk, self.seed).is_err() {
                 self.seen.crashes_while_opening += 1;
             }
             self.disk.crash(self.draws.bits());
         }
-        let (log, opened) = match open(&self.disk) {
+        let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
             Err(error) => panic!("{}: {error}", self.place()),
         };
@@ -369,7 +378,7 @@ impl Torture {
         if self.draws.percent(50) {
             self.disk.crash(self.draws.bits());
         }
-        let (log, opened) = open(&self.disk).expect("it was just opened");
+        let (log, opened) = open(&self.disk, self.seed).expect("it was just opened");
         let again = Model::observe(&log, &opened);
         assert!(again == found, "{}: opened twice\n{found}\n{again}", self.place());
         assert_eq!(opened.report.torn_tail, None, "{}: a cut is made once", self.place());
@@ -411,10 +420,10 @@ impl Torture {
         self.disk.flip_bit(path, self.draws.within(bits));
         while self.draws.percent(30) {
             self.disk.halt_after(self.disk.ops() + self.draws.below(12));
-            drop(open(&self.disk));
+            drop(open(&self.disk, self.seed));
             self.disk.crash(self.draws.bits());
         }
-        let (log, opened) = match open(&self.disk) {
+        let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
             Err(error) => panic!("{}: {error}", self.place()),
         };
