@@ -22,9 +22,12 @@ pub(crate) fn options() -> LogOptions {
     LogOptions { segment_bytes: 8 << 10, spares: 1, seed: 7, on_damage }
 }
 
-/// The same, and damage is set aside.
-pub(crate) fn open_setting_aside(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
-    let options = LogOptions { on_damage: OnDamage::SetAside, ..options() };
+/// Opens a log that quarantines corruption.
+pub(crate) fn open_setting_aside(
+    disk: &SimDisk,
+    options: LogOptions,
+) -> Result<(Log, Opened), LogError> {
+    let options = LogOptions { on_damage: OnDamage::SetAside, ..options };
     Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options)
 }
 

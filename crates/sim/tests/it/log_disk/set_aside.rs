@@ -13,9 +13,13 @@ use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::{
     bit_flips::{small_log, used},
-    model::{DIR, Expected, Model, open_setting_aside as open},
+    model::{DIR, Expected, Model, open_setting_aside, options},
     writes::{batch, command, committed, reset, vote},
 };
+
+fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
+    open_setting_aside(disk, options())
+}
 
 fn segment(number: u64) -> PathBuf {
     Path::new(DIR).join("wal").join(format!("{number:016x}.wal"))

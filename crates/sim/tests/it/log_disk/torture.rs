@@ -4,9 +4,9 @@
 //! be there or not, but whole and in order: a write that survives has all earlier ones under
 //! it.
 
-use std::{ops::RangeInclusive, path::Path, sync::Arc};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
-use kontiki_log::{Log, LogError, LogOptions, OnDamage, Opened};
+use kontiki_log::{Log, LogError, Opened};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, Term,
     WriteBatch,
@@ -16,15 +16,15 @@ use kontiki_sim::{
     disk::{Fault, SimDisk},
 };
 
-use super::model::{DIR, Expected, Model, options, request};
+use super::model::{DIR, Expected, Model, open_setting_aside, options};
 
 /// Opens the log with quarantine. With odd seeds, segments grow from 8 KiB to 32 KiB.
 fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
-    let mut options = LogOptions { on_damage: OnDamage::SetAside, ..options() };
+    let mut options = options();
     if seed % 2 == 1 {
         (options.segment_bytes, options.spares) = (32 << 10, 2);
     }
-    Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options)
+    open_setting_aside(disk, options)
 }
 
 /// What happened, to know whether the run was worth something.
@@ -69,6 +69,8 @@ pub(crate) struct Torture {
     /// `None` only while it is being opened.
     log: Option<Log>,
     expected: Expected,
+    /// The entry that the log last held at each index, even if a purge or reset has dropped it.
+    last_held: BTreeMap<Index, Entry>,
     /// Nothing up to here is replaced.
     commit: Index,
     term: Term,
@@ -90,6 +92,7 @@ impl Torture {
             disk,
             log: Some(log),
             expected: Expected::new(durable),
+            last_held: BTreeMap::new(),
             commit: Index::ZERO,
             term: Term(1),
             damaged: None,
@@ -126,6 +129,12 @@ impl Torture {
         self.expected.latest()
     }
 
+    /// Must precede every operation that can move the start of the log.
+    fn remember_entries(&mut self) {
+        let entries = self.expected.latest().entries.iter();
+        self.last_held.extend(entries.map(|entry| (entry.id.index, entry.clone())));
+    }
+
     fn write_and_maybe_sync(&mut self) {
         if let Err(error) = self.write() {
             panic!("{}: {error}", self.place());
@@ -137,6 +146,7 @@ impl Torture {
 
     /// Writes what the die says. The model knows of it before the log does.
     fn write(&mut self) -> Result<(), LogError> {
+        self.remember_entries();
         let mut next = self.latest().clone();
         let count = 1 + self.draws.below(3);
         let batches: Vec<WriteBatch> = (0..count)
@@ -243,6 +253,7 @@ impl Torture {
     }
 
     fn purge_upto(&mut self) -> (EntryId, EntryId) {
+        self.remember_entries();
         let before = self.latest().start;
         let upto =
             Index(self.draws.within(before.index.get()..=self.commit.max(before.index).get()));
@@ -437,10 +448,14 @@ impl Torture {
             panic!("{}: {found} instead of {truth}, and not a word", self.place())
         };
         self.seen.damaged += 1;
-        let is_front = found
-            .entries
-            .iter()
-            .all(|entry| truth.start.index < entry.id.index && truth.entries.contains(entry));
+        let is_front = found.entries.iter().all(|entry| {
+            let index = entry.id.index;
+            if truth.start.index < index {
+                return truth.entries.contains(entry);
+            }
+            // Committed entries return if the record that dropped them is lost from their segment.
+            index <= found.hard_state.commit && self.last_held.get(&index) == Some(entry)
+        });
         assert!(is_front, "{}: {found} is no front of {truth}", self.place());
         // How far the log reached may stand only in the header that is gone.
         let is_told = *range.start() <= found.last().index.next() && range.start() <= range.end();
@@ -456,6 +471,7 @@ impl Torture {
 
     /// Tells the log that it is whole again. Until that is durable it tells of the damage.
     fn repair(&mut self) {
+        self.remember_entries();
         let mut batch = self.batch(&self.latest().clone());
         batch.is_repaired = true;
         self.expected.write(std::slice::from_ref(&batch));
