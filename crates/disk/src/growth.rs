@@ -76,7 +76,7 @@ mod tests {
             let mut size = sizes.first();
             assert!(size <= FIRST_BYTES_MAX && max.min(HALF_BYTES_MIN) <= size, "{max}");
             while size < max {
-                assert!(sizes.contains(size) && size % FRAME_ALIGN as u64 == 0, "{max}");
+                assert!(sizes.contains(size) && size.is_multiple_of(FRAME_ALIGN as u64), "{max}");
                 let next = sizes.after(size);
                 assert_eq!((sizes.round_down(next - 1), sizes.round_up(size + 1)), (size, next));
                 size = next;
