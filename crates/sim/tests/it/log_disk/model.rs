@@ -25,9 +25,9 @@ pub(crate) fn options() -> LogOptions {
 /// Opens a log that quarantines corruption.
 pub(crate) fn open_setting_aside(
     disk: &SimDisk,
-    options: LogOptions,
+    options: &LogOptions,
 ) -> Result<(Log, Opened), LogError> {
-    let options = LogOptions { on_damage: OnDamage::SetAside, ..options };
+    let options = LogOptions { on_damage: OnDamage::SetAside, ..*options };
     Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options)
 }
 

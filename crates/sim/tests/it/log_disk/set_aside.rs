@@ -18,7 +18,7 @@ use super::{
 };
 
 fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
-    open_setting_aside(disk, options())
+    open_setting_aside(disk, &options())
 }
 
 fn segment(number: u64) -> PathBuf {

@@ -24,7 +24,7 @@ fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
     if seed % 2 == 1 {
         (options.segment_bytes, options.spares) = (32 << 10, 2);
     }
-    open_setting_aside(disk, options)
+    open_setting_aside(disk, &options)
 }
 
 /// What happened, to know whether the run was worth something.
