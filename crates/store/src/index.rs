@@ -223,6 +223,16 @@ impl KeyEntry {
         older.get(after.checked_sub(1)?)?.hit()
     }
 
+    /// Whether the key existed at `revision`. This rarely needs the older versions, and does not
+    /// keep the value in the cache.
+    pub(crate) fn is_live_at(&self, revision: i64) -> bool {
+        let is_live = !self.newest.is_tombstone();
+        if self.newest.main <= revision {
+            return is_live;
+        }
+        (is_live && self.newest.create_revision <= revision) || self.at(revision).is_some()
+    }
+
     /// The version that is alive when nothing from `bound` on has been written.
     pub(crate) fn before(&self, bound: Revision) -> Option<Hit<'_>> {
         if self.newest.at() < bound {

@@ -50,6 +50,9 @@ pub(crate) const FETCHED_BYTES_MAX: usize = 4 << 20;
 /// not one after the other: about as many cache lines as a processor waits for at once.
 const BLOCK_KEYS: usize = 16;
 
+/// Counting this many keys takes about as long as reading one.
+const COUNTED_PER_VISIT: usize = 16;
+
 /// A range that is being answered.
 #[derive(Debug)]
 pub(crate) struct Selection<'a> {
@@ -241,6 +244,9 @@ impl<'a> Selection<'a> {
         keys_max: usize,
         state: &State,
     ) -> Result<Option<Key>, Fatal> {
+        if self.only_counts() {
+            return Ok(self.count_keys(keys, keys_max.saturating_mul(COUNTED_PER_VISIT)));
+        }
         let reads_values = self.needs_values() && !self.request.count_only;
         let mut block = Vec::with_capacity(BLOCK_KEYS);
         let mut keys_left = keys_max;
@@ -267,6 +273,30 @@ impl<'a> Selection<'a> {
             keys_left -= len;
         }
         Ok(block.last().map(|&(key, _)| key.clone()))
+    }
+
+    /// Whether the remaining keys only affect `count` and `more`, as after a page of a list.
+    fn only_counts(&self) -> bool {
+        let is_full = self.request.count_only || self.picked_max() <= self.picked;
+        is_full && !self.is_counted && self.before.is_none() && !self.has_filters()
+    }
+
+    /// Like [`walk`](Self::walk), if [`only_counts`](Self::only_counts).
+    fn count_keys<'k>(
+        &mut self,
+        keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
+        keys_max: usize,
+    ) -> Option<Key> {
+        let (mut live, mut seen, mut last) = (0, 0, None);
+        for (key, entry) in keys.take(keys_max) {
+            live += usize::from(entry.is_live_at(self.at));
+            (seen, last) = (seen + 1, Some(key));
+        }
+        self.count += i64::try_from(live).expect("the key count fits in i64");
+        if !self.request.count_only {
+            self.matched += live;
+        }
+        last.filter(|_| seen == keys_max).cloned()
     }
 
     /// Whether this is a limited range of the current revision, of which every key that has a

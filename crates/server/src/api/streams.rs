@@ -85,7 +85,8 @@ mod tests {
             let mut watch = pin!(supervise(service, false, true, &responses, handler));
             assert!(watch.as_mut().now_or_never().is_none());
             for action in [ImportAction::Begin, ImportAction::Finish] {
-                let (action, version) = (action.into(), service.restrictions.borrow().import.version);
+                let (action, version) =
+                    (action.into(), service.restrictions.borrow().import.version);
                 let request = ImportRequest { action, version, importer: 1, ..Default::default() };
                 service.try_propose(command::import(Guard::default(), &request)).await.unwrap();
             }

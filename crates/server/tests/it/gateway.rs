@@ -260,19 +260,19 @@ fn metadata_headers_apply_under_the_beta_path() {
 
 /// Requests a WebSocket. Returns the response head and the connection.
 fn upgrade(to: SocketAddr, path: &str, origin: &str) -> (String, TcpStream) {
-        let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
-        stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
-        // The key and its accept value are the example of RFC 6455.
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\
+    let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
+    stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+    // The key and its accept value are the example of RFC 6455.
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\
          Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
          Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-        );
-        stream.get_mut().write_all(request.as_bytes()).unwrap();
-        let mut head = String::new();
-        while 2 < stream.read_line(&mut head).unwrap() {}
-        (head, stream.into_inner())
-    }
+    );
+    stream.get_mut().write_all(request.as_bytes()).unwrap();
+    let mut head = String::new();
+    while 2 < stream.read_line(&mut head).unwrap() {}
+    (head, stream.into_inner())
+}
 
 #[test]
 fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
@@ -280,7 +280,9 @@ fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
         let client = tokio::task::spawn_blocking(move || {
-            assert!(upgrade(to, "/v3/watch", "https://elsewhere.example").0.starts_with("HTTP/1.1 403"));
+            assert!(
+                upgrade(to, "/v3/watch", "https://elsewhere.example").0.starts_with("HTTP/1.1 403")
+            );
             let (head, stream) = upgrade(to, "/v3/watch", &format!("http://{to}"));
             assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");
             let mut socket = WebSocket::from_raw_socket(stream, Role::Client, None);
