@@ -100,7 +100,11 @@ where
         if charge.is_none() && CHARGED_BYTES_MIN < length {
             charge = Some(Box::pin(share.take(length)).await?);
         }
-        let mut joined = frame.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
+        let mut joined = frame.try_into_mut().unwrap_or_else(|shared| {
+            let mut joined = BytesMut::with_capacity(HEADER_LEN + length);
+            joined.put(shared);
+            joined
+        });
         joined.put(next_data(body).await?.ok_or_else(cut_short)?);
         frame = joined.freeze();
     }
