@@ -39,6 +39,7 @@ impl Entry {
     }
 
     /// Returns the size that counts towards byte limits: the payload plus a fixed overhead.
+    #[inline]
     #[must_use]
     pub fn byte_len(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.payload.byte_len()
@@ -80,6 +81,7 @@ impl Payload {
     }
 
     /// Returns the size of the command or membership in bytes.
+    #[inline]
     #[must_use]
     pub fn byte_len(&self) -> usize {
         match self {

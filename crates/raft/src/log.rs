@@ -136,18 +136,21 @@ impl LogView {
         let Some(skip) = first.get().checked_sub(self.cache_start().get()) else {
             return Vec::new();
         };
-        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        let skip = usize::try_from(skip).unwrap_or(usize::MAX).min(self.cache.len());
         let mut bytes = 0;
-        self.cache
-            .iter()
-            .skip(skip)
-            .take_while(|entry| {
-                let is_first = bytes == 0;
-                bytes += entry.byte_len();
-                entry.id.index <= last && (is_first || bytes <= bytes_max)
-            })
-            .cloned()
-            .collect()
+        let fits = |entry: &&Entry| {
+            let is_first = bytes == 0;
+            bytes += entry.byte_len();
+            entry.id.index <= last && (is_first || bytes <= bytes_max)
+        };
+        // Counting first gives one exact allocation, and clones straight into it.
+        let end = skip + self.cache.range(skip..).take_while(fits).count();
+        let (front, back) = self.cache.as_slices();
+        let split = front.len();
+        let mut entries = Vec::with_capacity(end - skip);
+        entries.extend_from_slice(&front[skip.min(split)..end.min(split)]);
+        entries.extend_from_slice(&back[skip.saturating_sub(split)..end.saturating_sub(split)]);
+        entries
     }
 
     /// Forgets the oldest entries beyond `bytes_max`, none after `keep_after`.
