@@ -79,12 +79,8 @@ fn compare(args: &Args) -> Outcome {
     );
     for threads in args.threads.iter().map(|count| count.get()) {
         for callers in args.callers.iter().map(|count| count.get()) {
-            // Only batches of up to four commands are applied inline.
-            let mut results: Vec<_> = Library::value_variants()
-                .iter()
-                .filter(|library| **library != Library::KontikiBrief || callers == 1)
-                .map(|library| (*library, Vec::new()))
-                .collect();
+            let mut results: Vec<_> =
+                Library::value_variants().iter().map(|library| (*library, Vec::new())).collect();
             for _ in 0..args.rounds.get() {
                 for (library, runs) in &mut results {
                     runs.push(run_in_child(*library, threads, callers, args.seconds)?);

@@ -98,8 +98,9 @@ pub trait StateMachine: Send + 'static {
     /// Returns whether a command completes within a few microseconds, without waiting for I/O,
     /// locks or other threads.
     ///
-    /// The event loop applies small batches of these commands inline, which avoids waking the state
-    /// machine's thread. This blocks the event loop, so return `false` if in doubt.
+    /// The event loop applies a batch of these commands inline if it expects that to take at most
+    /// 50 µs, which avoids waking the state machine's thread. This blocks the event loop, so
+    /// return `false` if in doubt.
     #[doc(alias("inline", "non_blocking"))]
     #[must_use]
     fn is_brief(&self, command: &Bytes) -> bool {

@@ -6,6 +6,8 @@
 //! Waking this thread and then the event loop takes ten times as long as a put. The caller
 //! therefore applies [brief](StateMachine::is_brief) commands inline while this thread is idle.
 
+mod inline_limit;
+
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -27,14 +29,13 @@ use crate::{
     storage::snapshots::Frozen,
 };
 
+pub(crate) use inline_limit::InlineLimit;
+
 /// Component name in panic reports.
 pub(crate) const PART: &str = "apply";
 
 /// Maximum interval between free space checks of a persistent state machine.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Larger batches are never applied inline.
-const BRIEF_COMMANDS_MAX: usize = 4;
 
 type Events<S> = UnboundedSender<WorkerEvent<<S as StateMachine>::Response>>;
 
@@ -48,6 +49,7 @@ pub(crate) struct ApplyWorker<S: StateMachine> {
     pub(crate) writer: Option<Sender<Frozen<S::Snapshot>>>,
     /// When to retry a snapshot that failed on a full disk.
     pub(crate) retry_at: Option<Instant>,
+    pub(crate) inline_limit: InlineLimit,
 }
 
 /// The event loop's handle for submitting jobs.
@@ -149,7 +151,7 @@ impl<S: StateMachine> Drop for ApplyThread<S> {
 impl<S: StateMachine> ApplyWorker<S> {
     fn is_brief(&self, job: &ApplyJob<S>) -> bool {
         let ApplyJob::Apply { what: Apply::Entries(entries), .. } = job else { return false };
-        entries.len() <= BRIEF_COMMANDS_MAX
+        self.inline_limit.allows(entries)
             && !self.applier.has_watches()
             && entries.iter().all(|entry| match &entry.payload {
                 Payload::Command(command) => self.applier.machine().is_brief(command),
@@ -166,7 +168,11 @@ impl<S: StateMachine> ApplyWorker<S> {
         let _applying = applying_for(self.identity);
         let mut done = Vec::new();
         let mut job = first;
+        let (began, mut commands) = (Instant::now(), 0);
         while let Some(one) = job {
+            if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &one {
+                commands += entries.len();
+            }
             self.applier.step(one, &mut done);
             self.send_events(&mut done)?;
             job = next();
@@ -175,6 +181,7 @@ impl<S: StateMachine> ApplyWorker<S> {
             self.applier.retry(&mut done);
         }
         self.applier.flush(&mut done);
+        self.inline_limit.record(commands, began.elapsed());
         self.send_events(&mut done)?;
         if let Some(idle_timeout) = self.applier.retry_after() {
             self.retry_at.get_or_insert_with(|| Instant::now() + idle_timeout);

@@ -505,6 +505,7 @@ impl<R: Send + 'static> Spawner<'_, R> {
             space: of_machine,
             writer,
             retry_at: None,
+            inline_limit: apply_thread::InlineLimit::default(),
         });
         self.spawn(apply_thread::PART, move || thread.run())?;
         Ok(Threads { log, apply, stored, joins: self.joins })

@@ -60,6 +60,7 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
         events,
         writer: None,
         retry_at: None,
+        inline_limit: InlineLimit::default(),
     });
     let mut index = 0;
     for commands in jobs {
@@ -93,7 +94,7 @@ fn what_is_brief_is_applied_at_once_and_overtakes_nothing() {
 
 #[test]
 fn many_commands_are_left_to_the_thread_and_so_are_those_with_a_long_one() {
-    for job in [&["brief"; BRIEF_COMMANDS_MAX + 1][..], &["brief", "long"]] {
+    for job in [&["brief"; inline_limit::COMMANDS_MIN + 1][..], &["brief", "long"]] {
         assert!(apply(&[job]).iter().all(|(_, is_thread)| *is_thread), "{job:?}");
     }
 }
