@@ -36,6 +36,9 @@ pub(crate) struct Applying {
 /// commands are less than a message.
 const STORED_ENTRIES_MAX: u64 = 1024;
 
+/// Entries that every member has may use only this fraction of the log cache.
+const UNNEEDED_CACHE_DIVISOR: usize = 128;
+
 impl Applying {
     pub(crate) fn new(applied: Index, log_start: Index) -> Self {
         Self {
@@ -208,6 +211,10 @@ impl Node {
     /// or not committed. What waits for a slow state machine can be read back.
     pub(crate) fn evict_cache(&mut self) {
         let keep_after = self.writes.durable_index().min(self.commit_index);
-        self.log.evict(self.config.log_cache_bytes_max, keep_after);
+        let bytes_max = self.config.log_cache_bytes_max;
+        self.log.evict(bytes_max, keep_after);
+        // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.
+        let unneeded = keep_after.min(self.held_by_all).min(self.applying.handed_out);
+        self.log.evict(bytes_max / UNNEEDED_CACHE_DIVISOR, unneeded);
     }
 }

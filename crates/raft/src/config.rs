@@ -38,8 +38,8 @@ pub struct Config {
     /// The maximum size of entries passed to the state machine but not yet applied. Default: 64
     /// MiB.
     pub unapplied_bytes_max: usize,
-    /// The size of the in-memory cache of recent entries. Older entries are read from the log.
-    /// Default: 32 MiB.
+    /// The size of the in-memory cache of recent entries. Older entries are read from the log. The
+    /// cache fills only while a member or the state machine lags. Default: 32 MiB.
     pub log_cache_bytes_max: usize,
     /// The maximum number of reads waiting for leadership confirmation. Further reads are rejected
     /// with [`Busy`](crate::Rejection::Busy). Default: 65,536.

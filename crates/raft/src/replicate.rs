@@ -435,7 +435,7 @@ impl Leading {
         }
     }
 
-    /// Every voter holds the log durably up to here, and it is committed.
+    /// Every member holds the log durably up to here, and it is committed.
     pub(crate) fn update_held_by_all(&self, node: &mut Node) {
         let durable = node.writes.durable_index();
         let held = node
