@@ -39,7 +39,7 @@ pub struct Raft<S: StateMachine> {
     soft_state: watch::Receiver<SoftState>,
     identity: NodeIdentity,
     session_limits: Option<SessionLimits>,
-    extension: Option<Arc<dyn Any + Send + Sync>>,
+    extension: Option<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>,
 }
 
 /// The node, cluster and store IDs of a node.
@@ -316,13 +316,14 @@ impl<S: StateMachine> Raft<S> {
     pub(crate) fn new(parts: HandleParts<S>) -> Self {
         let HandleParts { requests, room, phase, soft_state, identity, session_limits, extension } =
             parts;
+        let extension = extension.map(AssertUnwindSafe);
         Self { requests, room, phase, soft_state, identity, session_limits, extension }
     }
 
     /// The state of the adapter that [configured](StateMachine::configure) this node.
     #[cfg(feature = "serde")]
     pub(crate) fn extension(&self) -> Option<&(dyn Any + Send + Sync)> {
-        self.extension.as_deref()
+        self.extension.as_ref().map(|extension| &*extension.0)
     }
 
     #[cfg(feature = "serde")]
@@ -863,7 +864,7 @@ impl<S: StateMachine> Clone for Raft<S> {
             soft_state: self.soft_state.clone(),
             identity: self.identity,
             session_limits: self.session_limits,
-            extension: self.extension.clone(),
+            extension: self.extension.as_ref().map(|it| AssertUnwindSafe(Arc::clone(it))),
         }
     }
 }

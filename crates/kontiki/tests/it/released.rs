@@ -3,7 +3,12 @@
 //! `tests/released/program.rs` is the program that wrote it. `.ci/run` compiles it, unchanged,
 //! against today's library.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    panic::{RefUnwindSafe, UnwindSafe},
+    path::Path,
+};
 
 use kontiki::{Command, Compaction, EntryId, LogOptions, NumberedCommand, Raft, StateMachine};
 
@@ -77,3 +82,10 @@ async fn check_fixture(archive: &[u8]) {
     assert_eq!(counts, expected.map(|(name, count)| (name.to_owned(), count)).into());
     raft.shutdown().await.unwrap();
 }
+
+/// The released handles have these auto traits. This fails at compile time.
+const _: () = {
+    const fn has_auto_traits<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe>() {}
+    has_auto_traits::<Raft<Counts>>();
+    has_auto_traits::<kontiki::ClientSession<Counts>>();
+};
