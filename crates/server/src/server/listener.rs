@@ -1,8 +1,7 @@
 //! Accepts client connections and serves each in its own task. The first bytes select HTTP/2 or
 //! HTTP/1.1, with or without TLS. Only gRPC requires HTTP/2.
 //!
-//! Settings that clients can observe follow etcd. The others follow the measurements in
-//! `docs/performance.md`.
+//! Settings that clients can observe follow etcd.
 
 use std::{
     convert::Infallible,
