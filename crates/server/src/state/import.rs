@@ -60,7 +60,9 @@ pub(super) fn plan(
             notes = request.notes.map(Some);
         }
         ImportAction::Finish => {
-            next = ImportState { version: next.version, ..ImportState::default() };
+            // `began_at` stays, so that a watch notices an import that was applied all at once.
+            let ImportState { version, began_at, .. } = next;
+            next = ImportState { version, began_at, ..ImportState::default() };
             notes = Some(None);
         }
         _ => return Err(status::import_superseded().into()),
