@@ -370,11 +370,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "serve a value that was replaced",
         krate: "store",
-        patches: &[(
-            "put",
-            "entry.hot = value; entry",
-            "entry.hot = entry.hot.take().or(value); entry",
-        )],
+        patches: &[("put", "old.copy_from_slice(new)", "drop((old, new))")],
     },
     Mutant {
         name: "put a value back into memory that is not the newest",
