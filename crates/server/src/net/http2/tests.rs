@@ -1,3 +1,5 @@
+//! Tests of HTTP/2 connections, with an in-memory socket and a paused clock.
+
 use std::{
     convert::Infallible,
     pin::{Pin, pin},
