@@ -222,7 +222,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn canceled_requests_are_spread_over_many_turns() {
         const REQUESTS: u32 = 5_000;
         let mut input = preface();

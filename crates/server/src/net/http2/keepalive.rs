@@ -3,7 +3,7 @@
 use std::{pin::Pin, task::Context, time::Duration};
 
 use h2::{Ping, PingPong};
-use tokio::time::{self, Sleep};
+use tokio::time::{self, Instant, Sleep};
 
 use super::Settings;
 
@@ -18,8 +18,8 @@ struct Pinger {
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
     is_awaiting_pong: bool,
-    /// Whether a request arrived in the current interval.
-    is_active: bool,
+    /// The time of the last request or pong.
+    active_at: Instant,
 }
 
 impl Keepalive {
@@ -30,13 +30,13 @@ impl Keepalive {
             timeout: settings.keepalive_timeout,
             timer: Box::pin(time::sleep(interval)),
             is_awaiting_pong: false,
-            is_active: false,
+            active_at: Instant::now(),
         }))
     }
 
-    pub(super) fn on_request(&mut self) {
+    pub(super) fn on_request(&mut self, now: Instant) {
         if let Some(pinger) = &mut self.0 {
-            pinger.is_active = true;
+            pinger.active_at = now;
         }
     }
 
@@ -50,7 +50,7 @@ impl Pinger {
     fn has_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
         loop {
             if self.is_awaiting_pong && self.pings.poll_pong(cx).is_ready() {
-                self.is_awaiting_pong = false;
+                (self.is_awaiting_pong, self.active_at) = (false, Instant::now());
                 self.timer.set(time::sleep(self.interval));
             }
             if self.timer.as_mut().poll(cx).is_pending() {
@@ -59,9 +59,12 @@ impl Pinger {
             if self.is_awaiting_pong {
                 return true;
             }
-            let is_idle = !std::mem::take(&mut self.is_active);
-            self.is_awaiting_pong = is_idle && self.pings.send_ping(Ping::opaque()).is_ok();
-            let wait = if self.is_awaiting_pong { self.timeout } else { self.interval };
+            let mut wait = self.interval.saturating_sub(self.active_at.elapsed());
+            if wait.is_zero() {
+                // If sending fails, the connection is closing anyway.
+                drop(self.pings.send_ping(Ping::opaque()));
+                (self.is_awaiting_pong, wait) = (true, self.timeout);
+            }
             self.timer.set(time::sleep(wait));
         }
     }

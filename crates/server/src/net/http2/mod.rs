@@ -44,9 +44,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// hundreds at once. Exceeding it closes the connection.
 const PENDING_RESETS_MAX: usize = 10_000;
 
-/// The number of responses after which a round ends.
-const RESPONSES_PER_ROUND: usize = 128;
-
 /// The connection settings that an operator can change.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -89,39 +86,45 @@ where
         .handshake::<_, Bytes>(io)
         .await?;
     let mut keepalive = Keepalive::new(&settings, connection.ping_pong());
+    let rounds = Rounds::new();
     let mut requests = FuturesUnordered::new();
     let mut is_draining = false;
-    Rounds::run(|cx| {
-        if !is_draining && is_closing.load(Ordering::Relaxed) {
-            is_draining = true;
-            connection.graceful_shutdown();
-        }
-        if keepalive.take_timeout(cx) {
-            connection.abrupt_shutdown(Reason::NO_ERROR);
-        }
-        // This also sends the responses of the previous round.
-        while let Poll::Ready(accepted) = connection.poll_accept(cx) {
-            let Some((request, responder)) = accepted.transpose()? else {
-                return Poll::Ready(Ok(()));
-            };
-            keepalive.on_request();
-            let request = Box::new(request.map(RequestBody::Http2));
-            requests.push(response::send(&handle, request, responder));
-        }
-        poll_requests(&mut requests, cx);
-        Poll::Pending
-    })
-    .await
+    rounds
+        .run(|cx| {
+            // Backpressure: read nothing until the requests that are ready to run have run.
+            if rounds.take_backlog() {
+                poll_requests(&mut requests, cx);
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            if !is_draining && is_closing.load(Ordering::Relaxed) {
+                is_draining = true;
+                connection.graceful_shutdown();
+            }
+            if keepalive.take_timeout(cx) {
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+            }
+            // This also sends the responses of the previous round.
+            while let Poll::Ready(accepted) = connection.poll_accept(cx) {
+                let Some((request, responder)) = accepted.transpose()? else {
+                    return Poll::Ready(Ok(()));
+                };
+                keepalive.on_request(rounds.turn_began());
+                let request = Box::new(request.map(RequestBody::Http2));
+                requests.push(response::send(&handle, request, responder, &rounds));
+            }
+            poll_requests(&mut requests, cx);
+            Poll::Pending
+        })
+        .await
 }
 
 fn poll_requests(requests: &mut FuturesUnordered<impl Future>, cx: &mut Context<'_>) {
     let round = poll_fn(|cx| {
-        for _ in 0..RESPONSES_PER_ROUND {
-            let Poll::Ready(Some(_)) = requests.poll_next_unpin(cx) else { return Poll::Ready(()) };
-        }
-        cx.waker().wake_by_ref();
+        while let Poll::Ready(Some(_)) = requests.poll_next_unpin(cx) {}
         Poll::Ready(())
     });
     // Once tokio's budget for the task is spent, every remaining request would be polled in vain.
+    // `Rounds` limits the time instead.
     let _always_ready = task::unconstrained(round).poll_unpin(cx);
 }

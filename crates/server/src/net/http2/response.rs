@@ -3,14 +3,15 @@
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
-    task::Poll,
+    task::{Poll, ready},
 };
 
 use bytes::Bytes;
 use h2::{Reason, SendStream, server::SendResponse};
-use http::header::CONTENT_LENGTH;
+use http::{Method, header::CONTENT_LENGTH};
 use http_body::Body;
 
+use super::Rounds;
 use crate::net::grpc::Request;
 
 /// Drops the handler if the client cancels. Returns `None` if the response was not fully queued.
@@ -18,20 +19,25 @@ pub(super) async fn send<F, B>(
     handle: &impl Fn(Box<Request>) -> F,
     request: Box<Request>,
     mut responder: SendResponse<Bytes>,
+    rounds: &Rounds,
 ) -> Option<()>
 where
     F: Future<Output = http::Response<B>>,
     B: Body<Data = Bytes> + Unpin,
 {
     let (mut stream, body) = {
+        let is_head = request.method() == Method::HEAD;
         let mut handler = pin!(handle(request));
-        let response = poll_fn(|cx| match handler.as_mut().poll(cx) {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending => responder.poll_reset(cx).map(|_| None),
+        let response = poll_fn(|cx| {
+            ready!(rounds.poll_proceed(cx));
+            match handler.as_mut().poll(cx) {
+                Poll::Ready(response) => Poll::Ready(Some(response)),
+                Poll::Pending => responder.poll_reset(cx).map(|_| None),
+            }
         });
         let (mut head, body) = response.await?.into_parts();
-        let is_empty = body.is_end_stream();
-        if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
+        let is_empty = is_head || body.is_end_stream();
+        if let Some(length) = body.size_hint().exact().filter(|length| 0 < *length) {
             head.headers.insert(CONTENT_LENGTH, length.into());
         }
         let stream =
@@ -41,12 +47,13 @@ where
         }
         (stream, body)
     };
-    send_body(&mut stream, body).await
+    send_body(&mut stream, body, rounds).await
 }
 
 async fn send_body(
     stream: &mut SendStream<Bytes>,
     mut body: impl Body<Data = Bytes> + Unpin,
+    rounds: &Rounds,
 ) -> Option<()> {
     let mut is_first = true;
     loop {
@@ -67,6 +74,7 @@ async fn send_body(
         };
         // Most responses have one piece, which takes the same memory here as in the send queue.
         if !std::mem::take(&mut is_first) {
+            poll_fn(|cx| rounds.poll_proceed(cx)).await;
             wait_for_capacity(stream).await?;
         }
         let is_last = body.is_end_stream();

@@ -174,3 +174,75 @@ async fn shutdown_waits_for_requests_in_flight() {
     assert!(!is_open().await);
     assert_eq!(response.await.unwrap().status(), 200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_requests_do_not_starve_other_tasks() {
+    // With a response, and without: the limit is on time, not on completed requests.
+    for responds in [true, false] {
+        let polled = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&polled);
+        let mut client = connect(start(move |_| {
+            let count = Arc::clone(&count);
+            async move {
+                count.fetch_add(1, Ordering::Relaxed);
+                time::advance(Duration::from_millis(2)).now_or_never();
+                if !responds {
+                    std::future::pending::<()>().await;
+                }
+                text()
+            }
+        }))
+        .await;
+        let _responses: Vec<_> = (0..200).map(|_| client.send_request(request(), true)).collect();
+        let mut seen = 0;
+        while seen < 200 {
+            task::yield_now().await;
+            let before = std::mem::replace(&mut seen, polled.load(Ordering::Relaxed));
+            assert!(seen - before <= 3, "{} requests in a row", seen - before);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_keepalive_interval_counts_from_the_last_request() {
+    let mut client = start(|_| async { text() });
+    client.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await.unwrap();
+    time::sleep(Duration::from_secs(10)).await;
+    client.write_all(b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x01\x01x").await.unwrap(); // GET http://x/
+    let began = Instant::now();
+    client.read_to_end(&mut Vec::new()).await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 80);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_response_to_head_has_no_body() {
+    let mut client = connect(start(|_| async { text() })).await;
+    let request = http::Request::head("http://server/").body(()).unwrap();
+    let response = client.send_request(request, true).unwrap().0.await.unwrap();
+    assert_eq!(response.headers()["content-length"], "4");
+    assert!(response.into_body().data().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_are_not_read_faster_than_they_run() {
+    let (mut client, server) = duplex(150);
+    let served = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&served);
+    tokio::spawn(async move {
+        let io = tokio::io::join(server, tokio::io::sink());
+        serve(io, SETTINGS, &AtomicBool::new(false), |_| async {
+            count.fetch_add(1, Ordering::Relaxed);
+            time::advance(Duration::from_millis(2)).now_or_never();
+            text()
+        })
+        .await
+    });
+    client.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await.unwrap();
+    for sent in 0..500_u32 {
+        let stream = (2 * sent + 1).to_be_bytes();
+        let get = [&b"\0\0\x06\x01\x05"[..], &stream, b"\x82\x86\x84\x01\x01x"].concat();
+        client.write_all(&get).await.unwrap();
+        let waiting = sent as usize - served.load(Ordering::Relaxed).min(sent as usize);
+        assert!(waiting <= 30, "{waiting} requests are waiting");
+    }
+}
