@@ -301,6 +301,30 @@ fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
     });
 }
 
+fn client_memory_bytes(to: SocketAddr) -> f64 {
+    let mut metrics = TcpStream::connect(to).unwrap();
+    metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let metrics = std::io::read_to_string(metrics).unwrap();
+    let held = metrics.lines().find_map(|line| line.strip_prefix("kontiki_client_memory_bytes "));
+    held.unwrap().parse().unwrap()
+}
+
+#[test]
+fn an_upload_is_charged_its_content_length() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1).await;
+        let to = cluster.server(0).client_addresses()[0];
+        let uploader = tokio::task::spawn_blocking(move || {
+            let mut upload = TcpStream::connect(to).unwrap();
+            let head =
+                format!("POST /v3/kv/put HTTP/1.1\r\nHost: {to}\r\nContent-Length: 20480\r\n\r\n");
+            upload.write_all((head + &" ".repeat(10_000)).as_bytes()).unwrap();
+            (0..1000).map(|_| client_memory_bytes(to)).find(|held| 0.0 < *held)
+        });
+        assert_eq!(uploader.await.unwrap(), Some(20480.0));
+    });
+}
+
 #[test]
 fn an_unread_websocket_response_counts_against_the_memory_budget() {
     runtime().block_on(async {
@@ -316,13 +340,7 @@ fn an_unread_websocket_response_counts_against_the_memory_budget() {
             let mut socket = WebSocket::from_raw_socket(stream, Role::Client, None);
             socket.send(r#"{"key": "YQ==", "range_end": "eg=="}"#.into()).unwrap();
             socket.get_mut().read_exact(&mut [0]).unwrap();
-
-            let mut metrics = TcpStream::connect(to).unwrap();
-            metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-            let metrics = std::io::read_to_string(metrics).unwrap();
-            let mut lines = metrics.lines();
-            let held = lines.find_map(|line| line.strip_prefix("kontiki_client_memory_bytes "));
-            held.unwrap().parse::<f64>().unwrap()
+            client_memory_bytes(to)
         });
         let held = reader.await.unwrap();
         assert!(16e6 <= held, "{held}");

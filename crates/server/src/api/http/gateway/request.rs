@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http_body::Body as _;
+use http::header::CONTENT_LENGTH;
 use prost::Message as _;
 use prost_reflect::{
     DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
@@ -41,7 +41,8 @@ pub(super) async fn read(
 ) -> Result<Vec<Bytes>, Failure> {
     let limits = &service.settings.limits;
     let bytes_max = limits.message_bytes_max() * JSON_FACTOR;
-    let length = request.body().size_hint().exact().and_then(|length| length.try_into().ok());
+    let length =
+        request.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let text = grpc::read_all(request, length.unwrap_or(bytes_max).min(bytes_max), share).await?;
     translate(service, share, method, text).await
 }
