@@ -220,7 +220,7 @@ fn node(
         .cluster_token(config.initial_cluster_token.clone())
         .request_timeout(config.request_timeout())
         .log_options(LogOptions {
-            segment_bytes: config.log_segment_bytes,
+            segment_bytes: reserve::log_segment_bytes(config),
             ..LogOptions::default()
         })
         .priority(config.priority)

@@ -24,6 +24,10 @@ const RESERVE_DIVISOR: u64 = 8;
 /// Caps the log retained for lagging peers at a quarter of the disk.
 const LOG_DIVISOR: u64 = 4;
 
+/// Caps a log segment at a quarter of the default reserve of a small disk.
+const SEGMENT_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
+const SEGMENT_LIMIT_MIN: u64 = 1 << 20;
+
 /// Writes resume once usage is 2% below the quota.
 const QUOTA_HYSTERESIS_DIVISOR: u64 = 50;
 
@@ -75,10 +79,25 @@ impl Reserve {
 /// The maximum log size retained for lagging peers. Without this cap, an offline peer could fill a
 /// small disk until it returned.
 pub(crate) fn log_bytes_max(config: &ServerConfig) -> u64 {
+    log_bytes_on(log_disk_bytes(config), config)
+}
+
+/// The size that log segments grow to. A new spare segment can be allocated from the reserve, so it
+/// must be small in comparison.
+pub(crate) fn log_segment_bytes(config: &ServerConfig) -> u64 {
+    segment_bytes_on(log_disk_bytes(config), config)
+}
+
+fn log_disk_bytes(config: &ServerConfig) -> u64 {
     // The log directory may be on a separate disk, or may not exist yet.
     let dirs = [log_dir(&config.data_dir), config.data_dir.clone()];
-    let found = dirs.iter().find_map(|dir| statvfs(dir).ok());
-    log_bytes_on(found.as_ref().map_or(u64::MAX, size), config)
+    dirs.iter().find_map(|dir| statvfs(dir).ok()).as_ref().map_or(u64::MAX, size)
+}
+
+fn segment_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
+    // A power of two, so that a file system whose reported size varies keeps its spares.
+    let limit = (disk_bytes / SEGMENT_DIVISOR).max(SEGMENT_LIMIT_MIN);
+    config.log_segment_bytes.min(1 << limit.ilog2())
 }
 
 fn log_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
@@ -129,6 +148,13 @@ fn is_over(held: u64, quota: u64, was_over: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_segments_are_small_on_a_small_disk() {
+        let segment =
+            |mebibytes: u64| segment_bytes_on(mebibytes << 20, &ServerConfig::default()) >> 20;
+        assert_eq!([0, 128, 200, 324, 2047, 2048, 1 << 20].map(segment), [1, 4, 4, 8, 32, 64, 64]);
+    }
 
     #[test]
     fn a_server_that_is_gone_takes_a_part_of_a_small_disk() {
