@@ -49,7 +49,12 @@ Do not run that workload against the store of a real Kubernetes cluster.
 The kubernetes workload writes on a fixed schedule and measures latency from the scheduled time, so
 --clients does not limit its requests in flight. It retries on other endpoints until --timeout.
 Nodes and pods each have --conns connections and --watchers watchers. The exit status is 1 if a
-watcher misses a write, or receives one twice or out of order.";
+watcher misses a write, or receives one twice or out of order. Failed requests are only reported.
+The workload ignores --total, and reuses the pods of an earlier run whatever their size.
+
+Its rows are node heartbeats (update), their delivery to watchers (event), watch progress requests
+(progress), pages of a continuous node list (list page), the same for pods, Kubernetes events (event
+write), and the client's own lag behind its schedule (send delay).";
 
 /// How long a client waits after a failure, so that a dead server is not hammered.
 const BACK_OFF: Duration = Duration::from_millis(10);

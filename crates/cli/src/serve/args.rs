@@ -317,8 +317,8 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = LOGGING)]
     log_rotation_config_json: String,
 
-    /// Number of threads that serve client and peer connections; defaults to half of the available
-    /// CPUs, from 1 to 8
+    /// Number of threads that serve client and peer connections, from 1 to 64; defaults to half of
+    /// the available CPUs, at most 8
     #[arg(long, value_name = "COUNT", value_parser = threads)]
     #[arg(help_heading = LIMITS)]
     threads: Option<usize>,

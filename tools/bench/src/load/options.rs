@@ -130,14 +130,16 @@ pub(crate) struct Options {
 /// Parses a duration in seconds or a rate. The upper bound keeps nanoseconds within a `u64`.
 pub(crate) fn parse_positive(text: &str) -> Result<f64> {
     let number = text.parse().ok().filter(|number| (0.001..=1e9).contains(number));
-    number.ok_or_else(|| "expected a number from 0.001 to 1e9".into())
+    number.ok_or_else(|| "expected a number without a unit, from 0.001 to 1e9".into())
 }
 
 impl Options {
     pub(super) fn validate(&self, workload: Workload) -> Result {
         let digits = self.key_size.saturating_sub(self.prefix.len());
         let distinct_keys = u32::try_from(digits).ok().and_then(|it| 10u64.checked_pow(it));
-        let problem = if [self.conns, self.clients, self.threads].contains(&0) {
+        let problem = if !(0.0..=1.0).contains(&self.read_ratio) {
+            "--read-ratio must be from 0 to 1"
+        } else if [self.conns, self.clients, self.threads].contains(&0) {
             "--conns, --clients and --threads must be positive"
         } else if [self.key_space, self.batch, self.range_keys].contains(&0) {
             "--key-space, --batch and --range-keys must be positive"

@@ -119,7 +119,7 @@ fn add_workload_fields(o: &mut Object, plan: &Plan, s: &Stats, seconds: f64) {
         Workload::Txn => o.add("cas_ok", s.cas_ok).add("cas_failed", s.cas_failed),
         Workload::Range => o.add("range_keys", a.range_keys).round(
             "keys_per_s",
-            (s.ops_in_window * a.range_keys) as f64 / seconds,
+            if s.bad == 0 { (s.ops_in_window * a.range_keys) as f64 / seconds } else { 0.0 },
             0,
         ),
         Workload::Watch => o

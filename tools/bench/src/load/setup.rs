@@ -138,7 +138,9 @@ impl Worker {
         }
         while self.links.iter().any(|l| !l.h2.is_ready()) {
             if self.tick() > deadline {
-                return Err("cannot connect to the endpoints within 30 s".into());
+                return Err(
+                    "cannot connect within 30 s; `status` shows the error of each endpoint".into(),
+                );
             }
             self.step(deadline);
         }
