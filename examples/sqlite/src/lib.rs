@@ -24,7 +24,8 @@ use tempfile::NamedTempFile;
 /// The result rows of a statement, one per line, or an error message.
 pub type Answer = Result<String, String>;
 
-const CREATE_SESSIONS: &str = "CREATE TABLE IF NOT EXISTS raft_sessions (key BLOB PRIMARY KEY, value BLOB)";
+const CREATE_SESSIONS: &str =
+    "CREATE TABLE IF NOT EXISTS raft_sessions (key BLOB PRIMARY KEY, value BLOB)";
 const STORE_SESSION_ROW: &str = "INSERT OR REPLACE INTO raft_sessions VALUES (?1, ?2)";
 
 /// One node's copy of the database.
