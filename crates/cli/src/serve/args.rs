@@ -148,7 +148,8 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = LIMITS)]
     max_concurrent_streams: u32,
 
-    /// Size that Raft log segments grow to; two additional segments are preallocated
+    /// Size that Raft log segments grow to, capped at 1/32 of the disk; two additional segments are
+    /// preallocated
     #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
     #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_segment_bytes: u64,

@@ -62,8 +62,9 @@ pub struct ServerConfig {
     pub max_txn_ops: usize,
     /// `--max-concurrent-streams`: the maximum number of in-flight requests per connection.
     pub max_concurrent_streams: u32,
-    /// `--log-segment-bytes`: the size that Raft log segments grow to. Two spare segments are
-    /// preallocated, and space is reclaimed a segment at a time. etcd uses a fixed size of 64 MB.
+    /// `--log-segment-bytes`: the size that Raft log segments grow to, capped at 1/32 of the disk.
+    /// Two spare segments are preallocated, and space is reclaimed a segment at a time. etcd uses a
+    /// fixed size of 64 MB.
     pub log_segment_bytes: u64,
     /// `--log-keep-bytes`: the amount of log to retain after all members have replicated it, so
     /// that a returning member needs no snapshot. Comparable to etcd's

@@ -241,7 +241,7 @@ async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartEr
     let path = store_dir(&data_dir);
     let value_cache_bytes = config.cache_bytes.unwrap_or_else(memory::default_cache_bytes);
     tracing::info!(value_cache_bytes, "opening the store");
-    let options = StoreOptions { value_cache_bytes, ..StoreOptions::default() };
+    let options = StoreOptions { value_cache_bytes, ..reserve::store_options(config) };
     run_blocking(move || match Store::open(&path, options.clone()) {
         Ok(store) => {
             if let Some(Torn { path, offset, bytes }) = store.torn() {

@@ -29,6 +29,7 @@ use crate::{
         bolt::BoltReader,
         data_dir::{self, Restoring, log_dir, store_dir},
         ownership::Owner,
+        reserve,
     },
 };
 
@@ -353,8 +354,8 @@ impl Restore {
             new_store: StoreId(RandomState::new().hash_one(data_dir)),
         };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let options =
-            LogOptions { segment_bytes: self.config.log_segment_bytes, ..LogOptions::default() };
+        let segment_bytes = reserve::log_segment_bytes(&self.config);
+        let options = LogOptions { segment_bytes, ..LogOptions::default() };
         begin_after(&disk, &log_dir(data_dir), &identity, begin, options).map_err(BackupError::Log)
     }
 
@@ -377,7 +378,7 @@ impl Restore {
             }
             _ => failed(source),
         })?;
-        let options = StoreOptions { background: false, ..StoreOptions::default() };
+        let options = StoreOptions { background: false, ..reserve::store_options(&self.config) };
         let store = Store::open(&store_dir(data_dir), options).map_err(BackupError::Open)?;
         store.restore(at, &mut Metered { file, meter }).map_err(BackupError::Store)?;
         store.finish().map_err(|fatal| BackupError::Store(fatal.into()))?;

@@ -7,13 +7,17 @@
 //! ```
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
+use kontiki_store::StoreOptions;
 use rustix::fs::{StatVfs, statvfs};
 
-use crate::{Faults, ServerConfig, storage::data_dir::log_dir};
+use crate::{
+    Faults, ServerConfig,
+    storage::data_dir::{log_dir, store_dir},
+};
 
 /// The default reserve: enough to rewrite two store segments and apply already accepted writes.
 const BYTES_MAX: u64 = 256 << 20;
@@ -24,7 +28,7 @@ const RESERVE_DIVISOR: u64 = 8;
 /// Caps the log retained for lagging peers at a quarter of the disk.
 const LOG_DIVISOR: u64 = 4;
 
-/// Caps a log segment at a quarter of the default reserve of a small disk.
+/// Caps a log or store segment at a quarter of the default reserve of a small disk.
 const SEGMENT_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
 const SEGMENT_LIMIT_MIN: u64 = 1 << 20;
 
@@ -67,7 +71,7 @@ impl Reserve {
             Some(faults) if faults.is_disk_full() => 0,
             _ => found.f_bavail.saturating_mul(found.f_frsize),
         };
-        let bytes = self.bytes.unwrap_or(BYTES_MAX.min(size(&found) / RESERVE_DIVISOR));
+        let bytes = self.bytes.unwrap_or(default_reserve(size(&found)));
         let was_touched = self.is_touched();
         let is_touched =
             is_touched(free, bytes, was_touched) || is_over(held, self.quota, was_touched);
@@ -79,25 +83,39 @@ impl Reserve {
 /// The maximum log size retained for lagging peers. Without this cap, an offline peer could fill a
 /// small disk until it returned.
 pub(crate) fn log_bytes_max(config: &ServerConfig) -> u64 {
-    log_bytes_on(log_disk_bytes(config), config)
+    log_bytes_on(disk_bytes(&log_dir(&config.data_dir), config), config)
 }
 
 /// The size that log segments grow to. A new spare segment can be allocated from the reserve, so it
 /// must be small in comparison.
 pub(crate) fn log_segment_bytes(config: &ServerConfig) -> u64 {
-    segment_bytes_on(log_disk_bytes(config), config)
+    segment_bytes_on(disk_bytes(&log_dir(&config.data_dir), config), config.log_segment_bytes)
 }
 
-fn log_disk_bytes(config: &ServerConfig) -> u64 {
-    // The log directory may be on a separate disk, or may not exist yet.
-    let dirs = [log_dir(&config.data_dir), config.data_dir.clone()];
-    dirs.iter().find_map(|dir| statvfs(dir).ok()).as_ref().map_or(u64::MAX, size)
+/// The store's options for this disk. Compaction copies up to one segment into the reserve before
+/// it frees any space.
+pub(crate) fn store_options(config: &ServerConfig) -> StoreOptions {
+    store_options_on(disk_bytes(&store_dir(&config.data_dir), config))
 }
 
-fn segment_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
+fn store_options_on(disk_bytes: u64) -> StoreOptions {
+    let defaults = StoreOptions::default();
+    StoreOptions { segment_bytes: segment_bytes_on(disk_bytes, defaults.segment_bytes), ..defaults }
+}
+
+/// The capacity of the disk of `dir`, which may be a separate one or may not exist yet.
+fn disk_bytes(dir: &Path, config: &ServerConfig) -> u64 {
+    statvfs(dir).or_else(|_| statvfs(&config.data_dir)).as_ref().map_or(u64::MAX, size)
+}
+
+fn segment_bytes_on(disk_bytes: u64, preferred: u64) -> u64 {
     // A power of two, so that a file system whose reported size varies keeps its spares.
     let limit = (disk_bytes / SEGMENT_DIVISOR).max(SEGMENT_LIMIT_MIN);
-    config.log_segment_bytes.min(1 << limit.ilog2())
+    preferred.min(1 << limit.ilog2())
+}
+
+fn default_reserve(disk_bytes: u64) -> u64 {
+    BYTES_MAX.min(disk_bytes / RESERVE_DIVISOR)
 }
 
 fn log_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
@@ -151,9 +169,17 @@ mod tests {
 
     #[test]
     fn log_segments_are_small_on_a_small_disk() {
-        let segment =
-            |mebibytes: u64| segment_bytes_on(mebibytes << 20, &ServerConfig::default()) >> 20;
+        let segment = |mebibytes: u64| segment_bytes_on(mebibytes << 20, 64 << 20) >> 20;
         assert_eq!([0, 128, 200, 324, 2047, 2048, 1 << 20].map(segment), [1, 4, 4, 8, 32, 64, 64]);
+    }
+
+    #[test]
+    fn the_reserve_fits_two_store_segments_and_two_log_segments() {
+        for disk_bytes in (32..4096).map(|mebibytes: u64| mebibytes << 20) {
+            let store = store_options_on(disk_bytes).segment_bytes;
+            let log = segment_bytes_on(disk_bytes, ServerConfig::default().log_segment_bytes);
+            assert!(2 * (store + log) <= default_reserve(disk_bytes), "disk of {disk_bytes} bytes");
+        }
     }
 
     #[test]
