@@ -85,6 +85,12 @@ impl RaftCore {
         if !is_well_formed(&append, self.node.term) {
             return;
         }
+        if self.node.is_throttled
+            && self.node.writes.oldest().is_some()
+            && !append.entries.is_empty()
+        {
+            return;
+        }
         let has_leader = match &self.state {
             State::Follower(following) => following.leader.is_some(),
             State::PreCandidate(_) | State::Candidate(_) => false,

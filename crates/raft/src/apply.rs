@@ -30,6 +30,8 @@ pub(crate) struct Applying {
     outstanding: VecDeque<(Index, usize)>,
     outstanding_bytes: usize,
     purge_asked: Index,
+    /// The host needs the space of the entries up to here.
+    purge_wanted: Index,
 }
 
 /// Entries of one [`Apply::Stored`]. Their size is not known here; a thousand of the usual
@@ -52,6 +54,7 @@ impl Applying {
             outstanding: VecDeque::new(),
             outstanding_bytes: 0,
             purge_asked: Index::ZERO,
+            purge_wanted: Index::ZERO,
         }
     }
 
@@ -61,6 +64,10 @@ impl Applying {
 
     pub(crate) fn handed_out(&self) -> Index {
         self.handed_out
+    }
+
+    pub(crate) fn outstanding_bytes(&self) -> usize {
+        self.outstanding_bytes
     }
 
     pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
@@ -133,6 +140,13 @@ impl RaftCore {
         }
     }
 
+    /// Purges the log up to `upto` as soon as the state machine has made those entries durable,
+    /// regardless of the retention settings. A follower that still needs them receives a snapshot.
+    pub fn request_purge(&mut self, upto: Index) {
+        let applying = &mut self.node.applying;
+        applying.purge_wanted = applying.purge_wanted.max(upto);
+    }
+
     /// Returns the membership as of the committed `index`, and the entry that introduced it.
     ///
     /// Returns `None` if `index` is uncommitted or compacted, or if unrepaired corruption at or
@@ -158,6 +172,7 @@ impl Node {
         }
         while self.applying.handed_out < target
             && self.applying.outstanding_bytes < self.config.unapplied_bytes_max
+            && (!self.is_throttled || self.applying.outstanding.is_empty())
         {
             let first = self.applying.handed_out.next();
             let entries = self.log.cached(first..=target, self.config.unapplied_bytes_max);
@@ -200,6 +215,8 @@ impl Node {
             let bytes = config.log_keep_bytes.max(config.log_bytes_max / 8 * 7);
             upto = upto.max(sizes.before_newest(bytes, last).min(durable));
         }
+        let settled = self.commit_index.min(self.writes.durable_index());
+        upto = upto.max(self.applying.purge_wanted.min(durable).min(settled));
         if upto <= from {
             return None;
         }

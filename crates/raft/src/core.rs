@@ -143,6 +143,8 @@ impl RaftCore {
             forwarded_reads: ForwardedReads::new(rng.next_u64()),
             loyal_until,
             election_deadline: now,
+            is_throttled: false,
+            quiescent: None,
             held_by_all: log_start.index,
             ready: Vec::new(),
             waiting: Vec::new(),
@@ -171,6 +173,9 @@ impl RaftCore {
     ///
     /// `now` should be monotonic. An earlier value is clamped to the latest time seen.
     pub fn step(&mut self, now: Timestamp, input: Input) {
+        if self.is_quiescent() && input.ends_quiescence() {
+            self.wake(now);
+        }
         let node = &mut self.node;
         node.now = node.now.max(now);
         if matches!(self.state, State::Stopped) {
@@ -268,6 +273,7 @@ impl RaftCore {
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let node = &self.node;
         let role = match &self.state {
+            _ if self.is_quiescent() => None,
             State::Follower(_) => Some(node.election_deadline),
             State::PreCandidate(election) | State::Candidate(election) => {
                 Some(node.election_deadline.min(election.ask_again_at()))
@@ -389,6 +395,9 @@ impl RaftCore {
             node.writes.note_hard_state();
             node.waiting.clear(); // they speak for a term that is over
         }
+        if node.quiescent.take().is_some() {
+            node.resume_election(None);
+        }
         let former = std::mem::replace(&mut self.state, State::Follower(Following::of(leader)));
         if let State::Leader(leading) = former {
             leading.resign(node, leader);
@@ -422,8 +431,10 @@ impl RaftCore {
 
     fn on_timeout(&mut self) {
         let node = &mut self.node;
-        let is_election_due = node.election_deadline <= node.now;
+        let is_quiescent = node.quiescent.is_some();
+        let is_election_due = node.election_deadline <= node.now && !is_quiescent;
         match &mut self.state {
+            State::Leader(_) | State::PreCandidate(_) | State::Candidate(_) if is_quiescent => {}
             State::Leader(leading) => {
                 let next = leading.on_leader_timeout(node);
                 return self.enter(next);

@@ -266,6 +266,20 @@ impl Node {
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
+    /// Restarts the election timer after quiescence. It counts from the latest evidence of the
+    /// leader, or else a woken node would reject votes although the leader is long gone. An expired
+    /// timer gets a short random delay, because several nodes may wake at the same time.
+    pub(crate) fn resume_election(&mut self, leader_seen: Option<Timestamp>) {
+        let timeout = self.config.election_timeout;
+        if let Some(seen) = leader_seen {
+            self.loyal_until = self.loyal_until.max(seen + timeout);
+            self.election_deadline =
+                self.loyal_until + self.deference() + self.random_delay(self.patience(timeout));
+        }
+        let soon = self.now + self.random_delay(timeout / 8);
+        self.election_deadline = self.election_deadline.max(soon);
+    }
+
     /// How much longer a node waits that could lead, but not take a proposal: because its disk
     /// is full, or its state machine waits for a snapshot, or what it sends does not arrive.
     fn deference(&self) -> Duration {

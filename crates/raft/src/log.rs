@@ -37,6 +37,14 @@ impl LogView {
         Self { start, runs, last, cache: VecDeque::new(), cache_bytes: 0, sizes }
     }
 
+    pub(crate) fn cache_bytes(&self) -> usize {
+        self.cache_bytes
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.cache.shrink_to_fit();
+    }
+
     /// How large it is.
     pub(crate) fn sizes(&self) -> &Sizes {
         &self.sizes

@@ -19,6 +19,7 @@ impl RaftCore {
         node.tenures = Tenures::default();
         node.waiting.sort_by_cached_key(|message| format!("{message:?}"));
         node.waiting.dedup();
+        node.quiescent = node.quiescent.map(|_| now);
     }
 }
 

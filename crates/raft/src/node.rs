@@ -38,6 +38,10 @@ pub(crate) struct Node {
     pub(crate) loyal_until: Timestamp,
     /// When to stand for election, unless a leader is heard from.
     pub(crate) election_deadline: Timestamp,
+    /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
+    pub(crate) is_throttled: bool,
+    /// Set while the timers are suspended: the time of the latest evidence of the leader.
+    pub(crate) quiescent: Option<Timestamp>,
     /// Every voter holds the log durably up to here, as far as this node knows.
     pub(crate) held_by_all: Index,
     /// Messages that may leave.

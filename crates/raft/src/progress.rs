@@ -407,6 +407,10 @@ impl Progress {
         self.awaits = Some(Awaited::SignOfLife(round));
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.window.shrink_to_fit();
+    }
+
     fn clear_window(&mut self) {
         self.window.clear();
         self.window_bytes = 0;

@@ -145,7 +145,7 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
-        if node.config.uncommitted_bytes_max < self.uncommitted_bytes + bytes {
+        if node.config.uncommitted_bytes_max < self.uncommitted_bytes + bytes || node.is_throttled {
             return Err(Rejection::Busy);
         }
         let payload = if proposal.is_session { Payload::Session } else { Payload::Command };

@@ -43,6 +43,14 @@ enum Origin {
 }
 
 impl Reads {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.waiting.shrink_to_fit();
+    }
+
     /// Whether a round should be started for the reads that wait. One at a time: those that
     /// come while it is under way share the next.
     pub(crate) fn wants_round(&self, newest: Round) -> bool {

@@ -33,6 +33,8 @@ pub(crate) struct Leading {
     /// The newest round given out.
     pub(crate) round: Round,
     heartbeat_due: Timestamp,
+    /// When quiescence last ended. No follower was asked for a response while it lasted.
+    woken_at: Timestamp,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
     /// At most one at a time.
@@ -121,6 +123,7 @@ impl Leading {
             blank: last.next(),
             round: since,
             heartbeat_due: node.now + node.config.heartbeat_interval,
+            woken_at: Timestamp(0),
             reads: Reads::default(),
             transfer: None,
             requested_change: None,
@@ -385,7 +388,19 @@ impl Leading {
 
     /// When this node stops being the leader, unless a quorum answers before (thesis §6.2).
     pub(crate) fn quorum_expires(&self, node: &Node) -> Timestamp {
-        Timestamp(self.quorum_round(node).0) + node.config.election_timeout
+        Timestamp(self.quorum_round(node).0).max(self.woken_at) + node.config.election_timeout
+    }
+
+    /// Gives the followers one election timeout to respond after quiescence.
+    pub(crate) fn restart_timers(&mut self, node: &Node) {
+        self.woken_at = node.now;
+        self.heartbeat_due = node.now + node.config.heartbeat_interval;
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.uncommitted.shrink_to_fit();
+        self.reads.shrink_to_fit();
+        self.progress.values_mut().for_each(Progress::shrink_to_fit);
     }
 
     pub(crate) fn leader_deadline(&self, node: &Node) -> Timestamp {

@@ -3,7 +3,7 @@
 use kontiki_raft::NodeId;
 
 use crate::{
-    node::Event::{self, Crash, Heartbeat, Propose, Remove, Timeout},
+    node::Event::{self, Crash, Heartbeat, Propose, Quiesce, Remove, Timeout, Wake},
     prefix::Step::{self, DeliverAll, Elect},
     properties::Goal,
 };
@@ -92,6 +92,15 @@ pub(crate) const SHORT: &[Configuration] = &[
         goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict],
     },
     Configuration {
+        name: "quiescence",
+        prefix: STABLE,
+        budgets: &[(1, Quiesce, &[N1, N3]), (1, Propose, &[N1]), (1, Timeout, &[N2])],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 4,
+        goals: &[Goal::QuiescentLeaderReplaced, Goal::Conflict],
+    },
+    Configuration {
         name: "figure-8",
         prefix: FIGURE_8,
         budgets: &[(1, Timeout, &[N3])],
@@ -157,6 +166,15 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 4,
         goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict, Goal::UnsyncedEntry],
+    },
+    Configuration {
+        name: "quiescence-wake",
+        prefix: STABLE,
+        budgets: &[(2, Quiesce, ALL), (1, Wake, ALL), (1, Propose, &[N1]), (1, Timeout, &[N2])],
+        deferred_sync: &[],
+        term_max: 2,
+        appends_max: 4,
+        goals: &[Goal::QuiescentLeaderReplaced, Goal::Conflict],
     },
     Configuration {
         name: "figure-8-crash",

@@ -33,6 +33,9 @@ pub(crate) enum Event {
     Heartbeat,
     Propose,
     Remove(NodeId),
+    /// The node suspends its timers, whether or not it is idle.
+    Quiesce,
+    Wake,
     /// The node loses its pending writes and its state machine, and restarts from its disk.
     Crash,
 }
@@ -116,6 +119,9 @@ impl Node {
         match event {
             Event::Receive(..) | Event::Timeout | Event::Crash => true,
             Event::Sync => self.has_pending_write(),
+            Event::Quiesce => !self.core.is_quiescent(),
+            Event::Wake => self.core.is_quiescent(),
+            Event::Heartbeat if self.core.is_quiescent() => false,
             Event::Heartbeat | Event::Propose | Event::Remove(_) => {
                 self.core.status().soft_state.role == Role::Leader
             }
@@ -143,6 +149,8 @@ impl Node {
                 let change = ChangeSet::one(Change::Remove(member));
                 self.core.step(NOW, Input::ChangeMembership { id, change });
             }
+            Event::Quiesce => self.core.quiesce(NOW),
+            Event::Wake => self.core.wake(NOW),
             Event::Crash => *self = Self::start(self.id, self.defers_sync, self.disk.clone()),
         }
         self.poll(&mut sent);

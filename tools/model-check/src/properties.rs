@@ -12,6 +12,7 @@ pub(crate) struct View {
     pub(crate) id: NodeId,
     pub(crate) term: Term,
     pub(crate) is_leader: bool,
+    pub(crate) is_quiescent: bool,
     pub(crate) commit: usize,
     pub(crate) applied: usize,
     pub(crate) log: Vec<Item>,
@@ -39,6 +40,7 @@ impl View {
             id: status.id,
             term: status.term(),
             is_leader: status.soft_state.role == Role::Leader,
+            is_quiescent: node.core.is_quiescent(),
             commit: length(status.commit_index),
             applied: node.applied,
             log: node.log.iter().map(Item::of).collect(),
@@ -140,6 +142,8 @@ fn check_log_matching(nodes: [&View; 3]) -> Result<(), String> {
 pub(crate) enum Goal {
     /// Two nodes are leaders at once, in different terms.
     TwoLeaders,
+    /// A leader is quiescent while a later leader has committed an entry.
+    QuiescentLeaderReplaced,
     /// Some entry is committed.
     Commit,
     /// Every node has applied a command.
@@ -162,6 +166,9 @@ impl Goal {
         let mut leaders = nodes.iter().filter(|node| node.is_leader);
         match self {
             Self::TwoLeaders => 1 < leaders.count(),
+            Self::QuiescentLeaderReplaced => leaders.any(|leader| {
+                leader.is_quiescent && committed.clone().any(|(_, term)| leader.term < *term)
+            }),
             Self::Commit => committed.next().is_some(),
             Self::CommandApplied => nodes.iter().all(|node| {
                 let mut applied = node.log.iter().take(node.applied);

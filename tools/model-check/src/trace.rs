@@ -88,6 +88,8 @@ fn describe_event(event: &Event) -> String {
         Event::Heartbeat => "sends heartbeats".to_owned(),
         Event::Propose => "proposes a command".to_owned(),
         Event::Remove(id) => format!("proposes to remove {id}"),
+        Event::Quiesce => "quiesces".to_owned(),
+        Event::Wake => "wakes".to_owned(),
         Event::Crash => "crashes and restarts".to_owned(),
     }
 }
