@@ -62,6 +62,16 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Returns any I/O error from the file system.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
+    /// Removes an empty directory. The default implementation leaves it in place.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        let _ = dir;
+        Ok(())
+    }
+
     /// Makes the entries of a directory durable. Does nothing if the file system does not support
     /// `fsync` on directories.
     ///

@@ -69,6 +69,10 @@ impl Disk for RealDisk {
         wait_out(format_args!("remove {}", path.display()), || fs::remove_file(path))
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        wait_out(format_args!("remove {}", dir.display()), || fs::remove_dir(dir))
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         match open(dir, OpenOptions::new().read(true))?.sync_all() {
             // The file system has no such call for directories (EINVAL, ENOTSUP): it keeps names in

@@ -109,6 +109,18 @@ pub enum LogError {
         asked: String,
     },
 
+    /// A standalone node opened the directory of a host with several groups, or the reverse.
+    #[error(
+        "{} is the data directory of a {found}; use a separate directory for this process",
+        path.display()
+    )]
+    WrongLayout {
+        /// The path of the directory.
+        path: PathBuf,
+        /// The kind of process that owns the directory.
+        found: &'static str,
+    },
+
     /// A segment file belongs to a different data directory. Move it out of this one.
     #[error(
         "segment {} belongs to another data directory; move it out of this one",

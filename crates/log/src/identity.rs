@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kontiki_disk::{ByteReader, Disk, SEGMENT_HEADER_BYTES, SmallFile};
+use kontiki_disk::{ByteReader, Disk, DiskError, SEGMENT_HEADER_BYTES, SmallFile};
 use kontiki_raft::{Membership, NodeId, StoreId};
 
 use crate::{
@@ -13,7 +13,10 @@ use crate::{
     segment,
 };
 
-const MAGIC: [u8; 8] = *b"KTKIDENT";
+pub(crate) const MAGIC: [u8; 8] = *b"KTKIDENT";
+
+/// The file version that marks the directory of a shared log. Releases without one reject it.
+pub(crate) const SHARED_VERSION: u32 = 2;
 
 /// The identity of the node that opens a data directory.
 #[derive(Clone, Debug)]
@@ -53,7 +56,14 @@ impl Identity {
     /// Fails if the identity file is unreadable or corrupt.
     pub fn of_dir(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, LogError> {
         let file = file(dir);
-        let Some(content) = file.read(disk)? else { return Ok(None) };
+        let content = match file.read(disk) {
+            Err(DiskError::Version { found: SHARED_VERSION, .. }) => {
+                let found = "host with several groups";
+                return Err(LogError::WrongLayout { path: dir.to_owned(), found });
+            }
+            content => content?,
+        };
+        let Some(content) = content else { return Ok(None) };
         let identity = decode(&content)
             .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid identity file"))?;
         Ok(Some(identity))
@@ -150,7 +160,7 @@ pub(crate) fn remove_unfinished(
     disk.remove(&path).map_err(LogError::io("remove", &path))
 }
 
-fn file(dir: &Path) -> SmallFile {
+pub(crate) fn file(dir: &Path) -> SmallFile {
     SmallFile::new(dir.join("identity"), MAGIC)
 }
 

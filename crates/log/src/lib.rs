@@ -7,6 +7,8 @@
 //! [`Log::open`] performs crash recovery and discards a torn tail. If acknowledged data is corrupt,
 //! it quarantines and reports the data or returns an error, depending on [`OnDamage`].
 //!
+//! The [`shared`] module has the log that many Raft groups share.
+//!
 //! This crate defines the records, `kontiki-disk` provides framing and checksums, and
 //! `kontiki-raft` decides what to write. `docs/log-format.md` specifies the on-disk format.
 //!
@@ -57,6 +59,7 @@ mod record;
 mod recover;
 mod replay;
 mod segment;
+pub mod shared;
 mod snapshot;
 mod survey;
 

@@ -693,7 +693,7 @@ impl Place<'_> {
 #[doc(alias = "preallocator")]
 #[derive(Clone, Debug)]
 pub struct SpareMaker {
-    pool: SparePool,
+    pub(crate) pool: SparePool,
 }
 
 impl SpareMaker {

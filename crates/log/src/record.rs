@@ -73,7 +73,7 @@ pub(crate) fn put_hard_state(buf: &mut Vec<u8>, state: HardState) {
 }
 
 /// An index with room for more after it. No log reaches 2⁶² entries; what says so is forged.
-fn read_index(reader: &mut ByteReader<'_>) -> Option<Index> {
+pub(crate) fn read_index(reader: &mut ByteReader<'_>) -> Option<Index> {
     Some(Index(reader.u64()?)).filter(|index| index.get() < 1 << 62)
 }
 
@@ -331,7 +331,7 @@ impl Start {
         Some(Self { at, membership: (membership_at, Arc::new(membership)) })
     }
 
-    fn decode_before_entries(reader: &mut ByteReader<'_>) -> Option<Self> {
+    pub(crate) fn decode_before_entries(reader: &mut ByteReader<'_>) -> Option<Self> {
         let before = reader.rest().len();
         let start = Self::decode(reader)?;
         let len = before - reader.rest().len();

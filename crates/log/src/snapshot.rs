@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -89,6 +89,8 @@ pub struct Snapshots {
 struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// Whether `dir` is known to exist durably.
+    has_dir: AtomicBool,
     chunk_bytes: usize,
     next_temporary: AtomicU64,
     state: Mutex<State>,
@@ -140,9 +142,43 @@ impl Snapshots {
         let dir = dir.join("snapshot");
         disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
         let names = disk.list(&dir).map_err(LogError::io("list", &dir))?;
+        Self::load(disk, dir, chunk_bytes, Some(names))
+    }
+
+    /// Opens the snapshots in `dir` itself, which is created only when the first one is written.
+    pub(crate) fn open_lazily(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, LogError> {
+        let names = match disk.list(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            names => Some(names.map_err(LogError::io("list", &dir))?),
+        };
+        let snapshots = Self::load(disk, dir, format::CHUNK_BYTES, names)?;
+        // An existing directory may not be durable yet.
+        snapshots.shared.has_dir.store(false, Ordering::Relaxed);
+        Ok(snapshots)
+    }
+
+    /// Creates the directory if necessary.
+    fn prepare_dir(&self) -> Result<(), LogError> {
+        let Shared { disk, dir, has_dir, .. } = &*self.shared;
+        if !has_dir.load(Ordering::Acquire) {
+            disk.create_dir_all(dir).map_err(DiskError::making("create", dir))?;
+            has_dir.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// `names` lists the directory, if it exists.
+    fn load(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        chunk_bytes: usize,
+        names: Option<Vec<PathBuf>>,
+    ) -> Result<Self, LogError> {
         let (next_temporary, state) = (AtomicU64::new(0), Mutex::default());
-        let shared = Arc::new(Shared { disk, dir, chunk_bytes, next_temporary, state });
+        let has_dir = AtomicBool::new(true);
+        let shared = Arc::new(Shared { disk, dir, has_dir, chunk_bytes, next_temporary, state });
         let snapshots = Self { shared };
+        let Some(names) = names else { return Ok(snapshots) };
         for name in names {
             snapshots.take_over(&snapshots.shared.dir.join(name))?;
         }
@@ -235,6 +271,7 @@ impl Snapshots {
     ///
     /// Returns [`LogError::NoSpace`] or another I/O error. Existing snapshots are unaffected.
     pub fn begin(&self, meta: &SnapshotMeta) -> Result<SnapshotFileWriter, LogError> {
+        self.prepare_dir()?;
         let number = self.shared.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("making-{number}.{TEMPORARY}"));
         SnapshotFileWriter::new(self, path, meta)
@@ -280,6 +317,7 @@ impl Snapshots {
                 Err(error) => return Err(error),
             }
         }
+        self.prepare_dir()?;
         let turn = {
             let mut state = self.state();
             state.turn += 1;

@@ -139,6 +139,12 @@ impl SimDisk {
         self.state().has_failed
     }
 
+    /// Returns whether the operation set with [`halt_after`](Self::halt_after) has been reached.
+    pub(crate) fn is_halted(&self) -> bool {
+        let state = self.state();
+        state.halt_after <= state.ops
+    }
+
     /// Sets the optional behaviors.
     pub fn set_habits(&self, habits: Habits) {
         self.state().habits = habits;

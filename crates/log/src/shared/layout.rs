@@ -1,0 +1,116 @@
+//! The files in a host's data directory, other than segments and the registry.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki_disk::{Disk, DiskError};
+
+use super::ReplicaSpec;
+use crate::{
+    LogError, Snapshots,
+    codec::put_u32,
+    identity::{self, MAGIC, SHARED_VERSION},
+};
+
+pub(super) fn segments_dir(root: &Path) -> PathBuf {
+    root.join("shared-wal")
+}
+
+/// The state of the file that keeps standalone nodes out of the directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Marker {
+    Intact,
+    Corrupt,
+    Missing,
+}
+
+impl Marker {
+    pub(super) fn read(disk: &dyn Disk, root: &Path) -> Result<Self, LogError> {
+        match identity::file(root).read(disk).map_err(LogError::from) {
+            Err(LogError::Version { found: SHARED_VERSION, .. }) => Ok(Self::Intact),
+            Err(error) if error.is_damage() => Ok(Self::Corrupt),
+            Err(error) => Err(error),
+            Ok(None) => Ok(Self::Missing),
+            Ok(Some(_)) => {
+                Err(LogError::WrongLayout { path: root.to_owned(), found: "standalone node" })
+            }
+        }
+    }
+
+    /// Writes an empty identity file with a version that standalone nodes reject.
+    pub(super) fn write(disk: &dyn Disk, root: &Path) -> Result<(), LogError> {
+        let mut bytes = MAGIC.to_vec();
+        put_u32(&mut bytes, SHARED_VERSION);
+        put_u32(&mut bytes, 0);
+        let crc = crc32c::crc32c(&bytes);
+        put_u32(&mut bytes, crc);
+        replace_file(disk, identity::file(root).path(), &bytes)
+    }
+}
+
+/// Replaces a file atomically and durably.
+pub(super) fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), LogError> {
+    let temporary = path.with_extension("tmp");
+    ignore_missing(disk.remove(&temporary)).map_err(DiskError::making("remove", &temporary))?;
+    let file = disk.create(&temporary).map_err(DiskError::making("create", &temporary))?;
+    file.write_at(0, bytes).map_err(DiskError::making("write", &temporary))?;
+    file.sync_data().map_err(DiskError::making("sync", &temporary))?;
+    disk.rename(&temporary, path).map_err(DiskError::making("rename", &temporary))?;
+    let dir = path.parent().unwrap_or(path);
+    disk.sync_dir(dir).map_err(LogError::io("sync", dir))
+}
+
+fn ignore_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Locates the snapshot directories of a host's replicas.
+#[derive(Clone, Debug)]
+pub struct ReplicaFiles {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+}
+
+impl ReplicaFiles {
+    pub(super) fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
+        Self { disk, dir: root.join("snapshots") }
+    }
+
+    /// Opens a replica's snapshots. The directory is created with the first snapshot.
+    ///
+    /// # Errors
+    ///
+    /// See [`Snapshots::open`].
+    pub fn open(&self, spec: &ReplicaSpec) -> Result<Snapshots, LogError> {
+        Snapshots::open_lazily(Arc::clone(&self.disk), self.dir_of(spec))
+    }
+
+    /// Durably removes a replica's snapshots.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system. The call can be retried.
+    pub fn remove(&self, spec: &ReplicaSpec) -> Result<(), LogError> {
+        let (disk, dir) = (&*self.disk, self.dir_of(spec));
+        let names = match disk.list(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            names => names.map_err(LogError::io("list", &dir))?,
+        };
+        for path in names.iter().map(|name| dir.join(name)) {
+            ignore_missing(disk.remove(&path)).map_err(LogError::io("remove", &path))?;
+        }
+        disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
+        disk.remove_dir(&dir).map_err(LogError::io("remove", &dir))
+    }
+
+    /// Includes the node ID, so that a later replica of the group never sees these files.
+    fn dir_of(&self, spec: &ReplicaSpec) -> PathBuf {
+        self.dir.join(format!("{}-{}", spec.group.0, spec.node.get()))
+    }
+}

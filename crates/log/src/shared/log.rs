@@ -1,0 +1,336 @@
+//! The single writer of a shared log.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, sync::Arc};
+
+use kontiki_disk::{Disk, DiskLock, FRAME_ALIGN, SparePool};
+use kontiki_raft::{EntryId, HardState, Index, Recovered, WriteBatch};
+
+use super::{
+    GroupId, GroupReader, HostId, HostIdentity, PeerRecord, Registration, RegistryRecord,
+    ReplicaFiles, ReplicaSpec, ReplicaState,
+    collect::Collector,
+    frames::{Body, FrameWriter, SegmentMaker},
+    index::{GroupLog, SharedIndex, union},
+    layout::{Marker, segments_dir},
+    recover::{End, Recovery},
+    registry::{Contents, Registry},
+    section::Head,
+};
+use crate::{
+    LogError, LogOptions, OnDamage, SpareMaker,
+    log::lock,
+    record::{Merged, Start},
+    segment,
+};
+
+/// Smaller segments would consist mostly of headers and padding.
+const SEGMENT_BYTES: RangeInclusive<u64> = 64 << 10..=2 << 30;
+
+/// The pending changes of one group.
+#[derive(Clone, Debug)]
+pub struct GroupWrite<'a> {
+    /// The group.
+    pub group: GroupId,
+    /// The batches, in order.
+    pub batches: &'a [WriteBatch],
+    /// Acknowledged entries that the leader found to be missing.
+    pub lost: Option<RangeInclusive<Index>>,
+    /// The last entry to purge.
+    pub purge: Option<EntryId>,
+}
+
+/// The state that [`SharedLog::open`] recovered.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SharedOpened {
+    /// The identity of the data directory.
+    pub identity: HostIdentity,
+    /// The hosts that this one has met.
+    pub peers: BTreeMap<HostId, PeerRecord>,
+    /// The replicas and tombstones.
+    pub groups: BTreeMap<GroupId, Registration>,
+    /// The corruption that was found in the segments.
+    pub corruption: Vec<LogError>,
+    /// The groups that need repair from their peers.
+    pub damaged: Vec<GroupId>,
+    /// The replicas' snapshot directories.
+    pub files: ReplicaFiles,
+}
+
+/// The disk usage of a shared log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SharedLogUsage {
+    /// The size of the segment files, without preallocated ones.
+    pub segment_bytes: u64,
+    /// The approximate size of the data that is still needed.
+    pub live_bytes: u64,
+}
+
+/// The single writer of a shared log. It holds the data directory lock.
+///
+/// Every method that writes returns once its data is durable. After [`LogError::NoSpace`], the
+/// call can be retried. After any other error, the log rejects all writes.
+#[derive(Debug)]
+pub struct SharedLog {
+    index: SharedIndex,
+    frames: FrameWriter,
+    registry: Registry,
+    /// Groups whose tombstones are not durable yet.
+    retiring: Vec<GroupId>,
+    collector: Collector,
+    is_poisoned: bool,
+    _lock: Box<dyn DiskLock>,
+}
+
+impl SharedLog {
+    /// Opens or creates the log in `root`. The store ID of `identity` is used only for a new log.
+    /// Once the log exceeds about `bytes_max` bytes, [`collect`](Self::collect) asks for snapshots.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is locked or belongs to another host, or if the registry is lost.
+    /// Corrupt segments are an error only with [`OnDamage::Refuse`].
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        root: &Path,
+        identity: HostIdentity,
+        options: &LogOptions,
+        bytes_max: u64,
+    ) -> Result<(Self, SharedOpened), LogError> {
+        disk.create_dir_all(root).map_err(LogError::io("create", root))?;
+        let lock = lock(&*disk, root)?;
+        let (marker, dir) = (Marker::read(&*disk, root)?, segments_dir(root));
+        disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
+        let numbers = segment::numbers(&disk.list(&dir).map_err(LogError::io("list", &dir))?);
+        let is_new = marker == Marker::Missing && numbers.is_empty();
+        let (registry, contents) = open_registry(&*disk, root, (identity, options.seed), is_new)?;
+        let Contents { identity: stored, peers, groups } = contents;
+        let (identity, seed) = stored.unwrap_or((identity, options.seed));
+        if marker != Marker::Intact {
+            Marker::write(&*disk, root)?;
+        }
+
+        let index = SharedIndex::default();
+        let mut guard = index.lock();
+        let live = groups.values().filter(|it| it.state == ReplicaState::Live);
+        live.for_each(|registration| guard.insert(&registration.spec));
+        let mut recovery =
+            Recovery { index: &mut guard, registrations: &groups, corruption: Vec::new() };
+        let end = match numbers[..] {
+            [] if groups.is_empty() => End::Closed(1, 0),
+            [] => return Err(LogError::damaged(&dir, 0, "all log segments are missing")),
+            _ => recovery.run(&*disk, &dir, (identity.store, seed), &numbers)?,
+        };
+        let mut corruption = recovery.corruption;
+        if options.on_damage == OnDamage::Refuse && !corruption.is_empty() {
+            return Err(corruption.swap_remove(0));
+        }
+        let damaged = guard.groups().iter().filter(|(_, log)| log.is_damaged());
+        let damaged = damaged.map(|(&group, _)| group).collect();
+        drop(guard);
+
+        // A previous process may have exited before the names of its segments were durable.
+        disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
+        let bytes = options.segment_bytes.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
+        let bytes = bytes - bytes % FRAME_ALIGN as u64;
+        let spares = SparePool::open(Arc::clone(&disk), &dir, bytes, options.spares)?;
+        let files = ReplicaFiles::new(Arc::clone(&disk), root);
+        let maker = SegmentMaker { disk, dir, store: identity.store, seed, spares };
+        let position = match end {
+            End::Open(position) => position,
+            End::Closed(number, seq) => maker.create((number, seq), 0, true, &index)?,
+        };
+        let log = Self {
+            frames: FrameWriter::new(maker, position, index.clone()),
+            collector: Collector::new(index.clone(), bytes, bytes_max),
+            index,
+            registry,
+            retiring: Vec::new(),
+            is_poisoned: false,
+            _lock: lock,
+        };
+        Ok((log, SharedOpened { identity, peers, groups, corruption, damaged, files }))
+    }
+
+    /// Returns the state of a replica that is not running, and a reader for its entries. If a reader
+    /// has found corruption, the replica is marked as damaged.
+    #[must_use]
+    pub fn load(&mut self, group: GroupId) -> Option<(Recovered, GroupReader)> {
+        let mut guard = self.index.lock();
+        guard.update(group, GroupLog::drop_corrupt);
+        let log = guard.get(group)?;
+        Some((log.recovered(), GroupReader { index: self.index.clone(), group, node: log.node }))
+    }
+
+    /// Returns the entry before the first one in a replica's log.
+    #[must_use]
+    pub fn start_of(&self, group: GroupId) -> Option<EntryId> {
+        self.index.lock().get(group).map(|log| log.start.at)
+    }
+
+    /// Returns the handle that preallocates segments from another thread.
+    #[must_use]
+    pub fn spares(&self) -> SpareMaker {
+        SpareMaker { pool: self.frames.maker.spares.clone() }
+    }
+
+    /// Returns the current disk usage.
+    #[must_use]
+    pub fn usage(&self) -> SharedLogUsage {
+        let guard = self.index.lock();
+        let segment_bytes = guard.segments.values().map(|(_, bytes)| bytes).sum();
+        SharedLogUsage { segment_bytes, live_bytes: guard.live_bytes() }
+    }
+
+    /// Writes the changes of all groups as one frame, with one `fdatasync`. Each group may occur
+    /// once. A frame without entries may use the space that is reserved for a full disk.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn write(&mut self, writes: &[GroupWrite<'_>]) -> Result<(), LogError> {
+        self.guarded(|log| {
+            log.frames.finish()?;
+            let (mut body, mut is_essential) = (Body::default(), true);
+            for write in writes {
+                let merged = Merged::new(write.batches);
+                let head = log.index.lock().get(write.group).map(|it| head(it, write, &merged));
+                is_essential &= merged.entries.is_empty();
+                if let Some(head) = head {
+                    body.push(write.group, head, &merged.entries);
+                }
+            }
+            if body.is_empty() { Ok(()) } else { log.frames.append(body, is_essential) }
+        })
+    }
+
+    /// Writes the empty logs of new replicas. They exist once they are [registered](Self::register).
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn prepare(&mut self, specs: &[ReplicaSpec]) -> Result<(), LogError> {
+        self.guarded(|log| {
+            log.frames.finish()?;
+            let (mut body, mut guard) = (Body::default(), log.index.lock());
+            for spec in specs {
+                guard.insert(spec);
+                let Some(empty) = guard.get(spec.group) else { continue };
+                let start = Some(empty.start.clone());
+                body.push(spec.group, Head { is_checkpoint: true, start, ..empty.head() }, &[]);
+            }
+            drop(guard);
+            log.frames.append(body, false)
+        })
+    }
+
+    /// Appends records to the registry. A tombstone also releases the replica's entries.
+    ///
+    /// # Errors
+    ///
+    /// After [`LogError::NoSpace`], the log keeps the records. Retry without them.
+    pub fn register(&mut self, records: &[RegistryRecord]) -> Result<(), LogError> {
+        self.guarded(|log| {
+            log.retiring.extend(records.iter().filter_map(|record| match record {
+                RegistryRecord::Removed(group) | RegistryRecord::Deleted(group) => Some(*group),
+                _ => None,
+            }));
+            log.registry.append(records)?;
+            let mut guard = log.index.lock();
+            log.retiring.drain(..).for_each(|group| guard.remove(group));
+            Ok(())
+        })
+    }
+
+    /// Repeats the manifests of the latest frames, which otherwise only later writes do. Call this
+    /// when the log is idle, so that corruption of those frames can be attributed to their groups.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn repeat_manifests(&mut self) -> Result<(), LogError> {
+        self.guarded(|log| log.frames.repeat_manifests())
+    }
+
+    /// Performs one step of garbage collection, and returns whether to call it again.
+    ///
+    /// Adds to `purges` the groups that should take a snapshot and purge up to the given index.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn collect(
+        &mut self,
+        is_disk_full: bool,
+        purges: &mut Vec<(GroupId, Index)>,
+    ) -> Result<bool, LogError> {
+        self.guarded(|log| log.collector.step(&mut log.frames, is_disk_full, purges))
+    }
+
+    fn guarded<T>(
+        &mut self,
+        write: impl FnOnce(&mut Self) -> Result<T, LogError>,
+    ) -> Result<T, LogError> {
+        if self.is_poisoned {
+            return Err(LogError::Poisoned);
+        }
+        let result = write(self);
+        self.is_poisoned = !matches!(result, Ok(_) | Err(LogError::NoSpace { .. }));
+        result
+    }
+}
+
+/// The head of the section that applies `write` to `log`.
+fn head(log: &GroupLog, write: &GroupWrite<'_>, merged: &Merged<'_>) -> Head {
+    let mut head = log.head();
+    // The state machine of a damaged replica can be ahead of its log.
+    let unchanged = merged.entries.first().map_or(log.next, |entry| entry.id.index);
+    let is_purgeable = |upto: &EntryId| log.start.at.index < upto.index && upto.index < unchanged;
+    if let Some(meta) = merged.reset_to {
+        head.is_checkpoint = true;
+        (head.start, head.first) = (Some(Start::after(meta)), meta.last.index.next());
+    } else if let Some(upto) = write.purge.filter(is_purgeable) {
+        head.start = Some(log.start_at(upto));
+    }
+    if let Some(entry) = merged.entries.first() {
+        assert!(entry.id.index <= head.first, "entries must not leave a gap");
+        head.first = entry.id.index;
+    }
+    if let Some(state) = merged.hard_state {
+        let last = merged.entries.last().map_or(head.first.prev(), |entry| entry.id.index);
+        let commit = head.hard_state.commit.max(state.commit).min(last);
+        head.hard_state = HardState { commit, ..state };
+    }
+    if merged.is_repaired {
+        head.damaged = None;
+    }
+    if let Some(lost) = write.lost.clone() {
+        head.damaged = Some(union(head.damaged.take(), lost));
+    }
+    head
+}
+
+/// Opens the registry and checks its owner. Creates it if the directory `is_new`.
+fn open_registry(
+    disk: &dyn Disk,
+    root: &Path,
+    (identity, seed): (HostIdentity, u64),
+    is_new: bool,
+) -> Result<(Registry, Contents), LogError> {
+    let (contents, mut bytes) = Registry::read(disk, root)?;
+    let name = |it: HostIdentity| format!("{} of cluster {:016x}", it.host, it.cluster);
+    match contents.identity {
+        Some((found, _)) if (found.cluster, found.host) != (identity.cluster, identity.host) => {
+            let (path, found, asked) = (root.to_owned(), name(found), name(identity));
+            return Err(LogError::WrongIdentity { path, found, asked });
+        }
+        Some(_) => {}
+        None if is_new => bytes = Registry::initial(identity, seed),
+        None => {
+            let what = "both copies of the registry are missing";
+            return Err(LogError::damaged(&Registry::path(root), 0, what));
+        }
+    }
+    Ok((Registry::open(disk, root, &bytes)?, contents))
+}
