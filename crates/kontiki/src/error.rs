@@ -7,7 +7,7 @@ use std::{error::Error, io, path::PathBuf, sync::Arc};
 
 use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
-use crate::DiscoverError;
+use crate::{DiscoverError, HostId};
 
 /// An error from a log implementation. The default log returns [`kontiki_log::LogError`].
 pub type LogFailure = Box<dyn Error + Send + Sync>;
@@ -131,6 +131,21 @@ pub enum Fault {
          handles"
     )]
     RuntimeEnded,
+    /// The replica was removed from its group, and its [`Host`](crate::Host) has discarded it.
+    #[error("this replica was removed from its group; send requests to another host")]
+    Removed,
+    /// The replica's group was [deleted](crate::Host::delete).
+    #[error("the group was deleted")]
+    Deleted,
+    /// A peer has recorded a different data directory for this [`Host`](crate::Host).
+    #[error(
+        "data directory mismatch: {peer} knows this host with another data directory. Start it \
+         with its original directory, or start it under a new host ID and move its replicas there"
+    )]
+    HostStoreChanged {
+        /// The peer that rejected this host.
+        peer: HostId,
+    },
     /// A component of the node panicked. The panic hook has printed the message.
     #[error("node component panicked: {part}")]
     Panicked {
@@ -434,6 +449,10 @@ pub enum StartError {
     /// The client sessions of a persistent state machine cannot be loaded.
     #[error("cannot load the client sessions from the state machine")]
     Sessions(#[source] io::Error),
+    /// The function that opens a group's state machine failed. See
+    /// [`HostBuilder::machines`](crate::HostBuilder::machines).
+    #[error("cannot open the state machine")]
+    Machine(#[source] io::Error),
 }
 
 /// Formats an error and its chain of sources on one line.

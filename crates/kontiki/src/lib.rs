@@ -66,6 +66,9 @@
 //! logic. You can replace the log ([`LogStore`]), the network ([`Transport`]), the clock
 //! ([`Clock`]) and the file system ([`Disk`]).
 //!
+//! To run many groups in one process, start a [`Host`]. Its groups share one log, one port and a few
+//! threads, and each has an ordinary [`Raft`] handle.
+//!
 //! # Further reading
 //!
 //! The guides in `docs/library` cover retries, snapshots, membership changes, client sessions,
@@ -73,8 +76,7 @@
 //!
 //! # Limitations
 //!
-//! Each [`Raft`] belongs to one Raft group; a process can run several. By default, peer traffic is
-//! neither encrypted nor authenticated. Enable the `tls` feature and call `Builder::tls` to use
+//! By default, peer traffic is neither encrypted nor authenticated. Enable the `tls` feature and call `Builder::tls` to use
 //! mutual TLS, or keep the peer port on a private network.
 
 mod api;
@@ -83,6 +85,7 @@ mod error;
 #[doc(hidden)]
 pub mod host;
 mod metrics;
+mod multi;
 mod runtime;
 mod storage;
 mod targets;
@@ -113,6 +116,7 @@ pub use host::sessions::{
     SessionRows, SessionStep, SessionTable,
 };
 pub use kontiki_disk::{Disk, DiskError, DiskFile, DiskLock, MemoryDisk, RealDisk, SmallFile};
+pub use kontiki_log::shared::{GroupId, HostId};
 pub use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
     OnDamage, begin_after, force_single_member, force_single_member_with,
@@ -128,6 +132,7 @@ pub use kontiki_raft::{
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
 pub use metrics::entry_timing::EntryTimes;
+pub use multi::{GroupError, Host, HostBuilder, HostStatus, Machines, PeerStatus};
 pub use runtime::clock::{BoxFuture, Clock, MonotonicClock};
 pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
 pub use storage::{memory_log::MemoryLog, recovered::RecoveredBuilder};
@@ -141,6 +146,15 @@ pub use transport::{
 };
 #[cfg(feature = "serde")]
 pub use typed::{Application, Context, ExecuteError, Typed, TypedResponse, TypedSnapshot};
+
+/// The parts of a [`Host`] that the simulator runs. They have no stability guarantee.
+#[doc(hidden)]
+pub mod host_parts {
+    pub use crate::{
+        multi::{Assembled, Executor, FrameSink, HostLane, Job, Network, Pool},
+        runtime::event_loop::{Next, Runnable},
+    };
+}
 
 /// Compiles the code blocks of the library guides as doctests.
 #[cfg(doctest)]
@@ -161,6 +175,8 @@ mod guides {
     struct Leadership;
     #[doc = include_str!("../../../docs/library/client-sessions.md")]
     struct ClientSessions;
+    #[doc = include_str!("../../../docs/library/multiple-groups.md")]
+    struct MultipleGroups;
     #[doc = include_str!("../../../docs/library/storage-and-transports.md")]
     struct StorageAndTransports;
     #[doc = include_str!("../../../docs/library/recovery.md")]

@@ -6,6 +6,7 @@
 //!
 //! - [`check()`] and [`check_machine`] simulate your own state machine. Start here.
 //! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
+//! - [`groups`] runs hosts with many Raft groups.
 //! - [`labs`] runs the lab tests of MIT's distributed systems course.
 //! - [`linear`] checks client histories for linearizability.
 //! - [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
@@ -22,6 +23,7 @@
 //! the server is then compiled.
 
 mod check;
+pub mod groups;
 pub mod labs;
 mod report;
 pub mod scenario;

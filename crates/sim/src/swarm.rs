@@ -15,7 +15,7 @@ mod draw;
 mod kind;
 mod members;
 mod play;
-mod runner;
+pub(crate) mod runner;
 mod seen;
 mod shrink;
 mod versions;

@@ -116,7 +116,8 @@ fn run_tests(workspace: &Workspace, outcomes: &mut [Outcome]) -> Result<Vec<Stri
     for cached_only in [true, false] {
         for krate in SUITES {
             let pending = outcomes.iter_mut().filter_map(|it| {
-                let filter = if cached_only { cache.get(it.mutant.name)? } else { "" };
+                let filter =
+                    if cached_only { cache.get(it.mutant.name)? } else { it.mutant.test_filter() };
                 let is_open = it.test.is_none() && it.error.is_none();
                 (is_open && it.mutant.is_tested_by(krate)).then_some((it, filter))
             });

@@ -24,8 +24,11 @@ pub const COPIED: [&str; 5] = ["crates", "docs", "examples", "tools", "README.md
 const PREFIX: &str = "mutated";
 
 /// The name and `main` of each simulation. They are added to `kontiki-sim` as examples.
-const DRIVERS: [(&str, &str); 2] =
-    [("sim", include_str!("../drivers/sim.rs")), ("server", include_str!("../drivers/server.rs"))];
+const DRIVERS: [(&str, &str); 3] = [
+    ("sim", include_str!("../drivers/sim.rs")),
+    ("server", include_str!("../drivers/server.rs")),
+    ("groups", include_str!("../drivers/groups.rs")),
+];
 
 fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_sim::{
-    fail_on_panic,
+    fail_on_panic, groups,
     scenario::Scenario,
     server,
     swarm::{self, Kind, Options, Progress, Report},
@@ -49,6 +49,11 @@ pub(crate) struct SimArgs {
     /// Simulate the whole server, including authentication, leases, locks and watches
     #[arg(long)]
     server: bool,
+
+    /// Simulate hosts with many Raft groups; replay a failed run with --seed SEED --seeds 1
+    #[arg(long, conflicts_with_all = ["server", "with", "replay", "shrink"])]
+    groups: bool,
+
     /// Number of runs (default: 100, or as many as fit in --minutes)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
@@ -105,8 +110,6 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
     if let Some(path) = &args.shrink {
         return shrink_file(path, stdout);
     }
-    make_dir(&args.out)?;
-    speak_before_abort(args.out.clone());
     let options = Options {
         seed: Some(args.seed),
         seeds: args.seeds,
@@ -114,7 +117,12 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         jobs: args.jobs,
         kinds: args.with.clone(),
     };
-    let (report, rows) = run_with_bar(&options, args.server);
+    if args.groups {
+        return run_groups(&options, stdout);
+    }
+    make_dir(&args.out)?;
+    speak_before_abort(args.out.clone());
+    let (report, rows) = with_bar(&options, |show| run_scenarios(&options, args.server, show));
     write_report(&report, &rows, stdout)?;
     // All of them before the first is made smaller, which takes long.
     for failed in &report.failures {
@@ -142,8 +150,30 @@ fn scenario_path(dir: &Path, seed: u64) -> PathBuf {
     dir.join(format!("failure-{seed}.scn"))
 }
 
-/// Returns the report, and the counts of the events that the runs are expected to reach.
-fn run_with_bar(options: &Options, is_server: bool) -> (Report, Vec<(&'static str, u64)>) {
+fn run_groups(options: &Options, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+    let former = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        former(panic);
+        if let Some(seed) = groups::current_seed() {
+            drop(writeln!(io::stderr(), "the run with seed {seed} panicked"));
+        }
+    }));
+    let report = with_bar(options, |show| groups::run_many(options, show));
+    let (passed, failed) = (report.passed, report.failures.len());
+    writeln!(stdout, "{passed} runs passed, {failed} failed in {} s", report.real_time.as_secs())?;
+    for (what, count) in &report.coverage {
+        writeln!(stdout, "{count:>14}  {what}")?;
+    }
+    for (seed, failure) in &report.failures {
+        writeln!(stdout, "\nseed {seed}:\n{failure}")?;
+    }
+    if failed == 0 { Ok(()) } else { Err(Failure::new(format!("{failed} runs failed"))) }
+}
+
+type ShowProgress<'a> = &'a (dyn Fn(Progress) + Sync);
+
+/// Runs a campaign, and shows its progress on stderr.
+fn with_bar<T>(options: &Options, run: impl FnOnce(ShowProgress<'_>) -> T) -> T {
     let bar = match (options.seeds, options.time) {
         (Some(seeds), _) => ProgressBar::new(seeds),
         (None, Some(time)) => ProgressBar::new(time.as_secs()),
@@ -169,16 +199,26 @@ fn run_with_bar(options: &Options, is_server: bool) -> (Report, Vec<(&'static st
             }
         }
     };
+    let result = run(&show);
+    bar.finish_and_clear();
+    result
+}
+
+/// Returns the report, and the counts of the events that the runs are expected to reach.
+fn run_scenarios(
+    options: &Options,
+    is_server: bool,
+    show: ShowProgress<'_>,
+) -> (Report, Vec<(&'static str, u64)>) {
     let (rows, report) = if is_server {
-        let (report, coverage) = server::run_many(options, &show);
+        let (report, coverage) = server::run_many(options, show);
         // Events of the built-in workload do not occur.
         let faults = report.seen.rows().into_iter().filter(|(_, count)| 0 < *count);
         (faults.chain(coverage.rows()).collect(), report)
     } else {
-        let report = swarm::run_many(options, &show);
+        let report = swarm::run_many(options, show);
         (report.seen.rows(), report)
     };
-    bar.finish_and_clear();
     (report, rows)
 }
 

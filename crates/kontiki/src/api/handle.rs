@@ -260,6 +260,16 @@ pub(crate) struct HandleParts<S: StateMachine> {
 }
 
 impl<S: StateMachine> Request<S> {
+    /// The bytes that the request counts towards the [`QueueBudget`].
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Propose(proposed) => proposed.command.len(),
+            Self::ProposeMany(many) => many.iter().map(|proposed| proposed.command.len()).sum(),
+            Self::ProposeSession { content, .. } => content.len(),
+            _ => 0,
+        }
+    }
+
     /// Whether the response depends on the state machine making progress.
     fn needs_machine(&self) -> bool {
         match self {
@@ -846,7 +856,7 @@ fn proposal_span(bytes: usize) -> Span {
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Phase {
-    fn fault(&self) -> Fault {
+    pub(crate) fn fault(&self) -> Fault {
         match self {
             // The event loop was dropped before its first poll.
             Self::Running => Fault::RuntimeEnded,

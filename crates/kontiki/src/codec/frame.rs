@@ -11,7 +11,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Smaller payloads are copied, so that long-lived entries do not pin the receive buffer.
-const COPIED_BYTES_MAX: usize = 16 << 10;
+pub(crate) const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// Bytes before the payload.
 pub(crate) const HEADER_BYTES: usize = 8;

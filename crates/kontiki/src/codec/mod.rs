@@ -231,7 +231,7 @@ fn put_append(buf: &mut Vec<u8>, append: &AppendEntries) {
     }
 }
 
-fn put_membership(buf: &mut Vec<u8>, membership: &Membership) {
+pub(crate) fn put_membership(buf: &mut Vec<u8>, membership: &Membership) {
     let mut encoded = Vec::new();
     encode_membership(membership, &mut encoded);
     put_bytes(buf, &encoded);
@@ -359,10 +359,8 @@ pub fn encode_offer(offer: &SnapshotOffer, buf: &mut Vec<u8>) {
 }
 
 pub(crate) fn put_offer(buf: &mut Vec<u8>, offer: &SnapshotOffer) {
-    let mut membership = Vec::new();
-    encode_membership(&offer.meta.membership, &mut membership);
     put_entry_id(buf, offer.meta.last);
-    put_bytes(buf, &membership);
+    put_membership(buf, &offer.meta.membership);
     put(buf, offer.bytes);
     put(buf, offer.chunk_count);
     put(buf, u64::from(offer.checksum));
@@ -569,7 +567,7 @@ impl Reader {
         Ok(byte)
     }
 
-    fn bool(&mut self) -> Result<bool, DecodeError> {
+    pub(crate) fn bool(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),

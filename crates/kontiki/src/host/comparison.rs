@@ -57,6 +57,8 @@ pub struct Comparison {
     calls_since_told: u32,
     /// Applied up to here at the last call.
     applied: Index,
+    /// The applied index at the last call of `rest_at`.
+    rested_at: Index,
     /// The newest index at which a quorum agrees, and this node with it.
     agreed: Index,
     conflict: Option<Conflict>,
@@ -98,6 +100,7 @@ impl Comparison {
             told: Index::ZERO,
             calls_since_told: 0,
             applied: Index::ZERO,
+            rested_at: Index::ZERO,
             agreed: Index::ZERO,
             conflict: None,
         }
@@ -117,6 +120,18 @@ impl Comparison {
         {
             said.remove(&oldest);
         }
+    }
+
+    /// Prepares for a period without new entries by dropping the hashes before `applied`. Returns
+    /// whether a [`turn`](Self::turn) is needed to hash that state or to judge new reports.
+    pub(super) fn rest_at(&mut self, applied: Index) -> bool {
+        let is_new = self.rested_at != applied;
+        (self.rested_at, self.applied) = (applied, applied);
+        let disputed = self.conflict.map(|conflict| conflict.at);
+        for said in self.said.values_mut() {
+            said.retain(|at, _| applied <= *at || self.news.contains(at) || Some(*at) == disputed);
+        }
+        is_new || !self.news.is_empty()
     }
 
     /// Returns the latest index at which this node matched a quorum.

@@ -8,7 +8,7 @@
 use std::{error::Error, ops::RangeInclusive, time::Duration};
 
 use kontiki_log::LogError;
-use kontiki_raft::{Entry, EntryId, Index, LogWrite, WriteBatch, WriteTicket};
+use kontiki_raft::{Entry, EntryId, HardState, Index, LogWrite, WriteBatch, WriteTicket};
 
 use crate::{LogFailure, LogWriter, Upkeep};
 
@@ -73,7 +73,7 @@ pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// Entries that are written at once, in bytes: more waits for the next write, so that no sync takes
 /// longer than a few milliseconds on a disk that is worth the name.
-const WRITE_BYTES_MAX: usize = 8 << 20;
+pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
 
 /// Writes, syncs and purges a log, one step at a time.
 #[derive(Debug)]
@@ -88,15 +88,45 @@ pub struct LogWorker<L> {
     unkept_bytes: usize,
 }
 
-/// Jobs that are not begun.
+/// The queued jobs of one group.
 #[derive(Debug, Default)]
-struct Waiting {
-    batches: Vec<WriteBatch>,
-    bytes: usize,
+pub(crate) struct Waiting {
+    pub(crate) batches: Vec<WriteBatch>,
+    pub(crate) bytes: usize,
     /// The latest ticket stands for all.
-    ticket: Option<WriteTicket>,
-    lost: Option<RangeInclusive<Index>>,
-    purge: Option<EntryId>,
+    pub(crate) ticket: Option<WriteTicket>,
+    pub(crate) lost: Option<RangeInclusive<Index>>,
+    pub(crate) purge: Option<EntryId>,
+}
+
+impl Waiting {
+    pub(crate) fn add(&mut self, job: LogJob) {
+        match job {
+            LogJob::Write(LogWrite { batch, ticket }) => {
+                if batch.is_repaired {
+                    self.lost = None; // noted after this it would outlive the repair
+                }
+                self.bytes += batch.entries.iter().map(Entry::byte_len).sum::<usize>();
+                self.batches.push(batch);
+                self.ticket = Some(match self.ticket.take() {
+                    Some(earlier) => earlier.merge(ticket),
+                    None => ticket,
+                });
+            }
+            LogJob::Lost(entries) => self.lost = Some(entries),
+            LogJob::Purge(upto) => self.purge = Some(upto),
+        }
+    }
+
+    /// The index of the last queued entry.
+    pub(crate) fn last(&self) -> Option<Index> {
+        self.batches.iter().rev().find_map(|batch| batch.entries.last()).map(|entry| entry.id.index)
+    }
+
+    /// The latest queued term and vote.
+    pub(crate) fn hard_state(&self) -> Option<HardState> {
+        self.batches.iter().rev().find_map(|batch| batch.hard_state)
+    }
 }
 
 #[derive(Debug)]
@@ -128,22 +158,7 @@ impl<L: LogWriter> LogWorker<L> {
 
     /// Queues a job for the next step.
     pub fn add(&mut self, job: LogJob) {
-        let waiting = &mut self.waiting;
-        match job {
-            LogJob::Write(LogWrite { batch, ticket }) => {
-                if batch.is_repaired {
-                    waiting.lost = None; // noted after this it would outlive the repair
-                }
-                waiting.bytes += batch.entries.iter().map(Entry::byte_len).sum::<usize>();
-                waiting.batches.push(batch);
-                waiting.ticket = Some(match waiting.ticket.take() {
-                    Some(earlier) => earlier.merge(ticket),
-                    None => ticket,
-                });
-            }
-            LogJob::Lost(entries) => waiting.lost = Some(entries),
-            LogJob::Purge(upto) => waiting.purge = Some(upto),
-        }
+        self.waiting.add(job);
     }
 
     /// Returns whether the next write has room for more jobs.
@@ -220,10 +235,9 @@ impl<L: LogWriter> LogWorker<L> {
             }
             Err(error) => return Err(Failed(Some(ticket), error)),
         }
-        let batches = std::mem::take(&mut self.waiting.batches);
+        let last = self.waiting.last();
+        self.waiting.batches = Vec::new();
         self.unkept_bytes += std::mem::take(&mut self.waiting.bytes);
-        let last = batches.iter().rev().find_map(|batch| batch.entries.last());
-        let last = last.map(|entry| entry.id.index);
         self.unsynced = Some(Unsynced { ticket, last });
         self.set_full(false, events);
         Ok(LogNext::Sync)
@@ -246,8 +260,7 @@ impl<L: LogWriter> LogWorker<L> {
         ticket: &WriteTicket,
         events: &mut Vec<LogEvent>,
     ) -> Result<(), Failed> {
-        let newest = self.waiting.batches.iter().rev().find_map(|batch| batch.hard_state);
-        let Some(newest) = newest else { return Ok(()) };
+        let Some(newest) = self.waiting.hard_state() else { return Ok(()) };
         match self.log.write_hard_state(newest) {
             Ok(true) => {
                 let ticket = ticket.hard_state_only();

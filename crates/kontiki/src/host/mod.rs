@@ -8,7 +8,7 @@ mod applied_hash;
 mod apply;
 mod comparison;
 pub(crate) mod event;
-mod log_worker;
+pub(crate) mod log_worker;
 mod node;
 mod promotions;
 mod recovery;

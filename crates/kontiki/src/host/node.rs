@@ -12,8 +12,9 @@
 use std::{fmt, io, sync::Arc, time::Duration};
 
 use kontiki_raft::{
-    Bytes, ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, ReadMode,
-    Rejection, Role, Session, SnapshotMeta, SoftState, Status, Term, Timestamp, Unavailable,
+    Bytes, ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, RaftCore,
+    ReadMode, Rejection, Role, Session, SnapshotMeta, SoftState, Status, Term, Timestamp,
+    Unavailable,
 };
 
 use super::{
@@ -186,6 +187,10 @@ impl<S: StateMachine, W> Node<S, W> {
         &self.replica
     }
 
+    pub(crate) fn soft_state(&self) -> SoftState {
+        self.soft_state
+    }
+
     /// Returns the divergence detector.
     pub fn comparison(&self) -> &Comparison {
         &self.comparison
@@ -288,6 +293,28 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn save(&mut self, waiter: W) {
         self.is_poll_due = true;
         self.scheduler.ask(waiter);
+    }
+
+    /// Purges the log up to `upto`, after taking a snapshot if that is necessary.
+    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index) {
+        self.core_mut().request_purge(upto);
+        if self.machine_durable < upto {
+            self.scheduler.cover(now, upto);
+        }
+    }
+
+    /// Gives the host access to quiescence and throttling, which need no request tracking.
+    pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
+        self.is_poll_due = true;
+        self.replica.core_mut()
+    }
+
+    /// Frees the log cache and unused buffer capacity.
+    pub(crate) fn release_memory(&mut self) {
+        self.actions.shrink_to_fit();
+        self.replica_actions.shrink_to_fit();
+        self.waiters.shrink_to_fit();
+        self.replica.release_memory();
     }
 
     /// Starts a graceful shutdown. A leader transfers leadership first, to avoid an election
@@ -586,7 +613,12 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Compares the state with that of the other members, if it is time to.
     fn maybe_compare(&mut self, now: Timestamp) {
-        if now < self.compare_at {
+        // A quiescent node has no timer. It hashes its final state, and compares on each report.
+        let is_due = match self.replica.is_quiescent() {
+            true => self.comparison.rest_at(self.applied_index),
+            false => self.compare_at <= now,
+        };
+        if !is_due {
             return;
         }
         self.compare_at = now + COMPARE_INTERVAL;

@@ -227,6 +227,30 @@ impl Replica {
         self.id
     }
 
+    pub(crate) fn core(&self) -> &RaftCore {
+        &self.core
+    }
+
+    pub(super) fn core_mut(&mut self) -> &mut RaftCore {
+        &mut self.core
+    }
+
+    pub(crate) fn is_quiescent(&self) -> bool {
+        self.core.is_quiescent()
+    }
+
+    /// The size of the commands and entries in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.core.memory_bytes() + self.requests.command_bytes()
+    }
+
+    pub(super) fn release_memory(&mut self) {
+        self.core.release_memory();
+        self.requests.shrink_to_fit();
+        self.answers.shrink_to_fit();
+        self.effects = Effects::default();
+    }
+
     /// See [`RaftCore::stuck_in`].
     #[must_use]
     pub(crate) fn stuck_in(&self) -> Option<Term> {
@@ -304,7 +328,7 @@ impl Replica {
             return false;
         }
         let bytes = self.requests.command_bytes().saturating_add(what.byte_len());
-        if self.command_bytes_max < bytes {
+        if self.command_bytes_max < bytes || (self.core.is_throttled() && 0 < what.byte_len()) {
             self.answers.push((id, Answer::Rejected(Rejection::Busy)));
             return false;
         }

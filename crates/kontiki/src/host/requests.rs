@@ -110,6 +110,12 @@ enum Stage {
 }
 
 impl Requests {
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.open.shrink_to_fit();
+        self.deadlines.shrink_to_fit();
+        self.appended.shrink_to_fit();
+    }
+
     /// Total size of the commands that are not appended yet.
     pub(crate) fn command_bytes(&self) -> usize {
         self.command_bytes

@@ -103,6 +103,10 @@ impl<K: Sequenced, V> SequenceMap<K, V> {
         Some(value)
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.slots.shrink_to_fit();
+    }
+
     pub(crate) fn range(&self, keys: RangeInclusive<K>) -> impl Iterator<Item = (K, &V)> {
         let (Ok(start) | Err(start)) = self.search(*keys.start());
         let slots = self.slots.range(start..).take_while(move |(key, _)| key <= keys.end());

@@ -189,6 +189,14 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
+    /// The log needs a snapshot that reaches `upto`, or as far as possible.
+    pub(super) fn cover(&mut self, now: Timestamp, upto: Index) {
+        self.take_received();
+        if self.durable_index() < upto.min(self.applied_index) && self.not_before <= now {
+            self.take();
+        }
+    }
+
     /// The snapshot that was taken is durable, or there is none.
     pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;

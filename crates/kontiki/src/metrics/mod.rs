@@ -5,6 +5,7 @@
 
 pub(crate) mod entry_timing;
 mod help;
+pub(crate) mod host;
 
 use std::{collections::BTreeMap, time::Duration};
 

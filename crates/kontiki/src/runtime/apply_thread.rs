@@ -25,7 +25,7 @@ use crate::{
     NodeIdentity, StateMachine,
     api::handle::applying_for,
     host::{Applier, ApplyEvent, ApplyJob, SpaceSource},
-    runtime::{event_loop::WorkerEvent, log_thread::Space},
+    runtime::{driver::WorkerEvent, log_thread::Space},
     storage::snapshots::Frozen,
 };
 

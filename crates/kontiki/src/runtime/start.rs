@@ -14,19 +14,21 @@ use std::{
 use kontiki_disk::Disk;
 use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots};
 use kontiki_raft::{Config, Membership, NodeId, Recovered, RestoreError, StoreId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
 use crate::{
-    Builder, Clock, Discovered, FileLog, Inbox, KnownStores, Local, LogStore, MonotonicClock,
-    NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, StartError, StateMachine, Transport,
-    api::handle::{HandleParts, Phase, QueueBudget},
+    Builder, Clock, Compaction, Discovered, FileLog, Inbox, KnownStores, Local, LogStore,
+    MonotonicClock, NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, StartError,
+    StateMachine, Transport,
+    api::handle::{HandleParts, QueueBudget},
     host::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
-    metrics::log_sync_seconds,
+    metrics::{NodeMetrics, log_sync_seconds},
     runtime::{
         apply_thread::{self, ApplyWorker, apply_thread},
-        event_loop::{EventLoop, LoopParts, Sources, Threads, WorkerEvent},
+        driver::{Driver, DriverParts, WorkerEvent},
         log_thread::{self, LogJobs, LogLoop, LogRunner, Space, run_stored_reads, run_upkeep},
+        standalone::{Dedicated, Sources, Standalone, Threads},
     },
     storage::{
         snapshot_files::DirSnapshots,
@@ -101,15 +103,8 @@ impl<S: StateMachine> Builder<S> {
         let transport = with_isolation(transport, self.isolation);
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
-        let settings = NodeSettings {
-            request_timeout: self
-                .request_timeout
-                .unwrap_or(Duration::from_secs(5) + 2 * self.config.election_timeout),
-            transfer_timeout: self.config.election_timeout,
-            reads_max: self.config.pending_reads_max,
-            can_save: self.data_dir.is_some(),
-            snapshot_after_bytes: self.compaction.snapshot_after_bytes,
-        };
+        let can_save = self.data_dir.is_some();
+        let settings = node_settings(&self.config, self.request_timeout, self.compaction, can_save);
         let config = self.config.clone();
         let disks = Disks {
             disk: self.disk,
@@ -255,6 +250,22 @@ impl<S: StateMachine> Builder<S> {
     }
 }
 
+pub(crate) fn node_settings(
+    config: &Config,
+    request_timeout: Option<Duration>,
+    compaction: Compaction,
+    can_save: bool,
+) -> NodeSettings {
+    NodeSettings {
+        request_timeout: request_timeout
+            .unwrap_or(Duration::from_secs(5) + 2 * config.election_timeout),
+        transfer_timeout: config.election_timeout,
+        reads_max: config.pending_reads_max,
+        can_save,
+        snapshot_after_bytes: compaction.snapshot_after_bytes,
+    }
+}
+
 /// Reads the identity of a data directory. Returns `None` for a new one.
 async fn identity_of(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Option<Identity>, StartError> {
     tokio::task::spawn_blocking(move || Identity::of_dir(&*disk, &dir))
@@ -312,41 +323,25 @@ impl<S: StateMachine> Ready<S> {
             .map_err(|source| StartError::Listen { address: listen, source })?;
 
         let (events, internal) = mpsc::unbounded_channel();
-        let soft_state = replica.status().soft_state;
         let node = Node::new(replica, state.start.clone(), settings, clock.now());
         let (events_of, group_of, joins) = (&events, group.as_deref(), Vec::new());
         let starter = Spawner { identity, group: group_of, span: &span, events: events_of, joins };
         let threads = starter
             .start(state, LogHandles { writer, reader, upkeep }, snapshots.clone())
             .map_err(StartError::System)?;
-        let (requests, request_source) = mpsc::channel(REQUESTS_MAX);
-        let (soft_state, soft_state_source) = watch::channel(soft_state);
-        let (phase, phase_source) = watch::channel(Phase::Running);
-        let node_loop = EventLoop::new(LoopParts {
-            node,
-            identity,
-            clock,
-            links,
-            threads,
-            sources: Sources { internal, outlet, requests: request_source, _keep: (events, inbox) },
-            snapshots,
-            known_stores,
-            room: Arc::clone(&room),
-            soft_state,
-            phase,
-            group,
-            heartbeat_interval,
-        });
-        tokio::spawn(node_loop.run().instrument(span));
-        let (soft_state, phase) = (soft_state_source, phase_source);
+        let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
+        let (driver, handle) =
+            Driver::new(DriverParts { node, identity, clock: Arc::clone(&clock), room, meters });
+        let sources = Sources { internal, outlet, _keep: (events, inbox) };
+        let resources = Dedicated { links, threads, snapshots };
+        let group = Standalone::new(driver, resources, sources, known_stores);
+        tokio::spawn(group.run(clock).instrument(span));
         let Self { session_limits, extension, .. } = self;
-        let parts =
-            HandleParts { requests, room, phase, soft_state, identity, session_limits, extension };
-        Ok(Raft::new(parts))
+        Ok(Raft::new(HandleParts { session_limits, extension, ..handle }))
     }
 }
 
-fn log_corruption(id: NodeId, recovered: &Recovered) {
+pub(crate) fn log_corruption(id: NodeId, recovered: &Recovered) {
     if let Some(damaged) = &recovered.damaged {
         let (first, last) = (damaged.start(), damaged.end());
         tracing::error!(
@@ -358,7 +353,7 @@ fn log_corruption(id: NodeId, recovered: &Recovered) {
     }
 }
 
-fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
+pub(crate) fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
     let Recovered { applied, log_start, .. } = recovered;
     if *applied < log_start.index {
         tracing::error!(
@@ -436,9 +431,6 @@ impl Disks {
         Ok(Opened { log, known_stores: Arc::new(known_stores), snapshots, state })
     }
 }
-
-/// Capacity of the request queue, which also has a byte limit.
-const REQUESTS_MAX: usize = 65_536;
 
 /// The log handles for the worker threads.
 struct LogHandles {
@@ -546,14 +538,14 @@ fn newest_membership(recovered: &Recovered) -> Result<Arc<Membership>, StartErro
 
 /// Upper bound of an encoded message: all pending proposals, or a full batch plus one entry, with
 /// encoding overhead.
-fn message_bytes_max(config: &Config) -> usize {
+pub(crate) fn message_bytes_max(config: &Config) -> usize {
     let entries = config.append_bytes_max.saturating_add(config.entry_bytes_max);
     // The overhead of a tiny command exceeds its payload.
     2 * config.uncommitted_bytes_max.max(entries) + (1 << 20)
 }
 
 /// Derives the cluster ID (FNV-1a). It guards against misconfiguration and is not a secret.
-fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
+pub(crate) fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut mix = |bytes: &[u8]| {
         for &byte in bytes {
@@ -569,10 +561,10 @@ fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
     hash
 }
 
-fn random() -> Result<u64, StartError> {
+pub(crate) fn random() -> Result<u64, StartError> {
     getrandom::u64().map_err(|error| StartError::System(io::Error::other(error)))
 }
 
-fn setting(what: impl Into<String>) -> StartError {
+pub(crate) fn setting(what: impl Into<String>) -> StartError {
     StartError::Setting { what: what.into() }
 }

@@ -240,6 +240,16 @@ impl LogReader for kontiki_log::LogReader {
     }
 }
 
+impl LogReader for kontiki_log::shared::GroupReader {
+    fn read(
+        &self,
+        range: RangeInclusive<Index>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, LogFailure> {
+        Ok(Self::read(self, range, bytes_max)?)
+    }
+}
+
 /// Preallocates zero-filled segments.
 impl Upkeep for SpareMaker {
     fn run(&mut self) -> Result<bool, LogFailure> {

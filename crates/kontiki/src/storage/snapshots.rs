@@ -126,19 +126,22 @@ pub(crate) fn run_snapshots<W, E>(
     E: From<io::Result<SnapshotMeta>>,
 {
     while let Ok(frozen) = jobs.recv() {
-        let meta = frozen.meta.clone();
-        let result = write(snapshots, frozen).map(|()| meta);
-        if events.send(E::from(result)).is_err() {
+        if events.send(E::from(write(snapshots, frozen))).is_err() {
             return;
         }
     }
 }
 
-fn write<W: SnapshotWriter>(snapshots: &Snapshots, frozen: Frozen<W>) -> io::Result<()> {
-    let mut file = snapshots.begin(&frozen.meta)?;
+/// Writes a snapshot file durably.
+pub(crate) fn write<W: SnapshotWriter>(
+    snapshots: &Snapshots,
+    frozen: Frozen<W>,
+) -> io::Result<SnapshotMeta> {
+    let meta = frozen.meta.clone();
+    let mut file = snapshots.begin(&meta)?;
     frozen.write_to(&mut file)?;
     file.finish()?;
-    Ok(())
+    Ok(meta)
 }
 
 /// Buffer size for coalescing the state machine's small writes.

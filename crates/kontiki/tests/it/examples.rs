@@ -133,3 +133,13 @@ fn the_other_examples_end_well() {
         assert!(!output.stdout.is_empty(), "{name} says nothing");
     }
 }
+
+/// The example verifies its own writes. The step `shard_moves` of `.ci/run` uses 100 kills.
+#[test]
+fn the_sharded_store_loses_no_write_while_shards_move_and_processes_are_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(example("sharded_kv"));
+    let output = command.arg(dir.path().join("data")).args(["--kills", "2"]).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("none was lost"), "{text}");
+}

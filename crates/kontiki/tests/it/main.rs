@@ -13,6 +13,7 @@ mod diverged;
 mod exactly_once;
 mod examples;
 mod faults;
+mod hosts;
 mod leadership;
 mod lease_reads;
 mod lifecycle;

@@ -1,24 +1,30 @@
 //! Nodes that encrypt what they say to each other, and let in nobody without a certificate.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use kontiki::{
     StartError,
     tls::{Tls, TlsOptions, make_certificates},
 };
 
-use crate::common::{Cluster, leader};
+use crate::{
+    common::{Cluster, List, leader},
+    hosts::{Hosts, replica},
+};
 
-#[tokio::test]
-async fn nodes_with_certificates_agree_and_others_are_not_heard() {
-    let cluster = Cluster::new(3);
-    let made = make_certificates(&cluster.dir.path().join("tls"), vec!["127.0.0.1".into()]);
-    let made = made.unwrap();
+fn certificates(dir: &Path) -> Tls {
+    let made = make_certificates(&dir.join("tls"), vec!["127.0.0.1".into()]).unwrap();
     let mut options = TlsOptions::default();
     options.cert_file = Some(made.cert_file);
     options.key_file = Some(made.key_file);
     options.trusted_ca_file = Some(made.ca_file);
-    let tls = Tls::new(options).unwrap();
+    Tls::new(options).unwrap()
+}
+
+#[tokio::test]
+async fn nodes_with_certificates_agree_and_others_are_not_heard() {
+    let cluster = Cluster::new(3);
+    let tls = certificates(cluster.dir.path());
     let mut nodes = Vec::new();
     for id in 1..=2 {
         nodes.push(cluster.builder(id).tls(tls.clone()).start().await.unwrap());
@@ -40,4 +46,16 @@ async fn nodes_with_certificates_agree_and_others_are_not_heard() {
         (len == 1).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn hosts_with_certificates_connect_and_others_do_not() {
+    let cluster = Hosts::new(3);
+    let tls = certificates(cluster.dir.path());
+    let first = cluster.builder(1).tls(tls.clone()).start().await.unwrap();
+    let _plain = cluster.builder(3).start().await.unwrap();
+    let second = cluster.builder(2).tls(tls).start().await.unwrap();
+    first.create::<List>(1, "list", [1, 2]).await.unwrap().propose("secret").await.unwrap();
+    assert_eq!(replica::<List>(&second, 1).await.read(|list| list.0.len()).await.unwrap(), 1);
+    assert_eq!(first.status().await.unwrap().peers.len(), 1);
 }

@@ -91,18 +91,30 @@ pub(crate) fn run_seeds(
     draw: fn(u64, &[Kind]) -> Scenario,
     play: Player<'_>,
 ) -> Report {
+    let report = Mutex::new((Seen::default(), Vec::new()));
+    let real_time = for_each_seed(options, progress, &|seed| {
+        let result = run_one(draw(seed, &options.kinds), play);
+        let (seen, failures) = &mut *report.lock().unwrap_or_else(PoisonError::into_inner);
+        result.map(|new| *seen = seen.and(new)).map_err(|failed| failures.push(*failed)).is_ok()
+    });
+    let (seen, mut failures) = report.into_inner().unwrap_or_else(PoisonError::into_inner);
+    failures.sort_by_key(|failed: &FailedWorld| failed.seed);
+    Report { seen, failures, real_time }
+}
+
+/// Calls `run` with consecutive seeds on several threads until a limit in `options` is reached.
+/// `run` returns whether the run passed. Returns the elapsed wall-clock time.
+pub(crate) fn for_each_seed(
+    options: &Options,
+    progress: &(dyn Fn(Progress) + Sync),
+    run: &(dyn Fn(u64) -> bool + Sync),
+) -> Duration {
     let first = options.seed.unwrap_or(1);
     let seeds = options.seeds.unwrap_or(if options.time.is_some() { u64::MAX } else { 100 });
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = options.jobs.unwrap_or(processors).max(1);
     let stopwatch = Stopwatch::start();
-    let next = AtomicU64::new(0);
-    let report = Mutex::new(Report {
-        seen: Seen::default(),
-        failures: Vec::new(),
-        real_time: Duration::ZERO,
-    });
-    let done = AtomicU64::new(0);
+    let (next, counts) = (AtomicU64::new(0), Mutex::new((0, 0)));
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
@@ -112,23 +124,17 @@ pub(crate) fn run_seeds(
                     if seeds <= number || is_late {
                         return;
                     }
-                    let result = run_one(draw(first.wrapping_add(number), &options.kinds), play);
-                    let mut report = report.lock().unwrap_or_else(PoisonError::into_inner);
-                    match result {
-                        Ok(seen) => report.seen = report.seen.and(seen),
-                        Err(failed) => report.failures.push(*failed),
-                    }
-                    let failed = u64::try_from(report.failures.len()).unwrap_or(u64::MAX);
-                    let done = done.fetch_add(1, Ordering::Relaxed) + 1;
+                    let has_passed = run(first.wrapping_add(number));
+                    let (done, failed) =
+                        &mut *counts.lock().unwrap_or_else(PoisonError::into_inner);
+                    (*done, *failed) = (*done + 1, *failed + u64::from(!has_passed));
+                    let (done, failed) = (*done, *failed);
                     progress(Progress { done, failed, real_time: stopwatch.elapsed() });
                 }
             });
         }
     });
-    let mut report = report.into_inner().unwrap_or_else(PoisonError::into_inner);
-    report.failures.sort_by_key(|failed| failed.seed);
-    report.real_time = stopwatch.elapsed();
-    report
+    stopwatch.elapsed()
 }
 
 fn run_one(scenario: Scenario, play: Player<'_>) -> Result<Seen, Box<FailedWorld>> {

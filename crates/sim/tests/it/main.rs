@@ -4,6 +4,7 @@ mod book;
 mod determinism;
 mod drawn;
 mod found;
+mod groups;
 mod labs;
 mod linear;
 mod log_disk;

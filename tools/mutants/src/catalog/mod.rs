@@ -1,6 +1,7 @@
 //! The list of mutants.
 
 mod core;
+mod groups;
 mod log;
 mod members;
 mod recovery;
@@ -53,6 +54,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         store::MUTANTS,
         regressions::MUTANTS,
         server::MUTANTS,
+        groups::MUTANTS,
     ]
     .into_iter()
     .flatten()
@@ -63,6 +65,7 @@ impl Mutant {
     #[must_use]
     pub fn is_tested_by(&self, krate: &str) -> bool {
         match self.krate {
+            _ if self.concerns_groups() => krate == "sim",
             "server" => false, // must be detected by simulation
             "disk" | "log" => ["disk", "log", "sim"].contains(&krate),
             own => own == krate,
@@ -72,7 +75,21 @@ impl Mutant {
     /// The simulation that is run against this mutant.
     #[must_use]
     pub fn simulator(&self) -> &'static str {
-        if self.krate == "server" { "server" } else { "sim" }
+        match self.krate {
+            _ if self.concerns_groups() => "groups",
+            "server" => "server",
+            _ => "sim",
+        }
+    }
+
+    /// Selects the tests that can detect this mutant.
+    #[must_use]
+    pub fn test_filter(&self) -> &'static str {
+        if self.concerns_groups() { "groups::" } else { "" }
+    }
+
+    fn concerns_groups(&self) -> bool {
+        groups::MUTANTS.iter().any(|mutant| mutant.name == self.name)
     }
 
     /// Scales the number of seeds: bugs that reached a release tend to be hard to trigger.

@@ -92,12 +92,10 @@ impl PeerAddresses {
         Arc::new(Self { known: watch::Sender::new(known) })
     }
 
-    /// The names and addresses under which the peer is known, without their ports.
-    #[cfg(feature = "tls")]
-    pub(super) fn hosts(&self) -> Vec<String> {
+    /// The addresses under which the peer is known.
+    pub(super) fn texts(&self) -> Vec<String> {
         let known = self.known.borrow();
-        let texts = known.names.iter().chain(&known.advertised).map(|name| name.text.as_str());
-        texts.map(|text| text.rsplit_once(':').map_or(text, |(host, _)| host).to_owned()).collect()
+        known.names.iter().chain(&known.advertised).map(|name| name.text.clone()).collect()
     }
 
     /// Replaces the peer's advertised address.

@@ -271,7 +271,7 @@ async fn ask(
             Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
         };
         let asked = async {
-            let mut stream = encryption.connect(stream, addresses).await?;
+            let mut stream = encryption.connect(stream, &addresses.texts()).await?;
             handshake::ask(&mut stream, address).await
         };
         match asked.await {

@@ -505,7 +505,7 @@ pub(super) async fn dial(
         tune(&stream)?;
         let mut received = BytesMut::new();
         let greeted = timeout(HANDSHAKE_TIMEOUT, async {
-            let mut stream = shared.encryption.connect(stream, addresses).await?;
+            let mut stream = shared.encryption.connect(stream, &addresses.texts()).await?;
             let (store, level) = handshake::greet(&mut stream, &hello, &mut received).await?;
             Ok((stream, store, level))
         });

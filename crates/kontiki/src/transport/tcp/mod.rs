@@ -14,6 +14,7 @@ mod addresses;
 mod bulk;
 mod discover;
 mod handshake;
+pub(crate) mod hosts;
 mod lane;
 mod peers;
 mod stream;

@@ -1,6 +1,6 @@
 //! A plain or encrypted peer connection, and its read and write halves.
 
-use std::{fmt, io, sync::Arc};
+use std::{fmt, io};
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf},
@@ -10,8 +10,6 @@ use tokio::{
     },
 };
 use tokio_util::either::Either;
-
-use super::addresses::PeerAddresses;
 
 /// An encrypted stream.
 pub(super) trait EncryptedStream:
@@ -64,16 +62,18 @@ impl Encryption {
         Ok(Either::Left(stream))
     }
 
-    /// Performs the client side of the TLS handshake, if enabled.
+    /// Performs the client side of the TLS handshake, if enabled. The peer's certificate must be
+    /// valid for its IP address or for the host of one of `addresses`.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "as with TLS"))]
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
-        addresses: &Arc<PeerAddresses>,
+        addresses: &[String],
     ) -> io::Result<Stream> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            let mut hosts = addresses.hosts();
+            let host = |text: &String| text.rsplit_once(':').map_or(&**text, |it| it.0).to_owned();
+            let mut hosts: Vec<String> = addresses.iter().map(host).collect();
             hosts.push(stream.peer_addr()?.ip().to_string());
             return tls.connect(stream, &hosts).await.map(protected);
         }

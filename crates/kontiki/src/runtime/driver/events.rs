@@ -4,7 +4,7 @@ use std::{io, time::Instant};
 
 use kontiki_raft::{SnapshotMeta, Timestamp};
 
-use super::{EventLoop, WorkerEvent};
+use super::{Driver, WorkerEvent};
 use crate::{
     Event, RequestId, StateMachine,
     error::with_causes,
@@ -13,8 +13,8 @@ use crate::{
     transport::{Delivery, Notice},
 };
 
-impl<S: StateMachine> EventLoop<S> {
-    pub(super) fn on_internal(&mut self, now: Timestamp, event: WorkerEvent<S::Response>) {
+impl<S: StateMachine> Driver<S> {
+    pub(crate) fn on_internal(&mut self, now: Timestamp, event: WorkerEvent<S::Response>) {
         match event {
             WorkerEvent::Log(event) => self.on_log(now, event),
             WorkerEvent::Stored(event) => self.node.on_stored(now, event),
@@ -30,7 +30,9 @@ impl<S: StateMachine> EventLoop<S> {
     fn on_log(&mut self, now: Timestamp, event: LogEvent) {
         let id = self.identity.id;
         match &event {
-            LogEvent::Persisted { last: Some(last), .. } => self.meters.on_persisted(now, *last),
+            LogEvent::Persisted { last: Some(last), .. } => {
+                self.record(|meters| meters.on_persisted(now, *last));
+            }
             LogEvent::Space { is_full: true } => {
                 tracing::error!(
                     target: targets::NODE_EVENTS,
@@ -52,9 +54,9 @@ impl<S: StateMachine> EventLoop<S> {
         match &event {
             ApplyEvent::Applied { upto, responses, .. } => {
                 let before = done.elapsed();
-                self.meters.on_applied(now, *upto, before);
+                self.record(|meters| meters.on_applied(now, *upto, before));
                 for (id, ..) in responses.iter().filter(|(id, ..)| *id != RequestId::UNCLAIMED) {
-                    self.meters.on_answered(now, *id, before);
+                    self.record(|meters| meters.on_answered(now, *id, before));
                 }
             }
             ApplyEvent::Restored { meta, .. } => {
@@ -62,7 +64,7 @@ impl<S: StateMachine> EventLoop<S> {
                     target: targets::NODE_EVENTS,
                     id = %self.identity.id, at = %meta.last, "snapshot installed",
                 );
-                self.meters.on_restored();
+                self.record(|meters| meters.on_restored());
             }
             ApplyEvent::NotFrozen(error) => self.note_snapshot(Err(error)),
             ApplyEvent::Hashed(_) | ApplyEvent::Failed(_) => {}
@@ -71,7 +73,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     /// Logs and counts the result of writing a snapshot.
-    fn note_snapshot(&self, result: Result<&SnapshotMeta, &io::Error>) {
+    fn note_snapshot(&mut self, result: Result<&SnapshotMeta, &io::Error>) {
         let id = self.identity.id;
         match result {
             Ok(meta) => tracing::info!(
@@ -85,15 +87,15 @@ impl<S: StateMachine> EventLoop<S> {
                 );
             }
         }
-        self.meters.on_snapshot_made(result.is_ok());
+        self.record(|meters| meters.on_snapshot_made(result.is_ok()));
     }
 
-    pub(super) fn on_message(&mut self, now: Timestamp, delivery: Delivery) {
+    pub(crate) fn on_message(&mut self, now: Timestamp, delivery: Delivery) {
         let Delivery { from, message, .. } = delivery;
         self.node.handle(now, Event::Message { from, message });
     }
 
-    pub(super) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
+    pub(crate) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
             Notice::Hashes { from, hashes } => return self.node.on_hashes(from, hashes),
@@ -105,7 +107,7 @@ impl<S: StateMachine> EventLoop<S> {
                     target: targets::NODE_EVENTS,
                     %id, %from, at = %meta.last, "snapshot received",
                 );
-                self.meters.on_snapshot_received(from);
+                self.record(|meters| meters.on_snapshot_received(from));
                 Event::SnapshotReceived { from, meta }
             }
             Notice::SnapshotSent { to, session, sent } => {
@@ -114,7 +116,7 @@ impl<S: StateMachine> EventLoop<S> {
                     target: targets::NODE_EVENTS,
                     %id, %to, at, "snapshot transfer ended",
                 );
-                self.meters.on_snapshot_sent(to, sent.is_some());
+                self.record(|meters| meters.on_snapshot_sent(to, sent.is_some()));
                 Event::SnapshotSent { to, session, sent }
             }
             Notice::PeerStore { id, store } => Event::PeerStore { id, store },

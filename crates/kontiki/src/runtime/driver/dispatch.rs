@@ -1,18 +1,19 @@
 //! Dispatches requests from handles, and reports status and metrics.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use kontiki_raft::{Index, Timestamp};
+use tokio::sync::watch;
 
-use super::{EventLoop, Waiter};
+use super::{Driver, Waiter};
 use crate::{
     Event, Fault, ProposeError, StateMachine, Status,
     api::handle::{Proposed, Request},
-    metrics::QueueDepths,
+    metrics::{GAUGE_INTERVAL, QueueDepths},
     targets,
 };
 
-impl<S: StateMachine> EventLoop<S> {
+impl<S: StateMachine> Driver<S> {
     pub(super) fn on_request(&mut self, now: Timestamp, request: Request<S>) {
         let node = &mut self.node;
         match request {
@@ -49,12 +50,15 @@ impl<S: StateMachine> EventLoop<S> {
             Request::Watch(watch) => node.watch(watch),
             Request::Snapshot(reply) => node.save(Waiter::Snapshot(reply)),
             Request::EntryTimes { index, reply } => {
-                let times = self.meters.timeline.of(index, self.clock.now());
+                let timeline = self.meters.as_ref().map(|meters| &meters.timeline);
+                let times = timeline.map(|it| it.of(index, self.now())).unwrap_or_default();
                 reply.send(times).unwrap_or_default(); // the caller may have been cancelled
             }
             Request::WatchStatus(reply) => {
-                self.status.send_replace(self.status_now());
-                drop(reply.send(self.status.subscribe()));
+                let status = self.status_now();
+                let sender = self.status.get_or_insert_with(|| watch::Sender::new(status.clone()));
+                sender.send_replace(status);
+                drop(reply.send(sender.subscribe()));
             }
             // The caller may have been cancelled.
             Request::Status(reply) => drop(reply.send(self.status_now())),
@@ -83,7 +87,7 @@ impl<S: StateMachine> EventLoop<S> {
                 deadline,
             }),
         };
-        self.meters.on_proposed(now, id);
+        self.record(|meters| meters.on_proposed(now, id));
     }
 
     pub(super) fn status_now(&self) -> Status {
@@ -116,35 +120,23 @@ impl<S: StateMachine> EventLoop<S> {
         self.has_conflict = conflict.is_some();
     }
 
-    /// Drops the store IDs of members whose removal is committed.
-    fn forget_removed(&mut self, status: &Status) {
-        let at = status.membership_at;
-        let is_settled = at.index <= status.commit_index && status.damaged.is_none();
-        let is_busy = self.stores_write.as_ref().is_some_and(|task| !task.is_finished());
-        if !is_settled || is_busy || self.known_stores_at == Some(at) {
-            return;
+    /// Updates the gauges and logs changes of health, if that is due. Returns the status that it
+    /// used. `control` and `append` are the numbers of queued messages.
+    pub(crate) fn measure(
+        &mut self,
+        now: Timestamp,
+        control: usize,
+        append: usize,
+    ) -> Option<Status> {
+        if now < self.measure_at {
+            return None;
         }
-        self.known_stores_at = Some(at);
-        let (stores, own) = (Arc::clone(&self.known_stores), self.identity.id);
-        let membership = status.membership.clone();
-        let follow = move || stores.follow(own, &membership);
-        self.stores_write = Some(tokio::task::spawn_blocking(follow));
-    }
-
-    /// Updates the gauges and logs changes of health.
-    pub(super) fn measure(&mut self) {
+        self.measure_at = now + GAUGE_INTERVAL;
         let status = self.status_now();
-        let depths = QueueDepths {
-            requests: self.sources.requests.len(),
-            control: self.sources.outlet.control.len(),
-            append: self.sources.outlet.append.len(),
-            unanswered: self.node.waiter_count(),
-        };
-        self.meters.set(&status, depths);
-        self.meters.set_peers(&status, &self.links.backlogs());
-        self.meters.set_traffic(&self.links.traffic());
+        let (requests, unanswered) = (self.requests.len(), self.node.waiter_count());
+        let depths = QueueDepths { requests, control, append, unanswered };
+        self.record(|meters| meters.set(&status, depths));
         self.log_divergence(status.conflict);
-        self.forget_removed(&status);
         let is_damaged = status.damaged.is_some();
         if self.is_damaged && !is_damaged {
             tracing::info!(
@@ -164,5 +156,6 @@ impl<S: StateMachine> EventLoop<S> {
             );
         }
         self.is_stuck = is_stuck;
+        Some(status)
     }
 }

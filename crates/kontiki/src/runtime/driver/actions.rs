@@ -6,7 +6,7 @@ use kontiki_raft::{Apply, Index, Role, SoftState, Timestamp, WriteBatch};
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use super::EventLoop;
+use super::{Driver, Resources};
 use crate::{
     Answer, Applied, Fault, ProposeError, ReadError, RequestId, StateMachine,
     api::{
@@ -15,7 +15,6 @@ use crate::{
     },
     error::with_causes,
     host::{ApplyJob, LogJob, NodeAction, Reply},
-    runtime::log_thread,
     targets,
 };
 
@@ -28,48 +27,48 @@ pub(crate) enum Waiter<S: StateMachine> {
     Snapshot(SnapshotReply),
 }
 
-impl<S: StateMachine> EventLoop<S> {
-    /// Ignores send errors: a thread that exited reports its own fault, and callers may have been
-    /// cancelled.
-    pub(super) fn execute(&mut self, now: Timestamp, action: NodeAction<S, Waiter<S>>) {
+impl<S: StateMachine> Driver<S> {
+    /// Ignores send errors, because callers may have been cancelled.
+    pub(super) fn execute(
+        &mut self,
+        now: Timestamp,
+        action: NodeAction<S, Waiter<S>>,
+        resources: &mut impl Resources<S>,
+    ) {
         match action {
-            NodeAction::Send(envelope) => self.links.send(envelope),
-            NodeAction::Log(job) => self.submit_to_log(now, job),
+            NodeAction::Send(envelope) => resources.send(envelope),
+            NodeAction::Log(job) => self.submit_to_log(now, job, resources),
             NodeAction::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
-                    self.meters.on_committed(now, last_of(what), waiters);
+                    self.record(|meters| meters.on_committed(now, last_of(what), waiters));
                     self.trace_committed(waiters);
                 }
-                self.threads.apply.submit(job);
+                resources.apply(job);
             }
-            NodeAction::ReadStored(read) => drop(self.threads.stored.send(read)),
+            NodeAction::ReadStored(read) => resources.read_stored(read),
             NodeAction::SendSnapshot(transfer) => {
                 let (to, at) = (transfer.to, transfer.last);
                 tracing::info!(
                     target: targets::NODE_ACTIONS,
                     id = %self.identity.id, %to, %at, "sending snapshot",
                 );
-                self.links.send_snapshot(transfer);
+                resources.send_snapshot(transfer);
             }
-            NodeAction::CancelSnapshot { to, session } => self.links.cancel_snapshot(to, session),
-            NodeAction::TellHashes(hashes) => self.links.tell_hashes(&hashes),
-            NodeAction::SettleSnapshots(durable) => {
-                if let Some(files) = &self.snapshots {
-                    files.settle(durable);
-                }
-            }
+            NodeAction::CancelSnapshot { to, session } => resources.cancel_snapshot(to, session),
+            NodeAction::TellHashes(hashes) => resources.send_hashes(hashes),
+            NodeAction::SettleSnapshots(durable) => resources.settle_snapshots(durable),
             NodeAction::Membership(at, membership) => {
                 let members = membership.members.len();
                 tracing::info!(
                     target: targets::NODE_ACTIONS,
                     id = %self.identity.id, %at, members, "membership updated",
                 );
-                self.links.set_members(&membership);
+                resources.set_members(membership);
             }
             NodeAction::SoftState(soft_state) => self.on_soft_state(soft_state),
             NodeAction::Respond { id, waiter, at, reply } => {
                 // Responses that come directly from the state machine are already recorded.
-                self.meters.on_answered(now, id, Duration::ZERO);
+                self.record(|meters| meters.on_answered(now, id, Duration::ZERO));
                 match (waiter, reply) {
                     (Waiter::Propose { reply, span }, Reply::Response(response)) => {
                         span.record("at", tracing::field::display(at));
@@ -83,7 +82,7 @@ impl<S: StateMachine> EventLoop<S> {
                 }
             }
             NodeAction::Answer { id, waiter, answer } => {
-                self.meters.forget(id);
+                self.record(|meters| _ = meters.forget(id));
                 respond(waiter, answer);
             }
             NodeAction::Unfinished { waiter, at, .. } => {
@@ -101,7 +100,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn on_stop(&mut self, fault: Fault) {
-        if !matches!(fault, Fault::Shutdown) {
+        if !matches!(fault, Fault::Shutdown | Fault::Removed | Fault::Deleted) {
             let (id, error) = (self.identity.id, with_causes(&fault));
             tracing::error!(
                 target: targets::NODE_ACTIONS, %id, error,
@@ -111,13 +110,13 @@ impl<S: StateMachine> EventLoop<S> {
         self.fault = Some(fault);
     }
 
-    fn submit_to_log(&mut self, now: Timestamp, job: LogJob) {
+    fn submit_to_log(&mut self, now: Timestamp, job: LogJob, resources: &mut impl Resources<S>) {
         self.log_repair(&job);
         if let LogJob::Write(write) = &job {
             self.follow_log(now, &write.batch);
         }
-        if self.threads.log.submit(job).is_err() {
-            self.node.fail(Fault::Panicked { part: log_thread::PART });
+        if let Err(fault) = resources.log(job) {
+            self.node.fail(fault);
         }
     }
 
@@ -129,7 +128,7 @@ impl<S: StateMachine> EventLoop<S> {
         let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) else {
             return;
         };
-        self.meters.timeline.written.note(last.id.index, now);
+        self.record(|meters| meters.timeline.written.note(last.id.index, now));
         // Repair rewrites the same entries, so it is not a truncation.
         let is_refilled = || batch.is_repaired || self.node.status().damaged.is_some();
         if first.id.index <= self.log_end && !is_refilled() {
@@ -194,7 +193,7 @@ impl<S: StateMachine> EventLoop<S> {
                  VPN, firewall)",
             );
         }
-        self.meters.on_soft_state(soft_state);
+        self.record(|meters| meters.on_soft_state(soft_state));
         self.soft_state.send_replace(soft_state);
         self.status_at = Timestamp(0);
     }

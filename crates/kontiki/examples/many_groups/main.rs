@@ -1,0 +1,200 @@
+//! Measures many groups on three processes with `fdatasync`: `many_groups DIRECTORY [idle|busy]`.
+//!
+//! `docs/performance.md` has the method and the results. The idle measurements require Linux.
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+
+mod member;
+
+use std::{
+    env,
+    error::Error,
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    path::Path,
+    process::{Child, ChildStdout, Command, Stdio},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use tempfile::TempDir;
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+const USAGE: &str = "usage: many_groups DIRECTORY [idle|busy]";
+const ROUNDS: usize = 3;
+
+/// A member process, which is killed when this is dropped.
+struct Process(Child, BufReader<ChildStdout>);
+
+impl Process {
+    fn send(&mut self, command: &str, number: u64) -> Result<()> {
+        Ok(writeln!(self.0.stdin.as_mut().ok_or("no stdin")?, "{command} {number}")?)
+    }
+
+    fn receive(&mut self) -> Result<u64> {
+        let mut line = String::new();
+        self.1.read_line(&mut line)?;
+        line.trim().parse().map_err(|_| "a member process has failed".into())
+    }
+
+    /// Runs a command and returns its duration in seconds.
+    fn time(&mut self, command: &str, number: u64) -> Result<f64> {
+        let began = Instant::now();
+        self.send(command, number)?;
+        self.receive().map(|_| began.elapsed().as_secs_f64())
+    }
+
+    fn status(&self, field: &str) -> Result<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
+        Ok(line.and_then(|line| line.split_whitespace().next()).ok_or("no such field")?.parse()?)
+    }
+
+    fn cpu_seconds(&self) -> Result<f64> {
+        let mut nanos = 0.0;
+        for task in fs::read_dir(format!("/proc/{}/task", self.0.id()))? {
+            let times = fs::read_to_string(task?.path().join("schedstat"))?;
+            nanos += times.split(' ').next().unwrap_or_default().parse::<f64>()?;
+        }
+        Ok(nanos / 1e9)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+struct Cluster {
+    processes: Vec<Process>,
+    addresses: Vec<String>,
+    mode: &'static str,
+    dir: TempDir,
+}
+
+impl Cluster {
+    fn start(parent: &Path, mode: &'static str) -> Result<Self> {
+        let sockets = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
+        let addresses = sockets.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
+        let (addresses, dir) = (addresses.collect::<Result<_>>()?, tempfile::tempdir_in(parent)?);
+        let mut cluster = Self { processes: Vec::new(), addresses, mode, dir };
+        (1..=3).try_for_each(|_| cluster.add_process().map(drop))?;
+        Ok(cluster)
+    }
+
+    /// Returns the seconds until the process has opened its groups.
+    fn add_process(&mut self) -> Result<f64> {
+        let (began, mut command) = (Instant::now(), Command::new(env::current_exe()?));
+        let id = (self.processes.len() + 1).to_string();
+        command.arg(self.dir.path()).args([self.mode, &id]).args(&self.addresses);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let stdout = BufReader::new(child.stdout.take().ok_or("no stdout")?);
+        self.processes.push_mut(Process(child, stdout)).receive()?;
+        Ok(began.elapsed().as_secs_f64())
+    }
+
+    /// Runs a command on all processes at once, and returns their results.
+    fn all(&mut self, command: &str, number: u64) -> Result<Vec<u64>> {
+        self.processes.iter_mut().try_for_each(|process| process.send(command, number))?;
+        self.processes.iter_mut().map(Process::receive).collect()
+    }
+
+    fn each(&self, measure: impl Fn(&Process) -> Result<f64>) -> Result<Vec<f64>> {
+        self.processes.iter().map(measure).collect()
+    }
+}
+
+/// The largest increase of any process.
+fn growth(before: &[f64], after: &[f64]) -> f64 {
+    before.iter().zip(after).map(|(before, after)| after - before).fold(0.0, f64::max)
+}
+
+/// Prints the costs of idle groups, for the process with the highest ones.
+fn idle(dir: &Path, groups: u64) -> Result<()> {
+    const SECONDS: u64 = 10;
+    let mut cluster = Cluster::start(dir, "host")?;
+    let empty = cluster.each(|process| process.status("RssAnon:"))?;
+    let creation =
+        cluster.processes[0].time("create", groups)? + cluster.processes[0].time("write", 0)?;
+    cluster.all("quiesce", groups)?;
+    sleep(Duration::from_secs(2));
+    let before = cluster.each(Process::cpu_seconds)?;
+    sleep(Duration::from_secs(SECONDS));
+    let cpu = 100.0 * growth(&before, &cluster.each(Process::cpu_seconds)?) / SECONDS as f64;
+    let memory =
+        growth(&empty, &cluster.each(|process| process.status("RssAnon:"))?) / groups as f64;
+    let threads = growth(&[0.0; 3], &cluster.each(|process| process.status("Threads:"))?);
+    let led = cluster.all("lead", 0)?[2];
+    cluster.processes.pop();
+    let failover = cluster.processes[0].time("write", 0)?;
+    let reopening = cluster.add_process()?;
+    let catching_up = reopening + cluster.processes[2].time("write", 0)?;
+    println!(
+        "| {groups} | {threads} | {memory:.1} KiB | {cpu:.2}% | {creation:.2} s | {failover:.2} s ({led} leaders) | \
+         {reopening:.2} s | {catching_up:.2} s |"
+    );
+    Ok(())
+}
+
+fn throughput(dir: &Path, (mode, groups, callers): (&'static str, u64, u64)) -> Result<u64> {
+    let mut cluster = Cluster::start(dir, mode)?;
+    cluster.processes[0].time("create", groups)?;
+    cluster.processes[0].time("write", 0)?;
+    sleep(Duration::from_secs(1));
+    Ok(cluster.all("load", callers / groups)?.into_iter().sum())
+}
+
+fn busy(dir: &Path) -> Result<()> {
+    let cases = [
+        ("standalone", 1, 4_000),
+        ("host", 1, 4_000),
+        ("host", 100, 4_000),
+        ("standalone", 1, 16_000),
+        ("host", 1, 16_000),
+        ("host", 1_000, 16_000),
+    ];
+    let mut results = cases.map(|_| Vec::new());
+    for _ in 0..ROUNDS {
+        for (case, results) in cases.iter().zip(&mut results) {
+            results.push(throughput(dir, *case)?);
+        }
+    }
+    println!("| Runtime | Groups | Callers | Writes/s | Range | Ratio to standalone |");
+    results.iter_mut().for_each(|results| results.sort_unstable());
+    for (at, (mode, groups, callers)) in cases.into_iter().enumerate() {
+        let (median, baseline) = (results[at][ROUNDS / 2], results[at - at % 3][ROUNDS / 2]);
+        let (least, most) = (results[at][0], results[at][ROUNDS - 1]);
+        let ratio = median as f64 / baseline as f64;
+        println!("| {mode} | {groups} | {callers} | {median} | {least} to {most} | {ratio:.2} |");
+    }
+    Ok(())
+}
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let (dir, parts) = match arguments[..] {
+        [dir] if !dir.starts_with('-') => (Path::new(dir), vec!["idle", "busy"]),
+        [dir, part @ ("idle" | "busy")] => (Path::new(dir), vec![part]),
+        [dir, mode, id, ref addresses @ ..] => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            return runtime.block_on(member::run(
+                Path::new(dir),
+                id.parse()?,
+                addresses,
+                mode != "host",
+            ));
+        }
+        _ => return Err(USAGE.into()),
+    };
+    fs::create_dir_all(dir)?;
+    if parts.contains(&"idle") {
+        println!(
+            "| Groups | Threads | Memory per group | CPU | Creation | Failover | Reopening | Catching up |"
+        );
+        [1_000, 10_000].into_iter().try_for_each(|groups| idle(dir, groups))?;
+    }
+    if parts.contains(&"busy") { busy(dir) } else { Ok(()) }
+}

@@ -1,0 +1,374 @@
+//! Host configuration, and the assembly of a host's components.
+
+use std::{
+    collections::BTreeMap, fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration,
+};
+
+use kontiki_disk::{Disk, RealDisk};
+use kontiki_log::{
+    LogError, LogOptions,
+    shared::{GroupId, HostId, HostIdentity, SharedLog, SharedOpened},
+};
+use kontiki_raft::{Config, Membership, NodeId, RestoreError, StoreId};
+use tokio::sync::watch;
+
+use super::{
+    Executor, FrameSink, Host, Machines, Network,
+    engine::{Engine, Kinds, Setup},
+    handle::Shared,
+    log_writer::LogWriter,
+    quiescence::mix,
+};
+use crate::{
+    Clock, Compaction, MonotonicClock, StartError, StateMachine,
+    api::handle::Phase,
+    metrics::host::log_sync_seconds,
+    runtime::{
+        clock::lease_drift,
+        event_loop::Runnable,
+        mailbox::Mailbox,
+        start::{cluster_hash, node_settings, setting},
+    },
+    transport::tcp::Encryption,
+};
+
+/// Configures and starts a [`Host`]. Created by [`Host::builder`].
+#[must_use = "call `start` to run the host"]
+pub struct HostBuilder {
+    pub(super) id: HostId,
+    data_dir: Option<PathBuf>,
+    pub(super) listen: Option<String>,
+    pub(super) socket: Option<TcpListener>,
+    pub(super) advertise: Option<String>,
+    pub(super) peers: BTreeMap<HostId, String>,
+    cluster_token: String,
+    kinds: Kinds,
+    /// The first invalid setting.
+    problem: Option<String>,
+    pub(super) config: Config,
+    compaction: Compaction,
+    request_timeout: Option<Duration>,
+    pub(super) memory_budget: usize,
+    log_bytes_max: u64,
+    pub(super) log_options: LogOptions,
+    pub(super) apply_threads: Option<usize>,
+    is_quiescence_enabled: bool,
+    has_group_metrics: bool,
+    disk: Arc<dyn Disk>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) encryption: Encryption,
+}
+
+/// A host whose components are not running yet.
+pub struct Assembled {
+    /// The application's handle.
+    pub host: Host,
+    /// Takes the frames that arrive from other hosts.
+    pub frames: FrameSink,
+    /// The event loop's work. It never blocks.
+    pub engine: Box<dyn Runnable + Send>,
+    /// The log thread's work.
+    pub log: Box<dyn Runnable + Send>,
+    /// The preallocation thread's work.
+    pub preallocator: Box<dyn Runnable + Send>,
+    pub(super) phase: watch::Sender<Phase>,
+}
+
+impl Host {
+    /// Returns a builder for the host with this ID.
+    pub fn builder(id: impl Into<HostId>) -> HostBuilder {
+        HostBuilder {
+            id: id.into(),
+            data_dir: None,
+            listen: None,
+            socket: None,
+            advertise: None,
+            peers: BTreeMap::new(),
+            cluster_token: String::new(),
+            kinds: Kinds::new(),
+            problem: None,
+            config: Config::new(NodeId(1), 0),
+            compaction: Compaction::default(),
+            request_timeout: None,
+            memory_budget: 256 << 20,
+            log_bytes_max: 4 << 30,
+            log_options: LogOptions::default(),
+            apply_threads: None,
+            is_quiescence_enabled: true,
+            has_group_metrics: false,
+            disk: Arc::new(RealDisk),
+            clock: Arc::new(MonotonicClock::new()),
+            encryption: Encryption::default(),
+        }
+    }
+}
+
+impl HostBuilder {
+    /// Sets the data directory. Each host needs its own, and must keep it for as long as its ID is
+    /// in use.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
+        self
+    }
+
+    /// Sets the addresses of other hosts. The list may include this host, and may change between
+    /// starts. A new host needs the address of at least one existing host.
+    pub fn peers(
+        mut self,
+        hosts: impl IntoIterator<Item = (impl Into<HostId>, impl Into<String>)>,
+    ) -> Self {
+        for (host, address) in hosts {
+            let host = host.into();
+            if self.peers.insert(host, address.into()).is_some() {
+                self.problem.get_or_insert(format!("`peers` contains {host} twice"));
+            }
+        }
+        self
+    }
+
+    /// Sets the listen address. Defaults to this host's address in [`peers`](Self::peers).
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.listen = Some(address.into());
+        self
+    }
+
+    /// Accepts connections on a socket that is already bound. Overrides [`listen`](Self::listen).
+    pub fn listener(mut self, socket: TcpListener) -> Self {
+        self.socket = Some(socket);
+        self
+    }
+
+    /// Sets the address that this host announces to its peers. Defaults to its address in
+    /// [`peers`](Self::peers), or else to the listen address.
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.advertise = Some(address.into());
+        self
+    }
+
+    /// Sets a token that all hosts must share. It keeps separate deployments from connecting to each
+    /// other by mistake, and is not a secret.
+    pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
+        self.cluster_token = token.into();
+        self
+    }
+
+    /// Registers a kind of state machine. `open` is called for each replica of that kind, when it is
+    /// created and whenever it is reopened. It may block.
+    ///
+    /// A persistent state machine also needs [`Machines::on_remove`].
+    pub fn machines<S: StateMachine>(
+        self,
+        kind: &str,
+        open: impl Fn(GroupId) -> io::Result<S> + Send + Sync + 'static,
+    ) -> Self {
+        self.machines_with(kind, Machines::new(open))
+    }
+
+    /// Like [`machines`](Self::machines), with further options.
+    pub fn machines_with<S: StateMachine>(mut self, kind: &str, machines: Machines<S>) -> Self {
+        if self.kinds.insert(kind.into(), Arc::new(machines)).is_some() {
+            self.problem.get_or_insert(format!("the machine kind {kind:?} is registered twice"));
+        }
+        self
+    }
+
+    /// Sets the memory for the commands and log entries of all groups. Defaults to 256 MiB.
+    ///
+    /// Above it, groups that use more than an equal share lose their caches and then reject
+    /// proposals with [`Busy`](crate::Rejection::Busy). State machines are not counted.
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        self.memory_budget = bytes;
+        self
+    }
+
+    /// Sets the approximate size limit of the shared log. As it is approached, the groups with the
+    /// largest logs take snapshots. Defaults to 4 GiB.
+    pub fn log_bytes_max(mut self, bytes: u64) -> Self {
+        self.log_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the number of threads that run state machines. Defaults to the number of CPUs, but at
+    /// least 4 and at most 8. Slow state machines and snapshots use at most half of them.
+    pub fn apply_threads(mut self, count: usize) -> Self {
+        self.apply_threads = Some(count);
+        self
+    }
+
+    /// Sets whether idle groups suspend their heartbeats. Defaults to `true`. A group does so only
+    /// if all of its reachable hosts allow it.
+    pub fn quiescence(mut self, is_enabled: bool) -> Self {
+        self.is_quiescence_enabled = is_enabled;
+        self
+    }
+
+    /// Also reports the metrics of each replica, with a `group` label. This adds about 30 series per
+    /// group, so use it only with few groups.
+    pub fn group_metrics(mut self) -> Self {
+        self.has_group_metrics = true;
+        self
+    }
+
+    /// Modifies the timeouts and limits of all groups. Use the same timeouts on all hosts.
+    pub fn tune(mut self, change: impl FnOnce(&mut Config)) -> Self {
+        change(&mut self.config);
+        self
+    }
+
+    /// Sets each group's snapshot threshold and log retention.
+    pub fn compaction(mut self, compaction: Compaction) -> Self {
+        self.config.log_keep_bytes = compaction.keep_bytes;
+        self.config.log_bytes_max = compaction.slow_follower_bytes_max;
+        self.compaction = compaction;
+        self
+    }
+
+    /// Enables leader leases. See [`Builder::lease_reads`](crate::Builder::lease_reads).
+    pub fn lease_reads(mut self, drift_ppm_max: u32) -> Self {
+        self.config.clock_drift_ppm_max = lease_drift(drift_ppm_max);
+        self
+    }
+
+    /// Sets the request timeout. See [`Builder::request_timeout`](crate::Builder::request_timeout).
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the options of the shared log. Segments are at least 64 KiB.
+    pub fn log_options(mut self, options: LogOptions) -> Self {
+        self.log_options = options;
+        self
+    }
+
+    /// Sets the file system implementation for the data directory.
+    pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
+        self.disk = disk;
+        self
+    }
+
+    /// Replaces the default monotonic clock.
+    pub fn clock(mut self, clock: impl Clock) -> Self {
+        self.clock = Arc::new(clock);
+        self
+    }
+
+    /// Enables mutual TLS between hosts. Requires the `tls` feature.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
+        self.encryption.tls = Some(tls);
+        self
+    }
+
+    pub(super) fn cluster(&self) -> u64 {
+        cluster_hash(&Membership::default(), &self.cluster_token)
+    }
+
+    pub(super) fn validate(&mut self) -> Result<PathBuf, StartError> {
+        let config = Config { id: NodeId(1), ..self.config.clone() };
+        config.validate().map_err(|error| StartError::Restore(RestoreError::Config(error)))?;
+        if self.apply_threads.is_some_and(|count| count < 2) {
+            return Err(setting("`apply_threads` must be at least 2"));
+        }
+        if self.memory_budget == 0 {
+            return Err(setting("`memory_budget` must not be 0"));
+        }
+        self.problem.take().map_or(Ok(()), |problem| Err(setting(problem)))?;
+        self.data_dir
+            .clone()
+            .ok_or_else(|| setting("a host requires a data directory; set `data_dir`"))
+    }
+
+    /// Opens the log and connects the components. May block. `seed` must differ on every start.
+    ///
+    /// # Errors
+    ///
+    /// See [`start`](Self::start).
+    #[doc(hidden)] // public for the simulator
+    pub fn assemble(
+        mut self,
+        seed: u64,
+        network: Box<dyn Network>,
+        executor: Box<dyn Executor>,
+    ) -> Result<Assembled, StartError> {
+        let (log, opened) = self.open_log(seed)?;
+        let (inbox, requests) = (Mailbox::default(), Mailbox::default());
+        let (phase, phase_receiver) = watch::channel(Phase::Running);
+        let (kinds, directory) = (Arc::new(self.kinds), Arc::default());
+        let settings = node_settings(&self.config, self.request_timeout, self.compaction, true);
+        let host = Host(Arc::new(Shared {
+            id: self.id,
+            inbox: inbox.clone(),
+            directory: Arc::clone(&directory),
+            kinds: Arc::clone(&kinds),
+            phase: phase_receiver,
+            clock: Arc::clone(&self.clock),
+            poll_interval: self.config.heartbeat_interval,
+            request_timeout: settings.request_timeout,
+        }));
+        let mailboxes = (requests.clone(), inbox.clone());
+        let (writer, preallocator) =
+            LogWriter::new(log, Arc::clone(&self.clock), mailboxes, log_sync_seconds(self.id));
+        let address = self.advertise.as_ref().or(self.peers.get(&self.id));
+        let setup = Setup {
+            settings,
+            config: self.config,
+            address: address.map_or("", String::as_str).into(),
+            peers: self.peers,
+            memory_budget: self.memory_budget,
+            is_quiescence_enabled: self.is_quiescence_enabled,
+            has_group_metrics: self.has_group_metrics,
+            kinds,
+            clock: self.clock,
+            seed,
+            inbox: inbox.clone(),
+            log: requests,
+            directory,
+        };
+        Ok(Assembled {
+            host,
+            frames: FrameSink(inbox),
+            engine: Box::new(Engine::new(setup, opened, (network, executor), phase.clone())),
+            log: Box::new(writer),
+            preallocator: Box::new(preallocator),
+            phase,
+        })
+    }
+
+    fn open_log(&mut self, seed: u64) -> Result<(SharedLog, SharedOpened), StartError> {
+        let dir = self.validate()?;
+        let store = StoreId(mix(seed));
+        let identity = HostIdentity { cluster: self.cluster(), host: self.id, store };
+        let disk = Arc::clone(&self.disk);
+        let (log, opened) =
+            SharedLog::open(disk, &dir, identity, &self.log_options, self.log_bytes_max)
+                .map_err(|error| StartError::Log(error.into()))?;
+        for error in &opened.corruption {
+            let (path, offset, what) = match error {
+                LogError::Damaged { path, offset, what, .. } => (path, *offset, what.clone()),
+                error => (&dir, 0, error.to_string()),
+            };
+            tracing::error!(
+                file = %path.display(), offset, what, affected_groups = opened.damaged.len(),
+                "shared log corruption detected; the affected replicas are repaired from their peers",
+            );
+        }
+        Ok((log, opened))
+    }
+}
+
+impl fmt::Debug for HostBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HostBuilder")
+            .field("id", &self.id)
+            .field("data_dir", &self.data_dir)
+            .field("peers", &self.peers)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Assembled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Assembled").field("host", &self.host).finish_non_exhaustive()
+    }
+}

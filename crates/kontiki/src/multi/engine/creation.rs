@@ -1,0 +1,215 @@
+//! Creates groups, after asking their hosts whether the ID is free.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use kontiki_log::shared::{GroupId, HostId, ReplicaSpec, ReplicaState};
+use kontiki_raft::{Membership, Timestamp};
+
+use super::{Engine, Reply};
+use crate::{
+    GroupError,
+    multi::{
+        HostLane, placement,
+        wire::{GroupMessage, Invitation, Item, Presence, Route},
+    },
+};
+
+/// The questions that this host has asked other hosts.
+pub(super) struct Queries {
+    next_id: u64,
+    open: BTreeMap<u64, Query>,
+    /// The groups of the open creations.
+    creating: BTreeSet<GroupId>,
+}
+
+struct Query {
+    group: GroupId,
+    kind: Arc<str>,
+    /// The hosts in ascending order, with their responses.
+    hosts: Vec<(HostId, Option<Presence>)>,
+    /// The cluster ID of the existing group, or `None` for a creation.
+    existing: Option<u64>,
+    deadline: Timestamp,
+    reply: Reply,
+}
+
+impl Queries {
+    /// `first_id` must differ on every start.
+    pub(super) fn new(first_id: u64) -> Self {
+        Self { next_id: first_id, open: BTreeMap::new(), creating: BTreeSet::new() }
+    }
+}
+
+impl Engine {
+    /// `hosts` is sorted and includes this host.
+    pub(super) fn begin_creation(
+        &mut self,
+        now: Timestamp,
+        (group, kind): (GroupId, Arc<str>),
+        hosts: &[HostId],
+        reply: Reply,
+    ) {
+        let error = match self.entries.get(&group).map(|entry| entry.state) {
+            Some(ReplicaState::Deleted) => GroupError::Deleted(group),
+            Some(_) => GroupError::AlreadyExists(group),
+            None if self.context.is_full => GroupError::NoSpace,
+            None if !self.queries.creating.insert(group) => GroupError::AlreadyExists(group),
+            None => return self.ask(now, (group, kind), hosts, None, reply),
+        };
+        drop(reply.send(Err(error)));
+    }
+
+    pub(super) fn check_target(
+        &mut self,
+        now: Timestamp,
+        group: GroupId,
+        host: HostId,
+        reply: Reply,
+    ) {
+        let entry = &self.entries[&group];
+        let (kind, existing) = (Arc::clone(&entry.spec.kind), Some(entry.cluster));
+        self.ask(now, (group, kind), &[host], existing, reply);
+    }
+
+    fn ask(
+        &mut self,
+        now: Timestamp,
+        (group, kind): (GroupId, Arc<str>),
+        hosts: &[HostId],
+        existing: Option<u64>,
+        reply: Reply,
+    ) {
+        let own = |host: HostId| (host == self.identity.host).then_some(Presence::Absent);
+        let hosts = hosts.iter().map(|&host| (host, own(host))).collect();
+        let deadline = now + self.setup.settings.request_timeout;
+        let id = self.queries.next_id;
+        self.queries.next_id = id.wrapping_add(1);
+        self.queries.open.insert(id, Query { group, kind, hosts, existing, deadline, reply });
+        self.send_query(id);
+        self.evaluate(now, id);
+    }
+
+    fn send_query(&mut self, id: u64) {
+        let Query { group, kind, hosts, .. } = &self.queries.open[&id];
+        let item = Item::Query { id, group: *group, kind: Arc::clone(kind) };
+        for (host, _) in hosts.iter().filter(|(_, presence)| presence.is_none()) {
+            self.context.peers.send(*host, HostLane::Control, &item);
+        }
+    }
+
+    pub(super) fn retry_queries(&mut self, now: Timestamp) {
+        for id in self.queries.open.keys().copied().collect::<Vec<_>>() {
+            self.send_query(id);
+            self.evaluate(now, id);
+        }
+    }
+
+    pub(super) fn presence(&self, group: GroupId, kind: &str) -> Presence {
+        match self.entries.get(&group).map(|entry| (entry.state, entry.cluster)) {
+            Some((ReplicaState::Deleted, _)) => Presence::Deleted,
+            _ if !self.setup.kinds.contains_key(kind) => Presence::UnknownKind,
+            Some((ReplicaState::Live, cluster)) => Presence::Present(cluster),
+            Some((ReplicaState::Removed, cluster)) => Presence::Removed(cluster),
+            None => Presence::Absent,
+        }
+    }
+
+    pub(super) fn on_presence(
+        &mut self,
+        now: Timestamp,
+        id: u64,
+        from: HostId,
+        presence: Presence,
+    ) {
+        let Some(query) = self.queries.open.get_mut(&id) else { return };
+        for (_, response) in query.hosts.iter_mut().filter(|(host, _)| *host == from) {
+            *response = Some(presence);
+        }
+        self.evaluate(now, id);
+    }
+
+    /// Completes a query if its outcome is known.
+    fn evaluate(&mut self, now: Timestamp, id: u64) {
+        let Some(result) = self.outcome(now, &self.queries.open[&id]).transpose() else { return };
+        let Query { group, kind, existing, reply, .. } =
+            self.queries.open.remove(&id).expect("above");
+        if existing.is_some() {
+            return drop(reply.send(result.map(drop)));
+        }
+        self.queries.creating.remove(&group);
+        match result.and_then(|genesis| self.found(group, kind, genesis)) {
+            Ok(()) => self.open(group, false, reply),
+            Err(error) => drop(reply.send(Err(error))),
+        }
+    }
+
+    /// Returns the membership that the query's hosts would found, or `None` to keep waiting.
+    fn outcome(&self, now: Timestamp, query: &Query) -> Result<Option<Membership>, GroupError> {
+        let (Query { group, kind, hosts, existing, .. }, peers) = (query, &self.context.peers);
+        let own = |host: HostId| (host == self.identity.host).then_some(self.identity.store);
+        let store_of = |host: HostId| own(host).or_else(|| peers.store_of(host));
+        let founders = hosts.iter().map(|&(host, _)| Some((host, store_of(host)?)));
+        let genesis = founders.collect::<Option<Vec<_>>>().map(|it| placement::genesis(&it));
+        let cluster =
+            existing.or(genesis.as_ref().map(|it| placement::cluster_id(*group, kind, it)));
+        for &(host, presence) in hosts {
+            match presence {
+                Some(Presence::Deleted) => return Err(GroupError::Deleted(*group)),
+                Some(Presence::UnknownKind) => {
+                    return Err(GroupError::UnknownKind { host, kind: Arc::clone(kind) });
+                }
+                Some(Presence::Removed(theirs)) if *existing != Some(theirs) => {
+                    return Err(GroupError::AlreadyExists(*group));
+                }
+                // Several founders may create the same group concurrently.
+                Some(Presence::Present(theirs)) if cluster.is_some_and(|ours| ours != theirs) => {
+                    return Err(GroupError::AlreadyExists(*group));
+                }
+                _ => {}
+            }
+        }
+        let silent: Vec<HostId> = hosts.iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
+        // Founders that are down get their replicas when they return.
+        let has_quorum = 2 * silent.len() < hosts.len();
+        if genesis.is_some() && has_quorum && !silent.iter().any(|host| peers.is_healthy(*host)) {
+            return Ok(genesis);
+        }
+        let unmet = hosts.iter().map(|it| it.0).find(|host| store_of(*host).is_none());
+        match unmet.or(silent.first().copied()) {
+            Some(host) if query.deadline <= now => Err(GroupError::Unreachable(host)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Creates this host's founding replica, and invites the other founders.
+    fn found(
+        &mut self,
+        group: GroupId,
+        kind: Arc<str>,
+        genesis: Membership,
+    ) -> Result<(), GroupError> {
+        let cluster = placement::cluster_id(group, &kind, &genesis);
+        match self.entries.get(&group) {
+            // Another founder's invitation has arrived in the meantime.
+            Some(entry) if entry.cluster == cluster => return Ok(()),
+            Some(_) => return Err(GroupError::AlreadyExists(group)),
+            None => {}
+        }
+        let node = placement::member_on(&genesis, self.identity.host).expect("it was validated").id;
+        let genesis = Arc::new(genesis);
+        for member in genesis.members.iter().filter(|member| member.id != node) {
+            let Some((host, store)) = placement::host_of(member).zip(member.store) else {
+                continue;
+            };
+            let invitation =
+                Invitation { kind: Arc::clone(&kind), genesis: Arc::clone(&genesis), store };
+            let route = Route { group, cluster, from: node, to: member.id };
+            self.context.peers.send_control(host, route, GroupMessage::Create(invitation));
+        }
+        self.create(ReplicaSpec { group, node, kind, genesis });
+        Ok(())
+    }
+}

@@ -1,0 +1,442 @@
+//! The engine: the single owner of a host's groups.
+//!
+//! Each turn drains the inbox, runs the groups that are ready, and then hands their writes, jobs and
+//! frames to the log, the pools and the network, each as one batch.
+
+mod creation;
+mod lifecycle;
+mod receive;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    sync::Arc,
+    task::Waker,
+};
+
+use kontiki_log::shared::{
+    GroupId, HostId, HostIdentity, RegistryRecord, ReplicaFiles, SharedOpened,
+};
+use kontiki_raft::{Bytes, Config, Timestamp};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+
+use self::{creation::Queries, lifecycle::Entry};
+use super::{
+    Executor, GroupError, HostStatus, Network,
+    group::{Context, Group, Usage},
+    handle::Directory,
+    instance::Outputs,
+    log_writer::{LogReport, LogRequest},
+    machines::{Kind, Opened},
+    peers::Peers,
+    quiescence::{WakeQueue, mix},
+    transfers::{TransferEvent, Transfers},
+    wire::Heartbeat,
+};
+use crate::{
+    Clock, Event, Fault, StartError,
+    api::handle::{Phase, QueueBudget},
+    host::NodeSettings,
+    metrics::host::HostMetrics,
+    runtime::{
+        driver::ExitGuard,
+        event_loop::{Next, Runnable},
+        mailbox::Mailbox,
+        scheduler::Scheduler,
+    },
+    with_causes,
+};
+
+/// Metrics, addresses and failed cleanups are handled at every tenth heartbeat.
+const SLOW_TICKS: u64 = 10;
+
+/// A snapshot transfer fails after this many election timeouts of silence.
+const TRANSFER_TIMEOUTS: u32 = 3;
+
+pub(super) type Reply = oneshot::Sender<Result<(), GroupError>>;
+pub(super) type Kinds = BTreeMap<Arc<str>, Arc<dyn Kind>>;
+
+pub(super) enum Input {
+    /// The permit holds the frame's share of its connection's capacity.
+    Frame(HostId, Bytes, Option<OwnedSemaphorePermit>),
+    Command(Command),
+    Log(Vec<LogReport>),
+    Opened(GroupId, Result<Opened, StartError>),
+    /// Nothing uses the replica's data any more.
+    Released(GroupId),
+    /// The result of removing the data of a replica with a tombstone.
+    Cleaned(GroupId, bool),
+    Transfer(TransferEvent),
+    /// Stops the host.
+    Failed(Fault),
+}
+
+/// A request from a [`Host`](super::Host).
+pub(super) enum Command {
+    Create {
+        group: GroupId,
+        kind: Arc<str>,
+        hosts: Vec<HostId>,
+        reply: Reply,
+    },
+    /// Checks that `host` can take a replica of the group.
+    CheckTarget {
+        group: GroupId,
+        host: HostId,
+        reply: Reply,
+    },
+    /// Waits for a replica to open. A stopped one is restarted if `restarts` is set.
+    Open {
+        group: GroupId,
+        restarts: bool,
+        reply: Reply,
+    },
+    /// Discards the replica of a group whose deletion is committed.
+    Discard {
+        group: GroupId,
+        reply: Reply,
+    },
+    AddPeer(HostId, String),
+    Status(oneshot::Sender<HostStatus>),
+}
+
+/// Delivers the frames that a [`Network`] receives.
+#[derive(Clone)]
+pub struct FrameSink(pub(super) Mailbox<Input>);
+
+impl FrameSink {
+    /// Queues a frame for the host, which drops `permit` once it has handled the frame.
+    pub fn deliver(&self, from: HostId, frame: Bytes, permit: Option<OwnedSemaphorePermit>) {
+        self.0.push(Input::Frame(from, frame, permit));
+    }
+}
+
+impl fmt::Debug for FrameSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FrameSink").finish_non_exhaustive()
+    }
+}
+
+/// The settings and shared handles of an engine.
+pub(super) struct Setup {
+    pub(super) config: Config,
+    pub(super) settings: NodeSettings,
+    pub(super) address: Arc<str>,
+    pub(super) peers: BTreeMap<HostId, String>,
+    pub(super) memory_budget: usize,
+    pub(super) is_quiescence_enabled: bool,
+    pub(super) has_group_metrics: bool,
+    pub(super) kinds: Arc<Kinds>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) seed: u64,
+    pub(super) inbox: Mailbox<Input>,
+    pub(super) log: Mailbox<LogRequest>,
+    pub(super) directory: Arc<Directory>,
+}
+
+pub(super) struct Engine {
+    phase: ExitGuard,
+    setup: Setup,
+    identity: HostIdentity,
+    executor: Box<dyn Executor>,
+    files: ReplicaFiles,
+    /// The byte limit of all groups' request queues.
+    room: Arc<QueueBudget>,
+    context: Context,
+    groups: Scheduler<Group>,
+    /// All replicas and tombstones.
+    entries: BTreeMap<GroupId, Entry>,
+    /// The number of replicas whose data is in use.
+    occupied: usize,
+    failed_cleanups: Vec<GroupId>,
+    wakes: WakeQueue,
+    queries: Queries,
+    /// The log's unacknowledged marks, and when they were sent.
+    marks: VecDeque<(u64, Timestamp)>,
+    next_mark: u64,
+    log_bytes: u64,
+    metrics: HostMetrics,
+    tick_at: Timestamp,
+    ticks: u64,
+    /// Set once the host is stopping.
+    fault: Option<Fault>,
+}
+
+impl Engine {
+    pub(super) fn new(
+        mut setup: Setup,
+        opened: SharedOpened,
+        (network, executor): (Box<dyn Network>, Box<dyn Executor>),
+        phase: watch::Sender<Phase>,
+    ) -> Self {
+        let SharedOpened { identity, peers: recorded, groups, files, .. } = opened;
+        let mut peers = Peers::new(network, identity.store, setup.random());
+        for (&host, address) in setup.peers.iter().filter(|(host, _)| **host != identity.host) {
+            peers.configure(host, address);
+        }
+        recorded.into_iter().for_each(|(host, record)| peers.on_recorded(host, record));
+        let context = Context {
+            heartbeat_interval: setup.config.heartbeat_interval,
+            election_timeout: setup.config.election_timeout,
+            is_quiescence_enabled: setup.is_quiescence_enabled,
+            memory_budget: setup.memory_budget,
+            is_full: false,
+            is_stalled: false,
+            peers,
+            transfers: Transfers::new(setup.inbox.clone(), setup.random()),
+            log: Vec::new(),
+            outputs: Outputs::default(),
+            totals: Usage::default(),
+        };
+        let queue_bytes = (setup.memory_budget / 4).max(setup.config.entry_bytes_max);
+        let mut engine = Self {
+            phase: ExitGuard(phase),
+            identity,
+            executor,
+            files,
+            room: Arc::new(QueueBudget::new(queue_bytes)),
+            context,
+            groups: Scheduler::default(),
+            entries: BTreeMap::new(),
+            occupied: 0,
+            failed_cleanups: Vec::new(),
+            wakes: WakeQueue::new(setup.random()),
+            queries: Queries::new(setup.random()),
+            marks: VecDeque::new(),
+            next_mark: 0,
+            log_bytes: 0,
+            metrics: HostMetrics::new(identity.host),
+            tick_at: setup.clock.now(),
+            ticks: 0,
+            fault: None,
+            setup,
+        };
+        groups.into_values().for_each(|registration| engine.restore(registration));
+        engine
+    }
+
+    fn on_input(&mut self, now: Timestamp, input: Input) {
+        match input {
+            Input::Frame(..) | Input::Command(_) if self.fault.is_some() => {}
+            Input::Frame(from, frame, _permit) => self.on_frame(now, from, frame),
+            Input::Command(command) => self.on_command(now, command),
+            Input::Log(reports) => reports.into_iter().for_each(|it| self.on_log(now, it)),
+            Input::Opened(group, result) => self.on_opened(group, result),
+            Input::Released(group) => self.on_released(group),
+            Input::Cleaned(group, is_done) => self.on_cleaned(group, is_done),
+            Input::Transfer(event) => {
+                self.context.transfers.on_event(now, event, &mut self.context.peers);
+            }
+            Input::Failed(fault) => self.fail(fault),
+        }
+    }
+
+    fn on_command(&mut self, now: Timestamp, command: Command) {
+        match command {
+            Command::Create { group, kind, hosts, reply } => {
+                self.begin_creation(now, (group, kind), &hosts, reply);
+            }
+            Command::CheckTarget { group, host, reply } => {
+                self.check_target(now, group, host, reply);
+            }
+            Command::Open { group, restarts, reply } => self.open(group, restarts, reply),
+            Command::Discard { group, reply } => self.discard(group, reply),
+            Command::AddPeer(host, address) if host != self.identity.host => {
+                self.context.peers.configure(host, &address);
+            }
+            Command::AddPeer(..) => {}
+            Command::Status(reply) => drop(reply.send(self.status())),
+        }
+    }
+
+    fn on_log(&mut self, now: Timestamp, report: LogReport) {
+        match report {
+            LogReport::Event(group, event) => {
+                if let Some(group) = self.schedule(now, group) {
+                    group.instance.on_log(now, event);
+                }
+            }
+            LogReport::Compact(group, upto) => {
+                if let Some(group) = self.schedule(now, group) {
+                    group.instance.compact(now, upto);
+                }
+            }
+            LogReport::Loaded(group, loaded) => self.on_loaded(group, *loaded),
+            LogReport::Recorded(RegistryRecord::Peer(host, record)) => {
+                self.context.peers.on_recorded(host, record);
+            }
+            LogReport::Recorded(
+                RegistryRecord::Removed(group) | RegistryRecord::Deleted(group),
+            ) => {
+                self.clean(group);
+            }
+            LogReport::Recorded(RegistryRecord::Cleaned(group)) => self.on_gone(group),
+            LogReport::Recorded(RegistryRecord::Replica(_)) => {} // reported as `Loaded`
+            LogReport::Progress { mark, is_full, usage } => {
+                while self.marks.pop_front_if(|(sent, _)| *sent <= mark).is_some() {}
+                self.log_bytes = usage.segment_bytes;
+                match (std::mem::replace(&mut self.context.is_full, is_full), is_full) {
+                    (false, true) => tracing::error!(
+                        "disk is full; rejecting writes that need space until space is freed"
+                    ),
+                    (true, false) => tracing::info!("disk space is available again"),
+                    _ => {}
+                }
+            }
+            LogReport::Failed(error) => self.fail(Fault::Log(Arc::new(error))),
+        }
+    }
+
+    /// Returns a running group that is about to get an input.
+    fn schedule(&mut self, now: Timestamp, id: GroupId) -> Option<&mut Group> {
+        let group = self.groups.schedule(id)?;
+        group.refresh(now, &self.context.peers);
+        Some(group)
+    }
+
+    /// Stops all groups, and then the host.
+    fn fail(&mut self, fault: Fault) {
+        if self.fault.is_some() {
+            return;
+        }
+        if !matches!(fault, Fault::Shutdown) {
+            tracing::error!(error = with_causes(&fault), "stopping the host after a fatal error");
+        }
+        self.phase.0.send_replace(Phase::Stopping(fault.clone()));
+        self.fault = Some(fault);
+        for group in self.groups.iter().map(|(id, _)| id).collect::<Vec<_>>() {
+            self.advance(group);
+        }
+    }
+
+    /// Runs once per heartbeat interval, regardless of the number of groups.
+    fn tick(&mut self, now: Timestamp) {
+        let Context { heartbeat_interval, election_timeout, peers, transfers, .. } =
+            &mut self.context;
+        // If this process was paused, the peers' frames may not have been read yet.
+        if now < self.tick_at + *heartbeat_interval || self.ticks.is_multiple_of(SLOW_TICKS) {
+            peers.expire(now, *election_timeout);
+        }
+        self.tick_at = now + *heartbeat_interval;
+        self.ticks += 1;
+        let (stall_timeout, oldest) = (self.setup.config.storage_stall_timeout, self.marks.front());
+        let is_stalled = oldest.is_some_and(|(_, sent_at)| *sent_at + stall_timeout <= now);
+        let heartbeat = Heartbeat {
+            is_stalled,
+            accepts_quiescence: self.setup.is_quiescence_enabled,
+            address: Arc::clone(&self.setup.address),
+        };
+        let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
+        peers.send_heartbeats(&heartbeat, is_slow_tick);
+        let timeout = *election_timeout * TRANSFER_TIMEOUTS;
+        transfers.tick(now, timeout, peers);
+        if !std::mem::replace(&mut self.context.is_stalled, is_stalled) && is_stalled {
+            tracing::warn!("the log's disk is stalled; leaders on this host are stepping down");
+        }
+        self.retry_queries(now);
+        if is_slow_tick {
+            self.metrics.set(&self.status());
+            std::mem::take(&mut self.failed_cleanups).into_iter().for_each(|id| self.clean(id));
+        }
+    }
+
+    /// Tells the groups about hosts that have failed or returned.
+    fn on_health_changes(&mut self, now: Timestamp) {
+        for (host, is_healthy) in self.context.peers.take_changes() {
+            let member_on = |group: &Group| group.others().find(|(_, it)| *it == host);
+            let affected = self.groups.iter().filter_map(|(id, it)| Some((id, member_on(it)?.0)));
+            for (id, member) in affected.collect::<Vec<_>>() {
+                let Some(group) = self.groups.get_mut(id) else { continue };
+                if group.is_quiescent() {
+                    if group.must_wake_for(host, is_healthy, &self.context.peers) {
+                        self.wakes.push(id);
+                    }
+                } else if !is_healthy && let Some(group) = self.groups.schedule(id) {
+                    group.instance.handle(now, Event::PeerUnreachable { id: member });
+                }
+            }
+        }
+    }
+
+    fn run_groups(&mut self, now: Timestamp, waker: &Waker) {
+        let (context, mut stopped) = (&mut self.context, Vec::new());
+        self.groups.run_round(now, waker, &mut stopped, |group, waker| {
+            group.refresh(now, &context.peers);
+            group.turn(waker, context)
+        });
+        stopped.into_iter().for_each(|(_, group)| self.on_stopped(group));
+    }
+
+    /// Hands the results of a turn to the transfers, the log, the pools and the network.
+    fn flush(&mut self, now: Timestamp) {
+        self.context.transfers.start_queued(now, &self.context.peers);
+        for (group, notice) in std::mem::take(&mut self.context.transfers.notices) {
+            if let Some(group) = self.schedule(now, group) {
+                group.instance.on_notice(now, notice);
+            }
+        }
+        let Context { log, outputs, transfers, peers, .. } = &mut self.context;
+        if !log.is_empty() {
+            self.next_mark += 1;
+            self.marks.push_back((self.next_mark, now));
+            self.setup.log.extend(log.drain(..).chain([LogRequest::Mark(self.next_mark)]));
+        }
+        peers.flush();
+        outputs.jobs.append(&mut transfers.jobs);
+        if !outputs.jobs.is_empty() {
+            self.executor.submit(&mut outputs.jobs);
+        }
+    }
+
+    fn status(&self) -> HostStatus {
+        let Context { totals, peers, is_full, .. } = &self.context;
+        HostStatus {
+            running_groups: totals.running,
+            quiescent_groups: totals.quiescent,
+            leaders: totals.leaders,
+            memory_bytes: totals.memory_bytes,
+            log_bytes: self.log_bytes,
+            is_storage_full: *is_full,
+            peers: peers.status(),
+        }
+    }
+}
+
+impl Runnable for Engine {
+    fn turn(&mut self, waker: &Waker) -> Next {
+        // No input may be newer than its timestamp. See `Driver::turn`.
+        let inputs = self.setup.inbox.take(waker);
+        let now = self.setup.clock.now();
+        inputs.into_iter().for_each(|input| self.on_input(now, input));
+        if self.tick_at <= now && self.fault.is_none() {
+            self.tick(now);
+        }
+        self.on_health_changes(now);
+        self.wakes.release(now, &mut self.groups, &self.context);
+        self.run_groups(now, waker);
+        self.flush(now);
+        match self.groups.next() {
+            _ if self.fault.is_some() && self.occupied == 0 => Next::Stop,
+            Next::Wait(at) => {
+                let tick_at = self.fault.is_none().then_some(self.tick_at);
+                Next::Wait([at, tick_at, self.wakes.next_deadline()].into_iter().flatten().min())
+            }
+            next => next,
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.phase.publish();
+        self.setup.log.push(LogRequest::Stop);
+        drop(self.setup.inbox.close());
+    }
+}
+
+impl Setup {
+    fn random(&mut self) -> u64 {
+        self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        mix(self.seed)
+    }
+}

@@ -1,0 +1,111 @@
+//! The error of group operations.
+
+use std::sync::Arc;
+
+use crate::{Fault, GroupId, HostId, ProposeError, ReadError, StartError, with_causes};
+
+/// The error returned by the group operations of a [`Host`](crate::Host).
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GroupError {
+    /// This host has never had a replica of the group.
+    #[error("{0} has no replica on this host")]
+    Unknown(GroupId),
+    /// The group ID is in use, here or on another host.
+    #[error("{0} already exists")]
+    AlreadyExists(GroupId),
+    /// The group was deleted. Its ID cannot be used again.
+    #[error("{0} was deleted; its ID cannot be reused")]
+    Deleted(GroupId),
+    /// This host's replica was removed from the group.
+    #[error("{0} was moved away from this host")]
+    Moved(GroupId),
+    /// The replica is being opened. [`Host::open`](crate::Host::open) waits for it.
+    #[error("{0} is still opening; retry later")]
+    Opening(GroupId),
+    /// The replica could not be opened.
+    #[error("cannot open {group}: {}", with_causes(&**source))]
+    Open {
+        /// The group.
+        group: GroupId,
+        /// The cause.
+        source: Arc<StartError>,
+    },
+    /// The replica has stopped. [`Host::open`](crate::Host::open) restarts it.
+    #[error("the replica of {group} has stopped: {}", with_causes(fault))]
+    Stopped {
+        /// The group.
+        group: GroupId,
+        /// The cause.
+        fault: Fault,
+    },
+    /// The group's state machine has a different type than the one requested.
+    #[error("{0} has a different state machine type")]
+    WrongType(GroupId),
+    /// A host has no state machines of this kind.
+    #[error("{host} has no machines of kind {kind:?}; register them with `HostBuilder::machines`")]
+    UnknownKind {
+        /// The host.
+        host: HostId,
+        /// The name of the kind.
+        kind: Arc<str>,
+    },
+    /// The list of hosts is invalid.
+    #[error("invalid hosts: {0}")]
+    InvalidHosts(&'static str),
+    /// A host did not respond before the request timeout. Nothing was changed.
+    #[error("{0} is unreachable; check that it is running and that its address is known")]
+    Unreachable(HostId),
+    /// The source of a move has no voting replica of the group.
+    #[error("{host} has no voting replica of {group}")]
+    NotAVoter {
+        /// The group.
+        group: GroupId,
+        /// The source of the move.
+        host: HostId,
+    },
+    /// The target of a move has another replica of the group, or the source is already being moved
+    /// to a different host.
+    #[error("{host} already has a replica of {group}")]
+    AlreadyPlaced {
+        /// The group.
+        group: GroupId,
+        /// The host with the conflicting replica.
+        host: HostId,
+    },
+    /// This host's disk is full. Nothing was changed.
+    #[error("cannot create a group: the disk is full")]
+    NoSpace,
+    /// The group could not commit a move or deletion. Repeating the call is safe.
+    #[error("cannot change the group: {0}")]
+    Change(ProposeError),
+    /// The host has stopped.
+    #[error("the host has stopped: {}", with_causes(.0))]
+    HostStopped(Fault),
+}
+
+impl GroupError {
+    /// The error of a replica that stopped with `fault`.
+    pub(super) fn stopped(group: GroupId, fault: Fault) -> Self {
+        match fault {
+            Fault::Removed => Self::Moved(group),
+            Fault::Deleted => Self::Deleted(group),
+            fault => Self::Stopped { group, fault },
+        }
+    }
+
+    pub(super) fn of_change(group: GroupId, error: ProposeError) -> Self {
+        match error {
+            ProposeError::Stopped(fault) => Self::stopped(group, fault),
+            error => Self::Change(error),
+        }
+    }
+
+    pub(super) fn of_read(group: GroupId, error: ReadError) -> Self {
+        match error {
+            ReadError::Stopped(fault) => Self::stopped(group, fault),
+            ReadError::Rejected(why) => Self::Change(ProposeError::Rejected(why)),
+            ReadError::InApply | ReadError::Panicked => Self::Change(ProposeError::InApply),
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! One running group on a host: routes its messages, and charges it to the host's budgets.
+
+use std::{sync::Arc, task::Waker, time::Duration};
+
+use kontiki_log::shared::{GroupId, HostId};
+use kontiki_raft::{
+    Body, EntryId, Envelope, Membership, Message, NodeId, Purpose, Role, StoreId, Timestamp,
+};
+
+use super::{
+    HostLane,
+    handle::AnyRaft,
+    instance::{GroupFiles, Instance, Outputs, TransferOrder},
+    log_writer::LogRequest,
+    peers::Peers,
+    placement,
+    quiescence::Quiescence,
+    transfers::Transfers,
+    wire::{GroupMessage, Item, Route},
+};
+use crate::{Event, Fault, runtime::event_loop::Next};
+
+/// Routes to former members that are kept, because they may still lead or need their removal.
+const FORMER_ROUTES_MAX: usize = 8;
+
+/// The state that the groups of a host share.
+pub(super) struct Context {
+    pub(super) heartbeat_interval: Duration,
+    pub(super) election_timeout: Duration,
+    pub(super) is_quiescence_enabled: bool,
+    pub(super) memory_budget: usize,
+    pub(super) is_full: bool,
+    /// Whether the log has exceeded the storage stall timeout.
+    pub(super) is_stalled: bool,
+    pub(super) peers: Peers,
+    pub(super) transfers: Transfers,
+    pub(super) log: Vec<LogRequest>,
+    /// Holds only jobs between two turns.
+    pub(super) outputs: Outputs,
+    pub(super) totals: Usage,
+}
+
+/// The sums over any number of groups.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) running: usize,
+    pub(super) quiescent: usize,
+    pub(super) leaders: usize,
+    pub(super) memory_bytes: usize,
+    /// The groups that use any memory.
+    memory_users: usize,
+}
+
+impl Usage {
+    /// Replaces one group's share.
+    fn update(&mut self, share: &mut Self, new: Self) {
+        let old = std::mem::replace(share, new);
+        self.running = self.running + new.running - old.running;
+        self.quiescent = self.quiescent + new.quiescent - old.quiescent;
+        self.leaders = self.leaders + new.leaders - old.leaders;
+        self.memory_bytes = self.memory_bytes + new.memory_bytes - old.memory_bytes;
+        self.memory_users = self.memory_users + new.memory_users - old.memory_users;
+    }
+}
+
+pub(super) struct Group {
+    pub(super) id: GroupId,
+    pub(super) cluster: u64,
+    pub(super) node: NodeId,
+    pub(super) instance: Box<dyn Instance>,
+    /// Keeps the request queue open without the application's handles.
+    _handle: Arc<dyn AnyRaft>,
+    pub(super) files: GroupFiles,
+    /// The latest membership, which may be uncommitted.
+    pub(super) membership: Arc<Membership>,
+    /// The latest membership that is known to be committed.
+    pub(super) committed: Option<(EntryId, Arc<Membership>)>,
+    routes: Vec<(NodeId, HostId)>,
+    pub(super) quiescence: Quiescence,
+    usage: Usage,
+}
+
+impl Group {
+    pub(super) fn new(
+        id: GroupId,
+        cluster: u64,
+        instance: Box<dyn Instance>,
+        handle: Arc<dyn AnyRaft>,
+        files: GroupFiles,
+    ) -> Self {
+        let status = instance.replica().status();
+        let (node, membership) = (status.id, Arc::new(status.membership.clone()));
+        let mut group = Self {
+            id,
+            cluster,
+            node,
+            instance,
+            _handle: handle,
+            files,
+            membership: Arc::clone(&membership),
+            committed: None,
+            routes: Vec::new(),
+            quiescence: Quiescence::default(),
+            usage: Usage::default(),
+        };
+        group.set_members(membership);
+        group
+    }
+
+    pub(super) fn route_to(&self, to: NodeId) -> Route {
+        Route { group: self.id, cluster: self.cluster, from: self.node, to }
+    }
+
+    pub(super) fn host_of(&self, node: NodeId) -> Option<HostId> {
+        self.routes.iter().find(|(id, _)| *id == node).map(|(_, host)| *host)
+    }
+
+    /// The other members and their hosts.
+    pub(super) fn others(&self) -> impl Iterator<Item = (NodeId, HostId)> {
+        let others = self.membership.members.iter().filter(|member| member.id != self.node);
+        others.filter_map(|member| Some((member.id, self.host_of(member.id)?)))
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.instance.soft_state().role == Role::Leader
+    }
+
+    /// Checks the sender of a message. Returns `false` if its host has lost its data directory.
+    pub(super) fn admit(
+        &mut self,
+        now: Timestamp,
+        from: NodeId,
+        host: HostId,
+        store: StoreId,
+    ) -> bool {
+        // Replicas are created only for committed members, so the sender knows its host better than
+        // an uncommitted membership does.
+        if self.host_of(from) != Some(host) {
+            self.set_route(from, host);
+        }
+        let Some(member) = self.membership.member(from) else { return true };
+        if member.store == Some(store) || placement::host_of(member) != Some(host) {
+            return true;
+        }
+        if member.store.is_none() {
+            self.instance.handle(now, Event::PeerStore { id: from, store });
+        }
+        member.store.is_none()
+    }
+
+    pub(super) fn on_message(&mut self, now: Timestamp, from: NodeId, message: Message) {
+        self.quiescence.on_message(now, &message.body);
+        self.instance.handle(now, Event::Message { from, message });
+    }
+
+    fn set_route(&mut self, node: NodeId, host: HostId) {
+        self.routes.retain(|(id, _)| *id != node);
+        self.routes.push((node, host));
+        let is_former = |(id, _): &(NodeId, HostId)| self.membership.member(*id).is_none();
+        if self.membership.members.len() + FORMER_ROUTES_MAX < self.routes.len()
+            && let Some(oldest) = self.routes.iter().position(is_former)
+        {
+            self.routes.remove(oldest);
+        }
+    }
+
+    fn set_members(&mut self, membership: Arc<Membership>) {
+        self.membership = membership;
+        for member in &Arc::clone(&self.membership).members {
+            if let Some(host) = placement::host_of(member) {
+                self.set_route(member.id, host);
+            }
+        }
+    }
+
+    pub(super) fn turn(&mut self, waker: &Waker, context: &mut Context) -> Next {
+        let span = self.files.span().clone();
+        let _entered = span.enter();
+        let now = self.instance.poll(waker, context.is_full, &mut context.outputs);
+        let has_sent_append = self.dispatch(now, context);
+        self.check_retirement();
+        if context.is_stalled && self.is_leader() {
+            self.instance.core_mut().step_down(now);
+        }
+        self.update_quiescence(now, has_sent_append, context);
+        self.charge(context);
+        self.instance.next(waker)
+    }
+
+    /// Passes the outputs to the shared resources. Returns whether they include an append request.
+    fn dispatch(&mut self, now: Timestamp, context: &mut Context) -> bool {
+        let Context { outputs, peers, transfers, log, .. } = context;
+        if let Some(membership) = outputs.membership.take() {
+            self.set_members(membership);
+        }
+        log.extend(outputs.log.drain(..).map(|job| LogRequest::Job(self.id, job)));
+        let mut has_sent_append = false;
+        for envelope in outputs.messages.drain(..) {
+            has_sent_append |= matches!(envelope.message.body, Body::AppendEntries(_));
+            self.send(now, envelope, peers);
+        }
+        if !outputs.hashes.is_empty() {
+            let hashes = std::mem::take(&mut outputs.hashes);
+            for (to, host) in self.others() {
+                peers.send_control(host, self.route_to(to), GroupMessage::Hashes(hashes.clone()));
+            }
+        }
+        for order in outputs.transfers.drain(..) {
+            match order {
+                TransferOrder::Send(transfer) => {
+                    let (route, host) = (self.route_to(transfer.to), self.host_of(transfer.to));
+                    transfers.send(route, host, transfer, self.files.clone());
+                }
+                TransferOrder::Cancel(to, session) => transfers.cancel(self.route_to(to), session),
+            }
+        }
+        has_sent_append
+    }
+
+    /// Sends a message, or drops it if its connection is down or full. Raft resends what it needs.
+    fn send(&mut self, now: Timestamp, Envelope { to, message }: Envelope, peers: &mut Peers) {
+        let lane = if message.is_bulk() { HostLane::Append } else { HostLane::Control };
+        let item = Item::Group(self.route_to(to), GroupMessage::Raft(message));
+        if self.host_of(to).is_some_and(|host| peers.send(host, lane, &item)) {
+            return;
+        }
+        if let Item::Group(_, GroupMessage::Raft(message)) = item
+            && message.body.purpose() == Purpose::Propose
+        {
+            self.instance.handle(now, Event::NotSent(Envelope { to, message }));
+        }
+        self.instance.handle(now, Event::PeerUnreachable { id: to });
+    }
+
+    /// Stops the replica once its removal or the group's deletion is committed.
+    fn check_retirement(&mut self) {
+        if let Some(committed) = self.instance.replica().committed_membership() {
+            self.committed = Some(committed);
+        }
+        let Some((_, committed)) = &self.committed else { return };
+        if placement::is_deleted(committed) {
+            self.instance.fail(Fault::Deleted);
+        } else if committed.has_removed(self.node) && !self.is_leader() {
+            self.instance.fail(Fault::Removed);
+        }
+    }
+
+    /// Updates the host's totals. While the host is over its memory budget, a group that exceeds
+    /// its fair share loses its cache, and is throttled if that is not enough.
+    fn charge(&mut self, context: &mut Context) {
+        let Context { totals, memory_budget, .. } = context;
+        let (others, share) = (
+            totals.memory_bytes - self.usage.memory_bytes,
+            *memory_budget / totals.memory_users.max(1),
+        );
+        let is_over = |bytes: usize| *memory_budget < others + bytes && share < bytes;
+        if is_over(self.instance.replica().memory_bytes()) {
+            self.instance.release_memory();
+        }
+        let replica = self.instance.replica();
+        let (memory_bytes, is_quiescent) = (replica.memory_bytes(), replica.is_quiescent());
+        if replica.core().is_throttled() != is_over(memory_bytes) {
+            self.instance.core_mut().throttle(is_over(memory_bytes));
+        }
+        let usage = Usage {
+            running: 1,
+            quiescent: is_quiescent.into(),
+            leaders: self.is_leader().into(),
+            memory_bytes,
+            memory_users: (0 < memory_bytes).into(),
+        };
+        totals.update(&mut self.usage, usage);
+    }
+
+    /// Releases the group's shared resources before it stops.
+    pub(super) fn leave(&mut self, context: &mut Context) {
+        context.totals.update(&mut self.usage, Usage::default());
+        context.transfers.remove_group(self.id);
+        self.wake_followers(&mut context.peers);
+    }
+}

@@ -1,0 +1,484 @@
+//! The application's handle to a running host.
+
+use std::{
+    any::{Any, TypeId},
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
+
+use kontiki_log::shared::{GroupId, HostId};
+use kontiki_raft::{
+    Bytes, Change, ChangeError, ChangeSet, MemberRole, Membership, Promotion, Rejection,
+};
+use tokio::sync::{oneshot, watch};
+
+use super::{
+    GroupError,
+    engine::{Command, Input, Kinds, Reply},
+    placement,
+};
+use crate::{
+    BoxFuture, Clock, Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status,
+    api::handle::{ChangeResult, Phase},
+    runtime::mailbox::Mailbox,
+};
+
+/// The maximum number of voters in a group.
+const HOSTS_MAX: usize = 7;
+
+/// A handle to a process's replicas of many Raft groups. Clones refer to the same host.
+///
+/// The groups share one log, one port, a memory budget and a few threads. Each has an ordinary
+/// [`Raft`] handle. Dropping such a handle does not stop its group, but dropping all clones of the
+/// `Host` stops them all.
+///
+/// ```
+/// use kontiki::{Application, Context, Host, Raft, Typed};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Default, Serialize, Deserialize)]
+/// struct Counter(u64);
+///
+/// impl Application for Counter {
+///     type Command = u64;
+///     type Response = u64;
+///
+///     fn apply(&mut self, amount: u64, _: &Context) -> u64 {
+///         self.0 += amount;
+///         self.0
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let dir = tempfile::tempdir()?;
+/// let host = Host::builder(1)
+///     .data_dir(dir.path())
+///     .peers([(1, "127.0.0.1:0")]) // one entry per host
+///     .machines("counter", |_group| Ok(Typed::new(Counter::default())))
+///     .start()
+///     .await?;
+///
+/// let counter: Raft<Typed<Counter>> = host.create(17, "counter", [1]).await?;
+/// assert_eq!(counter.execute(5).await?, 5);
+/// host.delete(17).await?;
+/// host.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[doc(alias("multi-raft", "MultiRaft", "NodeHost"))]
+#[derive(Clone)]
+pub struct Host(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub(super) id: HostId,
+    pub(super) inbox: Mailbox<Input>,
+    pub(super) directory: Arc<Directory>,
+    pub(super) kinds: Arc<Kinds>,
+    pub(super) phase: watch::Receiver<Phase>,
+    pub(super) clock: Arc<dyn Clock>,
+    /// The interval between retries, and between checks of a move.
+    pub(super) poll_interval: Duration,
+    pub(super) request_timeout: Duration,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.inbox.push(Input::Failed(Fault::Shutdown));
+    }
+}
+
+/// A summary of a host's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostStatus {
+    /// The number of running replicas, including quiescent ones.
+    pub running_groups: usize,
+    /// The number of replicas whose timers are suspended.
+    pub quiescent_groups: usize,
+    /// The number of replicas that lead their group.
+    pub leaders: usize,
+    /// The size of the commands and entries that count towards the memory budget.
+    pub memory_bytes: usize,
+    /// The size of the shared log's segments, without preallocated ones.
+    pub log_bytes: u64,
+    /// Whether the log's disk is full.
+    pub is_storage_full: bool,
+    /// The other hosts, in ascending order.
+    pub peers: Vec<PeerStatus>,
+}
+
+/// Another host, as this one sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerStatus {
+    /// The host's ID.
+    pub id: HostId,
+    /// The address used to reach it. Empty if it is not known yet.
+    pub address: String,
+    /// Whether its heartbeats arrive and do not report a stalled disk.
+    pub is_healthy: bool,
+}
+
+/// A [`Raft`] of any state machine.
+pub(super) trait AnyRaft: Any + Send + Sync {
+    fn status(&self) -> BoxFuture<'_, Result<Status, ReadError>>;
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>>;
+    fn change(&self, change: ChangeSet) -> BoxFuture<'_, ChangeResult>;
+}
+
+impl<S: StateMachine> AnyRaft for Raft<S> {
+    fn status(&self) -> BoxFuture<'_, Result<Status, ReadError>> {
+        Box::pin(self.status())
+    }
+
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async { self.read_barrier().await.map(drop) })
+    }
+
+    fn change(&self, change: ChangeSet) -> BoxFuture<'_, ChangeResult> {
+        Box::pin(self.change_membership(change))
+    }
+}
+
+type Listing = Result<Arc<dyn AnyRaft>, GroupError>;
+
+/// The handle of each running replica, or the reason why there is none.
+#[derive(Default)]
+pub(super) struct Directory(RwLock<BTreeMap<GroupId, Listing>>);
+
+impl Directory {
+    pub(super) fn set(&self, group: GroupId, listing: Listing) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(group, listing);
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> Listing {
+        let listings = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        listings.get(&group).cloned().unwrap_or(Err(GroupError::Unknown(group)))
+    }
+
+    fn groups(&self) -> Vec<GroupId> {
+        let listings = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let is_gone =
+            |it: &Listing| matches!(it, Err(GroupError::Deleted(_) | GroupError::Moved(_)));
+        listings.iter().filter(|(_, listing)| !is_gone(listing)).map(|(&id, _)| id).collect()
+    }
+}
+
+impl Host {
+    /// Returns this host's ID.
+    #[must_use]
+    pub fn id(&self) -> HostId {
+        self.0.id
+    }
+
+    /// Creates a group with one voter on each of `hosts`, which must include this host. Returns once
+    /// the local replica is durable. The other hosts create their replicas automatically.
+    ///
+    /// A majority of the hosts must be reachable, and this host must have met all of them before.
+    /// Several of them may make the same call concurrently. Creating one ID with different hosts is
+    /// detected only if the sets overlap and the calls do not race.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ID is in use or was deleted, if a host is unreachable or does not know `kind`,
+    /// or if the local replica cannot be opened. After [`GroupError::Open`], the group exists.
+    ///
+    /// # Cancel safety
+    ///
+    /// The group may still be created if the future is dropped.
+    pub async fn create<S: StateMachine>(
+        &self,
+        group: impl Into<GroupId>,
+        kind: &str,
+        hosts: impl IntoIterator<Item = impl Into<HostId>>,
+    ) -> Result<Raft<S>, GroupError> {
+        let (group, hosts) = (group.into(), self.check_hosts(hosts.into_iter().map(Into::into))?);
+        let kind = match self.0.kinds.get_key_value(kind) {
+            Some((name, kind)) if kind.machine_type() == TypeId::of::<S>() => Arc::clone(name),
+            Some(_) => return Err(GroupError::WrongType(group)),
+            None => return Err(GroupError::UnknownKind { host: self.id(), kind: kind.into() }),
+        };
+        let created = self.request(|reply| Command::Create { group, kind, hosts, reply }).await;
+        if matches!(created, Err(GroupError::AlreadyExists(_))) {
+            // Let the caller get the handle of a replica that another founder has just created.
+            drop(self.wait_until_open(group).await);
+        }
+        created.and_then(|()| self.group(group))
+    }
+
+    fn check_hosts(&self, hosts: impl Iterator<Item = HostId>) -> Result<Vec<HostId>, GroupError> {
+        let mut hosts: Vec<HostId> = hosts.collect();
+        hosts.sort_unstable();
+        let problem = if !hosts.contains(&self.id()) {
+            "the list must include the host that creates the group"
+        } else if !hosts.is_sorted_by(|a, b| a < b) {
+            "the list contains a host twice"
+        } else if HOSTS_MAX < hosts.len() {
+            "a group can have at most 7 voters"
+        } else {
+            return Ok(hosts);
+        };
+        Err(GroupError::InvalidHosts(problem))
+    }
+
+    /// Returns the handle of a running replica. This is cheap enough to call for each request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host has no running replica of the group, or if `S` is not its type.
+    pub fn group<S: StateMachine>(&self, group: impl Into<GroupId>) -> Result<Raft<S>, GroupError> {
+        let group = group.into();
+        let raft = self.any(group)?;
+        (&*raft as &dyn Any).downcast_ref().cloned().ok_or(GroupError::WrongType(group))
+    }
+
+    fn any(&self, group: GroupId) -> Listing {
+        match &*self.0.phase.borrow() {
+            Phase::Running => self.0.directory.get(group),
+            phase => Err(GroupError::HostStopped(phase.fault())),
+        }
+    }
+
+    /// Returns the groups that have a replica on this host, including stopped ones.
+    #[must_use]
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.0.directory.groups()
+    }
+
+    /// Like [`group`](Self::group), but waits for a replica that is opening, and restarts one that
+    /// has failed or was [shut down](Raft::shutdown). Earlier handles remain stopped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host has no replica of the group, or if it cannot be opened.
+    #[doc(alias("reopen", "restart"))]
+    pub async fn open<S: StateMachine>(
+        &self,
+        group: impl Into<GroupId>,
+    ) -> Result<Raft<S>, GroupError> {
+        let group = group.into();
+        self.request(|reply| Command::Open { group, restarts: true, reply }).await?;
+        self.group(group)
+    }
+
+    pub(super) async fn wait_until_open(&self, group: GroupId) -> Result<(), GroupError> {
+        self.request(|reply| Command::Open { group, restarts: false, reply }).await
+    }
+
+    /// Replaces the group's voter on host `from` with a new one on host `to`. Call this on any host
+    /// that has a replica of the group. `from` may be down.
+    ///
+    /// The new replica catches up as a learner before it takes over the vote. The old one is then
+    /// discarded by its host. This waits without a timeout, because the copy can take long.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `to` is unreachable or has a replica, if `from` has none, or if the group has no
+    /// quorum. Repeating the call is safe, and resumes a move that has started.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the group's leader still completes a move that has started.
+    pub async fn move_replica(
+        &self,
+        group: impl Into<GroupId>,
+        from: impl Into<HostId>,
+        to: impl Into<HostId>,
+    ) -> Result<(), GroupError> {
+        let (group, from, to) = (group.into(), from.into(), to.into());
+        if from == to {
+            return Err(GroupError::InvalidHosts("the source and the target are the same host"));
+        }
+        let raft = self.any(group)?;
+        match self.retrying(|| self.run_move(&*raft, group, from, to)).await {
+            Err(GroupError::Moved(_)) if from == self.id() => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn run_move(
+        &self,
+        raft: &dyn AnyRaft,
+        group: GroupId,
+        from: HostId,
+        to: HostId,
+    ) -> Result<(), GroupError> {
+        let of_read = |error| GroupError::of_read(group, error);
+        raft.read_barrier().await.map_err(of_read)?;
+        loop {
+            let status = raft.status().await.map_err(of_read)?;
+            let is_settled =
+                status.membership_at.index <= status.commit_index && !status.membership.is_joint();
+            match is_settled.then(|| plan_move(&status.membership, group, from, to)).transpose()? {
+                Some(MoveStep::Done) => return Ok(()),
+                Some(MoveStep::Start(change)) => {
+                    self.request(|reply| Command::CheckTarget { group, host: to, reply }).await?;
+                    // A leader that was restored from a snapshot may not know older entries.
+                    let expect = Some(status.last);
+                    match raft.change(ChangeSet { changes: vec![change], expect }).await {
+                        Ok(_)
+                        | Err(ProposeError::Rejected(Rejection::MembershipChanged { .. })) => {}
+                        Err(error) => return Err(GroupError::of_change(group, error)),
+                    }
+                }
+                Some(MoveStep::Wait) | None => {}
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Deletes a group on all hosts, permanently. Call this on any host that has a replica of it.
+    ///
+    /// Returns once the group has committed its deletion and this host has removed its data. Hosts
+    /// that are down remove theirs when they return.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host has no running replica, or if the group has no quorum. Repeating the call
+    /// is safe, and returns [`GroupError::Deleted`] if an earlier attempt succeeded.
+    pub async fn delete(&self, group: impl Into<GroupId>) -> Result<(), GroupError> {
+        let group = group.into();
+        let raft = self.any(group)?;
+        match self.retrying(|| self.commit_deletion(&*raft, group)).await {
+            Ok(()) | Err(GroupError::Deleted(_)) => {}
+            Err(error) => return Err(error),
+        }
+        self.request(|reply| Command::Discard { group, reply }).await
+    }
+
+    async fn commit_deletion(&self, raft: &dyn AnyRaft, group: GroupId) -> Result<(), GroupError> {
+        let of_read = |error| GroupError::of_read(group, error);
+        loop {
+            raft.read_barrier().await.map_err(of_read)?;
+            let membership = raft.status().await.map_err(of_read)?.membership;
+            let rejection = match raft.change(placement::deletion(&membership)).await {
+                Ok(_) => return Ok(()),
+                Err(ProposeError::Rejected(Rejection::InvalidChange(why))) => why,
+                Err(error) => return Err(GroupError::of_change(group, error)),
+            };
+            match rejection {
+                // The members are already marked, and the leader has committed that.
+                ChangeError::Empty => return Ok(()),
+                ChangeError::NoSuchMember(_) => {}
+                why => {
+                    let rejection = Rejection::InvalidChange(why);
+                    return Err(GroupError::Change(ProposeError::Rejected(rejection)));
+                }
+            }
+        }
+    }
+
+    /// Adds a host, or changes its address. This is needed only if neither host knows the other,
+    /// because hosts learn and remember the addresses of those that connect to them.
+    pub fn add_peer(&self, host: impl Into<HostId>, address: impl Into<String>) {
+        self.0.inbox.push(Input::Command(Command::AddPeer(host.into(), address.into())));
+    }
+
+    /// Returns a summary of the host's state. It wakes no group.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host has stopped.
+    pub async fn status(&self) -> Result<HostStatus, GroupError> {
+        let (reply, response) = oneshot::channel();
+        self.0.inbox.push(Input::Command(Command::Status(reply)));
+        response.await.map_err(|_| self.stopped_error())
+    }
+
+    /// Stops all replicas, and waits until their state machines are dropped and the data directory
+    /// and port are released. The other hosts take over after one election timeout.
+    ///
+    /// # Errors
+    ///
+    /// Returns the fault if the host had already failed.
+    pub async fn shutdown(self) -> Result<(), Fault> {
+        self.0.inbox.push(Input::Failed(Fault::Shutdown));
+        match self.stopped().await {
+            Fault::Shutdown => Ok(()),
+            fault => Err(fault),
+        }
+    }
+
+    /// Waits until the host has stopped and released its resources, and returns the reason. The
+    /// failure of a single group does not stop the host.
+    pub async fn stopped(&self) -> Fault {
+        let mut phase = self.0.phase.clone();
+        drop(phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))).await);
+        phase.borrow().fault()
+    }
+
+    /// Repeats an idempotent operation that fails during an election, until the request timeout.
+    async fn retrying<F: Future<Output = Result<(), GroupError>>>(
+        &self,
+        operation: impl Fn() -> F,
+    ) -> Result<(), GroupError> {
+        let deadline = self.0.clock.now() + self.0.request_timeout;
+        loop {
+            match operation().await {
+                Err(GroupError::Change(error))
+                    if error.retry() != Retry::No && self.0.clock.now() < deadline =>
+                {
+                    self.pause().await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn pause(&self) {
+        self.0.clock.sleep_until(self.0.clock.now() + self.0.poll_interval).await;
+    }
+
+    async fn request(&self, command: impl FnOnce(Reply) -> Command) -> Result<(), GroupError> {
+        let (reply, response) = oneshot::channel();
+        self.0.inbox.push(Input::Command(command(reply)));
+        response.await.unwrap_or_else(|_| Err(self.stopped_error()))
+    }
+
+    fn stopped_error(&self) -> GroupError {
+        GroupError::HostStopped(self.0.phase.borrow().fault())
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host").field("id", &self.0.id).finish_non_exhaustive()
+    }
+}
+
+enum MoveStep {
+    Start(Change),
+    Wait,
+    Done,
+}
+
+/// Determines the state of a move from a committed membership that is not joint.
+fn plan_move(
+    membership: &Membership,
+    group: GroupId,
+    from: HostId,
+    to: HostId,
+) -> Result<MoveStep, GroupError> {
+    let is_voter =
+        |host| placement::member_on(membership, host).filter(|it| it.role == MemberRole::Voter);
+    let Some(old) = is_voter(from) else {
+        let is_done = is_voter(to).is_some() && placement::member_on(membership, from).is_none();
+        return is_done
+            .then_some(MoveStep::Done)
+            .ok_or(GroupError::NotAVoter { group, host: from });
+    };
+    let replacing = MemberRole::Learner { promotion: Promotion::Replacing(old.id) };
+    let replacement = membership.members.iter().find(|member| member.role == replacing);
+    match (replacement.and_then(placement::host_of), placement::member_on(membership, to)) {
+        (Some(host), _) if host == to => Ok(MoveStep::Wait),
+        (Some(host), _) => Err(GroupError::AlreadyPlaced { group, host }),
+        (None, Some(_)) => Err(GroupError::AlreadyPlaced { group, host: to }),
+        (None, None) => {
+            let (address, context) = (placement::address_of(to), Bytes::new());
+            Ok(MoveStep::Start(Change::Replace { old: old.id, address, context }))
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The kinds of state machines that a host can open.
+
+use std::{any::TypeId, fmt, io, sync::Arc};
+
+use kontiki_log::shared::{GroupId, GroupReader, ReplicaFiles, ReplicaSpec};
+use kontiki_raft::{Config, Recovered};
+
+use super::{
+    handle::AnyRaft,
+    instance::{GroupFiles, Instance, Occupancy, TypedInstance},
+};
+use crate::{
+    Clock, NodeIdentity, Raft, Replica, SessionResponse, StartError, StateMachine,
+    api::handle::{HandleParts, QueueBudget},
+    host::{Applier, ApplierParts, Node, NodeSettings, recover},
+    metrics::NodeMetrics,
+    runtime::{
+        driver::{Driver, DriverParts},
+        start::{log_corruption, log_needs_snapshot},
+    },
+    storage::snapshots::{SessionCodec, Sessions},
+};
+
+type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;
+
+/// Opens and removes the state machines of one kind. See
+/// [`HostBuilder::machines_with`](crate::HostBuilder::machines_with).
+#[must_use]
+pub struct Machines<S: StateMachine> {
+    open: Callback<S>,
+    remove: Option<Callback<()>>,
+    sessions: Option<SessionCodec<S::Response>>,
+}
+
+impl<S: StateMachine> Machines<S> {
+    /// `open` returns the state machine of a new or existing replica. It may block.
+    pub fn new(open: impl Fn(GroupId) -> io::Result<S> + Send + Sync + 'static) -> Self {
+        Self { open: Box::new(open), remove: None, sessions: None }
+    }
+
+    /// Sets the function that durably deletes a persistent state machine's data after its replica
+    /// was moved away or deleted. It may block.
+    ///
+    /// It runs after the state machine is dropped, and before the host accepts another replica of
+    /// the group. It is called again after an error or a crash, so it must be idempotent.
+    pub fn on_remove(
+        mut self,
+        remove: impl Fn(GroupId) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.remove = Some(Box::new(remove));
+        self
+    }
+
+    /// Enables client sessions. See [`Builder::sessions`](crate::Builder::sessions).
+    pub fn sessions(mut self) -> Self
+    where
+        S::Response: SessionResponse,
+    {
+        self.sessions = Some(SessionCodec::new());
+        self
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Machines<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Machines").finish_non_exhaustive()
+    }
+}
+
+/// Everything needed to open a replica, except its state machine.
+pub(super) struct OpenParts {
+    pub(super) spec: ReplicaSpec,
+    pub(super) identity: NodeIdentity,
+    pub(super) config: Config,
+    pub(super) settings: NodeSettings,
+    pub(super) recovered: Recovered,
+    pub(super) reader: GroupReader,
+    pub(super) files: ReplicaFiles,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) room: Arc<QueueBudget>,
+    pub(super) has_metrics: bool,
+    pub(super) occupancy: Occupancy,
+}
+
+/// A replica that is ready to run.
+pub(super) struct Opened {
+    pub(super) instance: Box<dyn Instance>,
+    pub(super) handle: Arc<dyn AnyRaft>,
+    pub(super) files: GroupFiles,
+}
+
+/// [`Machines`] without their type. Both functions may block.
+pub(super) trait Kind: Send + Sync {
+    fn machine_type(&self) -> TypeId;
+    fn open(&self, parts: OpenParts) -> Result<Opened, StartError>;
+    fn remove(&self, group: GroupId) -> io::Result<()>;
+}
+
+impl<S: StateMachine> Kind for Machines<S> {
+    fn machine_type(&self) -> TypeId {
+        TypeId::of::<S>()
+    }
+
+    fn open(&self, parts: OpenParts) -> Result<Opened, StartError> {
+        let OpenParts { spec, identity, mut config, settings, mut recovered, clock, .. } = parts;
+        let machine = (self.open)(spec.group).map_err(StartError::Machine)?;
+        // Adapters such as `Typed` add their settings to the builder.
+        let mut builder = Raft::builder(spec.node.get(), machine);
+        let mut sessions = builder.sessions.or(self.sessions).map(Sessions::new);
+        let session_limits = sessions.is_some().then_some(builder.session_limits);
+        config.keeps_sessions = sessions.is_some();
+
+        let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
+        let (id, machine) = (spec.node, &mut builder.machine);
+        let start = recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?;
+        log_corruption(id, &recovered);
+        log_needs_snapshot(id, &recovered);
+        let label = parts.has_metrics.then(|| spec.group.0.to_string());
+        let meters = label.map(|it| NodeMetrics::new(id, Some(&it), config.heartbeat_interval));
+        // The lost entries of a lone founder may have added other members, which then repair it.
+        let replica =
+            Replica::restore(config, recovered, true, clock.now()).map_err(StartError::Restore)?;
+
+        let log = Arc::new(parts.reader);
+        let applier = Applier::new(ApplierParts {
+            machine: builder.machine,
+            position: start.position.clone(),
+            log: Arc::clone(&log) as _,
+            sessions,
+            snapshots: Some(snapshots.clone()),
+        });
+        let node = Node::new(replica, start, settings, clock.now());
+        let (room, driver_clock) = (parts.room, Arc::clone(&clock));
+        let (driver, handle) =
+            Driver::new(DriverParts { node, identity, clock: driver_clock, room, meters });
+        let raft =
+            Raft::new(HandleParts { session_limits, extension: builder.extension, ..handle });
+        (builder.on_start)(&raft);
+        let files = GroupFiles::new(snapshots, log, parts.occupancy);
+        let instance = Box::new(TypedInstance::new(driver, applier, files.clone(), clock));
+        Ok(Opened { instance, handle: Arc::new(raft), files })
+    }
+
+    fn remove(&self, group: GroupId) -> io::Result<()> {
+        self.remove.as_ref().map_or(Ok(()), |remove| remove(group))
+    }
+}

@@ -1,0 +1,34 @@
+//! Many Raft groups in one process, with one log, one port and bounded thread pools.
+//!
+//! ```text
+//!   Host, Raft ── requests ──►┌────────┐◄── frames ──► Network: three connections per peer
+//!                             │ Engine │◄── jobs ────► Executor: state machines, snapshots
+//!                             └────────┘◄── writes ──► LogWriter: one fdatasync for all groups
+//! ```
+//!
+//! Only `start` and `threads` use tasks, threads or sockets. The simulator replaces them and runs
+//! everything else.
+
+mod builder;
+mod engine;
+mod environment;
+mod error;
+mod group;
+mod handle;
+mod instance;
+mod log_writer;
+mod machines;
+mod peers;
+mod placement;
+mod quiescence;
+mod start;
+mod threads;
+mod transfers;
+mod wire;
+
+pub use builder::{Assembled, HostBuilder};
+pub use engine::FrameSink;
+pub use environment::{Executor, HostLane, Job, Network, Pool};
+pub use error::GroupError;
+pub use handle::{Host, HostStatus, PeerStatus};
+pub use machines::Machines;

@@ -1,0 +1,285 @@
+//! The other hosts: their addresses and health, and the frames that are being filled for them.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use kontiki_log::shared::{GroupId, HostId, PeerRecord};
+use kontiki_raft::{StoreId, Timestamp};
+
+use super::{
+    HostLane, Network, PeerStatus,
+    wire::{GroupMessage, Header, Heartbeat, Item, Route},
+};
+
+/// A frame is sent as soon as it reaches this size.
+const FRAME_BYTES: usize = 256 << 10;
+
+/// The maximum number of wake notices that accompany one heartbeat.
+const WAKES_MAX: usize = 512;
+
+pub(super) struct Peers {
+    network: Box<dyn Network>,
+    store: StoreId,
+    incarnation: u64,
+    peers: BTreeMap<HostId, Peer>,
+    next_wake: u64,
+    /// Health changes that the groups have not been told about.
+    changes: Vec<(HostId, bool)>,
+}
+
+#[derive(Default)]
+struct Peer {
+    address: Option<Arc<str>>,
+    /// Whether the application set the address, which then overrides the advertised one.
+    is_configured: bool,
+    /// The durable record of the first contact. Nothing is accepted from a peer without one.
+    record: Option<PeerRecord>,
+    is_recording: bool,
+    /// Whether it has presented a different data directory than the recorded one.
+    has_wrong_store: bool,
+    incarnation: Option<u64>,
+    /// The highest sequence number received from this incarnation.
+    received: u64,
+    heard_at: Timestamp,
+    is_stalled: bool,
+    is_healthy: bool,
+    /// Counts its failures. Quiescence that relied on an earlier epoch is void.
+    epoch: u64,
+    accepts_quiescence: bool,
+    frames: [Vec<u8>; 3],
+    sent: u64,
+    /// Unacknowledged wake notices, with their serial numbers.
+    wakes: BTreeMap<GroupId, (Route, u64)>,
+}
+
+/// The result of checking a frame's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Current,
+    /// A later control frame has arrived before this one.
+    Overtaken,
+    Unrecorded,
+    WrongStore,
+}
+
+impl Peers {
+    pub(super) fn new(network: Box<dyn Network>, store: StoreId, incarnation: u64) -> Self {
+        let (peers, changes) = (BTreeMap::new(), Vec::new());
+        Self { network, store, incarnation, peers, next_wake: 0, changes }
+    }
+
+    pub(super) fn configure(&mut self, host: HostId, address: &str) {
+        self.set_address(host, address.into());
+        self.peers.entry(host).or_default().is_configured = true;
+    }
+
+    /// Uses an address from a third host, unless one is known.
+    pub(super) fn suggest(&mut self, host: HostId, address: Arc<str>) {
+        if self.peers.get(&host).is_none_or(|peer| peer.address.is_none()) {
+            self.set_address(host, address);
+        }
+    }
+
+    fn set_address(&mut self, host: HostId, address: Arc<str>) {
+        let peer = self.peers.entry(host).or_default();
+        if peer.address.as_ref().is_none_or(|known| *known != address) {
+            self.network.set_address(host, &address);
+            peer.address = Some(address);
+        }
+    }
+
+    /// A peer's record is durable.
+    pub(super) fn on_recorded(&mut self, host: HostId, record: PeerRecord) {
+        let peer = self.peers.entry(host).or_default();
+        let address = (!peer.is_configured).then(|| Arc::clone(&record.address));
+        (peer.record, peer.is_recording) = (Some(record), false);
+        if let Some(address) = address {
+            self.set_address(host, address);
+        }
+    }
+
+    pub(super) fn store_of(&self, host: HostId) -> Option<StoreId> {
+        Some(self.peers.get(&host)?.record.as_ref()?.store)
+    }
+
+    /// Returns a healthy peer's epoch.
+    pub(super) fn epoch(&self, host: HostId) -> Option<u64> {
+        self.peers.get(&host).filter(|peer| peer.is_healthy).map(|peer| peer.epoch)
+    }
+
+    pub(super) fn is_healthy(&self, host: HostId) -> bool {
+        self.epoch(host).is_some()
+    }
+
+    /// Returns when a peer was last heard from, unless it has failed since `epoch`.
+    pub(super) fn seen_in(&self, host: HostId, epoch: u64) -> Option<Timestamp> {
+        self.peers.get(&host).filter(|peer| peer.epoch == epoch).map(|peer| peer.heard_at)
+    }
+
+    pub(super) fn accepts_quiescence(&self, host: HostId) -> bool {
+        self.peers.get(&host).is_some_and(|peer| peer.accepts_quiescence)
+    }
+
+    pub(super) fn healthy(&self) -> Vec<HostId> {
+        self.peers.iter().filter(|(_, peer)| peer.is_healthy).map(|(&host, _)| host).collect()
+    }
+
+    pub(super) fn status(&self) -> Vec<PeerStatus> {
+        let status = |(&id, peer): (&HostId, &Peer)| PeerStatus {
+            id,
+            address: peer.address.as_deref().unwrap_or_default().to_owned(),
+            is_healthy: peer.is_healthy,
+        };
+        self.peers.iter().map(status).collect()
+    }
+
+    pub(super) fn take_changes(&mut self) -> Vec<(HostId, bool)> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Checks a frame's sender, and records it as evidence that the peer is alive.
+    pub(super) fn admit(&mut self, now: Timestamp, host: HostId, header: Header) -> Admission {
+        let peer = self.peers.entry(host).or_default();
+        let Some(record) = &peer.record else { return Admission::Unrecorded };
+        if record.store != header.store {
+            if !std::mem::replace(&mut peer.has_wrong_store, true) {
+                tracing::error!(
+                    peer = host.0,
+                    "rejecting a host whose data directory was wiped or replaced; start it with \
+                     its original directory, or under a new host ID",
+                );
+            }
+            return Admission::WrongStore;
+        }
+        if peer.incarnation.replace(header.incarnation) != Some(header.incarnation) {
+            peer.set_health(host, false, &mut self.changes);
+            (peer.received, peer.is_stalled, peer.has_wrong_store) = (0, false, false);
+        }
+        peer.heard_at = now;
+        peer.set_health(host, !peer.is_stalled, &mut self.changes);
+        let is_overtaken = header.sequence <= peer.received;
+        peer.received = peer.received.max(header.sequence);
+        if is_overtaken { Admission::Overtaken } else { Admission::Current }
+    }
+
+    /// Handles the heartbeat of an admitted or unrecorded peer. Returns a record to make durable.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        host: HostId,
+        store: StoreId,
+        heartbeat: Heartbeat,
+    ) -> Option<PeerRecord> {
+        let peer = self.peers.get_mut(&host)?;
+        peer.accepts_quiescence = heartbeat.accepts_quiescence;
+        peer.is_stalled = heartbeat.is_stalled;
+        let is_healthy = peer.incarnation.is_some() && !peer.is_stalled;
+        peer.set_health(host, is_healthy, &mut self.changes);
+        let record = PeerRecord { store, address: heartbeat.address };
+        let is_new = peer.record.as_ref() != Some(&record) && !peer.is_recording;
+        peer.is_recording |= is_new;
+        is_new.then_some(record)
+    }
+
+    /// Marks the peers that have been silent for `timeout` as failed.
+    pub(super) fn expire(&mut self, now: Timestamp, timeout: Duration) {
+        for (&host, peer) in &mut self.peers {
+            if peer.heard_at + timeout <= now {
+                peer.set_health(host, false, &mut self.changes);
+            }
+        }
+    }
+
+    /// Sends each peer a heartbeat, its unacknowledged wake notices and, if `shares_addresses` is
+    /// set, the addresses of the healthy hosts.
+    pub(super) fn send_heartbeats(&mut self, heartbeat: &Heartbeat, shares_addresses: bool) {
+        let shared = self.peers.iter().filter(|(_, peer)| shares_addresses && peer.is_healthy);
+        let addresses: Vec<Item> = shared
+            .filter_map(|(&host, peer)| Some(Item::Address(host, peer.address.clone()?)))
+            .collect();
+        for host in self.peers.keys().copied().collect::<Vec<_>>() {
+            let peer = &self.peers[&host];
+            let mut items = vec![Item::Heartbeat(heartbeat.clone())];
+            let known = peer.record.as_ref().filter(|_| peer.has_wrong_store);
+            items.extend(known.map(|record| Item::WrongStore(record.store)));
+            let wake =
+                |&(route, serial): &(Route, u64)| Item::Group(route, GroupMessage::Wake(serial));
+            items.extend(peer.wakes.values().take(WAKES_MAX).map(wake));
+            for item in items.iter().chain(&addresses) {
+                self.send(host, HostLane::Control, item);
+            }
+        }
+    }
+
+    /// Tells a follower with the next heartbeats that its leader on this host is gone.
+    pub(super) fn queue_wake(&mut self, host: HostId, route: Route) {
+        if let Some(peer) = self.peers.get_mut(&host) {
+            self.next_wake += 1;
+            peer.wakes.insert(route.group, (route, self.next_wake));
+        }
+    }
+
+    pub(super) fn on_wake_ack(&mut self, host: HostId, group: GroupId, serial: u64) {
+        let Some(Peer { wakes, .. }) = self.peers.get_mut(&host) else { return };
+        if wakes.get(&group).is_some_and(|(_, pending)| *pending == serial) {
+            wakes.remove(&group);
+        }
+    }
+
+    /// Sends a group's control message. Returns `false` if it was dropped.
+    pub(super) fn send_control(
+        &mut self,
+        host: HostId,
+        route: Route,
+        message: GroupMessage,
+    ) -> bool {
+        self.send(host, HostLane::Control, &Item::Group(route, message))
+    }
+
+    /// Adds an item to a peer's frame. Returns `false` if the lane is disconnected or full.
+    pub(super) fn send(&mut self, host: HostId, lane: HostLane, item: &Item) -> bool {
+        let Some(peer) = self.peers.get_mut(&host) else { return false };
+        let frame = &mut peer.frames[lane as usize];
+        if self.network.room(host, lane).is_none_or(|room| room <= frame.len()) {
+            return false;
+        }
+        if frame.is_empty() {
+            let is_control = lane == HostLane::Control;
+            peer.sent += u64::from(is_control);
+            let sequence = if is_control { peer.sent } else { 0 };
+            Header { store: self.store, incarnation: self.incarnation, sequence }.encode(frame);
+        }
+        item.encode(frame);
+        if FRAME_BYTES <= frame.len() {
+            self.network.send(host, lane, std::mem::take(frame));
+        }
+        true
+    }
+
+    /// Sends all partly filled frames.
+    pub(super) fn flush(&mut self) {
+        for (&host, peer) in &mut self.peers {
+            for (lane, frame) in HostLane::ALL.into_iter().zip(&mut peer.frames) {
+                if !frame.is_empty() {
+                    self.network.send(host, lane, std::mem::take(frame));
+                }
+            }
+        }
+    }
+}
+
+impl Peer {
+    fn set_health(&mut self, host: HostId, is_healthy: bool, changes: &mut Vec<(HostId, bool)>) {
+        if std::mem::replace(&mut self.is_healthy, is_healthy) == is_healthy {
+            return;
+        }
+        if is_healthy {
+            tracing::info!(peer = host.0, "host is reachable");
+        } else {
+            tracing::warn!(
+                peer = host.0,
+                "host is unreachable, has restarted or has a stalled disk"
+            );
+            self.epoch += 1;
+        }
+        changes.push((host, is_healthy));
+    }
+}

@@ -1,0 +1,60 @@
+//! How hosts and deletion are recorded in a group's membership.
+//!
+//! A member's address is the decimal ID of its host. A group is deleted once a membership is
+//! committed in which a member has the deletion marker as its context.
+
+use std::{fmt::Write, sync::Arc};
+
+use kontiki_log::shared::{GroupId, HostId};
+use kontiki_raft::{Bytes, Change, ChangeSet, Member, MemberRole, Membership, NodeId, StoreId};
+
+use crate::runtime::start::cluster_hash;
+
+const DELETED: &[u8] = b"\0kontiki: group deleted\0";
+
+pub(super) fn address_of(host: HostId) -> Arc<str> {
+    host.0.to_string().into()
+}
+
+pub(super) fn host_of(member: &Member) -> Option<HostId> {
+    member.address.parse().ok().map(HostId)
+}
+
+pub(super) fn member_on(membership: &Membership, host: HostId) -> Option<&Member> {
+    membership.members.iter().find(|member| host_of(member) == Some(host))
+}
+
+/// The founding membership. It names each host's data directory, so that a wiped host cannot found
+/// the group again. `founders` must be sorted.
+pub(super) fn genesis(founders: &[(HostId, StoreId)]) -> Membership {
+    let voters = (1..).zip(founders).map(|(id, (host, _))| (NodeId(id), address_of(*host)));
+    let mut genesis = Membership::of_voters(voters);
+    for (member, (_, store)) in genesis.members.iter_mut().zip(founders) {
+        member.store = Some(*store);
+    }
+    genesis
+}
+
+/// Derives the cluster ID of a group from everything that defines its creation.
+pub(super) fn cluster_id(group: GroupId, kind: &str, genesis: &Membership) -> u64 {
+    let mut token = format!("{}\0{kind}", group.0);
+    for member in &genesis.members {
+        write!(token, "\0{}", member.store.unwrap_or_default().get()).unwrap_or_default();
+    }
+    cluster_hash(genesis, &token)
+}
+
+/// Marks every member, so that the marker survives a later change.
+pub(super) fn deletion(membership: &Membership) -> ChangeSet {
+    let staying = membership.members.iter().filter(|member| member.role != MemberRole::Leaving);
+    let mark = |member: &Member| Change::Update {
+        id: member.id,
+        address: Arc::clone(&member.address),
+        context: Bytes::from_static(DELETED),
+    };
+    ChangeSet { changes: staying.map(mark).collect(), expect: None }
+}
+
+pub(super) fn is_deleted(membership: &Membership) -> bool {
+    membership.members.iter().any(|member| member.context == DELETED)
+}

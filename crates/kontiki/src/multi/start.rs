@@ -1,0 +1,116 @@
+//! Runs a host on tokio, threads and TCP.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use tokio::{net::TcpListener, task::spawn_blocking};
+use tracing::Instrument;
+
+use super::{
+    Assembled, Host, HostBuilder,
+    threads::{self, ThreadPools},
+};
+use crate::{
+    GroupError, StartError,
+    api::handle::Phase,
+    runtime::{
+        event_loop,
+        start::{message_bytes_max, random, setting},
+    },
+    transport::tcp::hosts::{HostNetwork, NetworkSettings},
+};
+
+impl HostBuilder {
+    /// Starts the host on the current tokio runtime, which must have its I/O and time drivers
+    /// enabled. Returns once all stored replicas are open.
+    ///
+    /// A replica that cannot be opened does not fail the start. [`Host::group`] returns its error.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a setting is missing or invalid, the log cannot be opened, or the listen address is
+    /// in use.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the startup and stops the host.
+    pub async fn start(mut self) -> Result<Host, StartError> {
+        self.validate()?;
+        if self.log_options.seed == 0 {
+            self.log_options.seed = random()?;
+        }
+        let listener = self.bind().await?;
+        let (id, clock, seed) = (self.id, Arc::clone(&self.clock), random()?);
+        let span = tracing::error_span!("kontiki_host", host = id.0);
+        let settings = NetworkSettings {
+            host: id,
+            cluster: self.cluster(),
+            encryption: self.encryption.clone(),
+            frame_bytes_max: message_bytes_max(&self.config) + (1 << 20),
+            queue_bytes_max: (self.memory_budget / 16).clamp(4 << 20, 64 << 20),
+        };
+        let (network, connections) = HostNetwork::new(settings);
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let apply_threads = self.apply_threads.unwrap_or(cpus.clamp(4, 8));
+        let mut joins = Vec::new();
+        let pools = ThreadPools::start(id, apply_threads, &span, &mut joins);
+        let (pools, within) = (Box::new(pools.map_err(StartError::System)?), span.clone());
+        // Recovery may block for a long time.
+        let assemble = move || within.in_scope(|| self.assemble(seed, Box::new(network), pools));
+        let assembled = spawn_blocking(assemble).await.map_err(io::Error::other);
+        let Assembled { host, frames, mut engine, log, preallocator, phase } =
+            assembled.map_err(StartError::System)??;
+        for (part, runnable) in [("log", log), ("upkeep", preallocator)] {
+            let clock = Arc::clone(&clock);
+            let join = threads::spawn(id, part, &span, move || threads::run(runnable, &*clock));
+            joins.push(join.map_err(StartError::System)?);
+        }
+        let run = async move {
+            let connections = connections.start(listener, frames);
+            event_loop::run(&mut *engine, &*clock).await;
+            drop(engine); // stops the log and the pools
+            connections.close().await;
+            // A thread that panicked has reported it.
+            drop(spawn_blocking(|| joins.into_iter().for_each(|join| drop(join.join()))).await);
+            phase.send_modify(|phase| *phase = Phase::Stopped(phase.fault()));
+        };
+        tokio::spawn(run.instrument(span));
+        for group in host.groups() {
+            if let Err(GroupError::HostStopped(fault)) = host.wait_until_open(group).await {
+                host.stopped().await;
+                return Err(StartError::Log(fault.into()));
+            }
+        }
+        Ok(host)
+    }
+
+    /// Binds the listen address, and determines the advertised one.
+    async fn bind(&mut self) -> Result<TcpListener, StartError> {
+        let own = self.peers.get(&self.id);
+        let address = self.listen.as_ref().or(own).cloned().unwrap_or_default();
+        let listener = match self.socket.take() {
+            Some(socket) => {
+                socket.set_nonblocking(true).and_then(|()| TcpListener::from_std(socket))
+            }
+            None if address.is_empty() => {
+                return Err(setting(
+                    "a host requires an address; set `listen`, or list it in `peers`",
+                ));
+            }
+            None => TcpListener::bind(&address).await,
+        };
+        let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+        let (bound, listener): (SocketAddr, _) =
+            bound.map_err(|source| StartError::Listen { address, source })?;
+        if self.advertise.is_none() && own.is_none_or(|address| address.ends_with(":0")) {
+            if bound.ip().is_unspecified() {
+                return Err(setting(format!("peers cannot connect to {bound}; set `advertise`")));
+            }
+            self.advertise = Some(bound.to_string());
+        }
+        Ok(listener)
+    }
+}

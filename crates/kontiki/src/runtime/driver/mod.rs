@@ -1,0 +1,284 @@
+//! The driver of one group: connects a [`Node`] to its handles and to its host's resources.
+//!
+//! In each turn, the host passes in all queued inputs, and the driver polls the node once and
+//! dispatches its actions to the log, the state machine, the transport and callers. A whole batch
+//! thus shares one `fdatasync`, one message per follower and one wakeup.
+
+mod actions;
+mod dispatch;
+mod events;
+
+use std::{
+    io,
+    ops::RangeInclusive,
+    sync::{Arc, atomic::Ordering},
+    task::{Context, Poll, Waker},
+    time::{Duration, Instant},
+};
+
+use kontiki_raft::{
+    Envelope, Index, Membership, NodeId, Session, SnapshotMeta, SoftState, Timestamp,
+};
+use tokio::sync::{mpsc, watch};
+
+use super::event_loop::Next;
+use crate::{
+    AppliedHash, Clock, Fault, NodeIdentity, SnapshotTransfer, StateMachine, Status,
+    api::handle::{HandleParts, Phase, QueueBudget, Request},
+    host::{ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead},
+    metrics::NodeMetrics,
+};
+
+pub(crate) use actions::Waiter;
+
+/// An event from a worker thread.
+pub(crate) enum WorkerEvent<R> {
+    Log(LogEvent),
+    Stored(StoredEvent),
+    /// Includes the completion time.
+    Apply(ApplyEvent<R>, Instant),
+    Snapshot(io::Result<SnapshotMeta>),
+    Panicked {
+        part: &'static str,
+    },
+}
+
+impl<R> From<LogEvent> for WorkerEvent<R> {
+    fn from(event: LogEvent) -> Self {
+        Self::Log(event)
+    }
+}
+
+impl<R> From<StoredEvent> for WorkerEvent<R> {
+    fn from(event: StoredEvent) -> Self {
+        Self::Stored(event)
+    }
+}
+
+impl<R> From<io::Result<SnapshotMeta>> for WorkerEvent<R> {
+    fn from(result: io::Result<SnapshotMeta>) -> Self {
+        Self::Snapshot(result)
+    }
+}
+
+/// The log, state machine and transport that a host provides to one group. No method may block.
+/// Each corresponds to a [`NodeAction`].
+pub(crate) trait Resources<S> {
+    fn send(&mut self, envelope: Envelope);
+    fn log(&mut self, job: LogJob) -> Result<(), Fault>;
+    fn apply(&mut self, job: ApplyJob<S>);
+    fn read_stored(&mut self, read: StoredRead);
+    fn send_snapshot(&mut self, transfer: SnapshotTransfer);
+    fn cancel_snapshot(&mut self, to: NodeId, session: Session);
+    fn settle_snapshots(&mut self, durable: Index);
+    fn send_hashes(&mut self, hashes: Vec<AppliedHash>);
+    fn set_members(&mut self, membership: Arc<Membership>);
+}
+
+pub(crate) struct Driver<S: StateMachine> {
+    /// Dropped first, because callers look up the fault when their reply channel closes.
+    phase: ExitGuard,
+    pub(crate) node: Node<S, Waiter<S>>,
+    pub(crate) identity: NodeIdentity,
+    clock: Arc<dyn Clock>,
+    requests: mpsc::Receiver<Request<S>>,
+    actions: Vec<NodeAction<S, Waiter<S>>>,
+    /// The last log index, including pending writes.
+    log_end: Index,
+    /// The most recently truncated range.
+    last_cut: Option<RangeInclusive<Index>>,
+    room: Arc<QueueBudget>,
+    soft_state: watch::Sender<SoftState>,
+    /// Created by the first subscriber, and updated only while there are subscribers.
+    status: Option<watch::Sender<Status>>,
+    /// Time of the next status update.
+    status_at: Timestamp,
+    /// Whether the node has been polled since the last status update.
+    is_status_stale: bool,
+    pub(crate) meters: Option<Box<NodeMetrics>>,
+    /// Time of the next gauge update.
+    measure_at: Timestamp,
+    /// Whether the log was corrupt at the last gauge update.
+    is_damaged: bool,
+    /// Whether commits were stalled despite a responsive quorum at the last gauge update.
+    is_stuck: bool,
+    /// Whether members had diverged at the last gauge update.
+    has_conflict: bool,
+    /// Set when the node has stopped.
+    fault: Option<Fault>,
+}
+
+/// Constructor arguments of a driver.
+pub(crate) struct DriverParts<S: StateMachine> {
+    pub(crate) node: Node<S, Waiter<S>>,
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) room: Arc<QueueBudget>,
+    pub(crate) meters: Option<NodeMetrics>,
+}
+
+/// Maximum inputs per queue and turn, so that no queue starves the others.
+pub(crate) const TURN_MAX: usize = 4096;
+
+/// Capacity of the request queue, which also has a byte limit.
+const REQUESTS_MAX: usize = 65_536;
+
+/// Minimum interval between status updates.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
+
+impl<S: StateMachine> Driver<S> {
+    /// Also returns the parts of the node's handle, without sessions or an extension.
+    pub(crate) fn new(parts: DriverParts<S>) -> (Self, HandleParts<S>) {
+        let DriverParts { node, identity, clock, room, meters } = parts;
+        let (request_sender, requests) = mpsc::channel(REQUESTS_MAX);
+        let (soft_state, soft_state_receiver) = watch::channel(node.soft_state());
+        let (phase, phase_receiver) = watch::channel(Phase::Running);
+        let handle = HandleParts {
+            requests: request_sender,
+            room: Arc::clone(&room),
+            phase: phase_receiver,
+            soft_state: soft_state_receiver,
+            identity,
+            session_limits: None,
+            extension: None,
+        };
+        let driver = Self {
+            phase: ExitGuard(phase),
+            log_end: node.status().last.index,
+            node,
+            identity,
+            clock,
+            requests,
+            actions: Vec::new(),
+            last_cut: None,
+            room,
+            soft_state,
+            status: None,
+            status_at: Timestamp(0),
+            is_status_stale: false,
+            meters: meters.map(Box::new),
+            measure_at: Timestamp(0),
+            is_damaged: false,
+            is_stuck: false,
+            has_conflict: false,
+            fault: None,
+        };
+        (driver, handle)
+    }
+
+    /// Runs one turn and returns its time. `take_inputs` passes in the host's inputs, which must
+    /// have arrived before this call.
+    pub(crate) fn turn(
+        &mut self,
+        resources: &mut impl Resources<S>,
+        take_inputs: impl FnOnce(&mut Self, Timestamp),
+    ) -> Timestamp {
+        // Count the inputs before reading the clock, so that none is newer than its timestamp.
+        // This thread may stall in between. A read would then be checked against an expired lease,
+        // and a heartbeat would start leader stickiness earlier than the leader's lease assumes.
+        let requests = self.requests.len();
+        let now = self.now();
+        self.record(|meters| meters.on_turn(now));
+        take_inputs(self, now);
+        for _ in 0..requests.min(TURN_MAX) {
+            let Ok(request) = self.requests.try_recv() else { break };
+            self.on_request(now, request);
+        }
+
+        let mut actions = std::mem::take(&mut self.actions);
+        self.node.poll(now, &mut actions);
+        for action in actions.drain(..) {
+            self.execute(now, action, resources);
+        }
+        self.actions = actions;
+        self.maybe_publish(now);
+        now
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// Returns when the next turn is due. A new request wakes `waker`.
+    pub(crate) fn next(&mut self, waker: &Waker) -> Next {
+        if self.fault.is_some() {
+            return Next::Stop;
+        }
+        match self.requests.poll_recv(&mut Context::from_waker(waker)) {
+            Poll::Ready(Some(request)) => self.on_request(self.now(), request),
+            Poll::Ready(None) => self.node.fail(Fault::Shutdown), // every handle was dropped
+            Poll::Pending => {
+                let is_changing = self.is_status_stale || !self.node.replica().is_quiescent();
+                let status_at = (is_changing && self.has_subscribers()).then_some(self.status_at);
+                return Next::Wait(self.node.next_deadline().into_iter().chain(status_at).min());
+            }
+        }
+        Next::Again
+    }
+
+    fn has_subscribers(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| 0 < status.receiver_count())
+    }
+
+    /// Publishes the status to subscribers if an update is due.
+    fn maybe_publish(&mut self, now: Timestamp) {
+        self.is_status_stale = now < self.status_at;
+        if let Some(status) = &self.status
+            && !self.is_status_stale
+            && self.has_subscribers()
+        {
+            status.send_replace(self.status_now());
+            self.status_at = now + STATUS_INTERVAL;
+        }
+    }
+
+    /// Updates the node's metrics, if it has any.
+    fn record(&mut self, update: impl FnOnce(&mut NodeMetrics)) {
+        if let Some(meters) = &mut self.meters {
+            update(meters);
+        }
+    }
+
+    /// Frees the buffers of a node that is expected to stay idle.
+    pub(crate) fn release_memory(&mut self) {
+        self.actions.shrink_to_fit();
+        self.node.release_memory();
+    }
+
+    /// Publishes the fault and fails all requests. The caller publishes [`Phase::Stopped`] once it
+    /// has released the node's resources.
+    pub(crate) fn stop(mut self) -> (Fault, watch::Sender<Phase>) {
+        let fault = self.fault.take().unwrap_or(Fault::Shutdown);
+        self.phase.0.send_replace(Phase::Stopping(fault.clone()));
+        // Other groups may share the budget.
+        self.requests.close();
+        while let Ok(request) = self.requests.try_recv() {
+            self.room.bytes.fetch_sub(request.bytes(), Ordering::Relaxed);
+        }
+        (fault, self.phase.0.clone())
+    }
+}
+
+/// Publishes a fault if the event loop panics or is cancelled.
+pub(crate) struct ExitGuard(pub(crate) watch::Sender<Phase>);
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        self.publish();
+    }
+}
+
+impl ExitGuard {
+    /// Publishes a fault unless there is one.
+    pub(crate) fn publish(&self) {
+        self.0.send_if_modified(|phase| {
+            let is_sudden = matches!(phase, Phase::Running);
+            if is_sudden && std::thread::panicking() {
+                *phase = Phase::Stopped(Fault::Panicked { part: "node loop" });
+            } else if is_sudden {
+                *phase = Phase::Stopped(Fault::RuntimeEnded);
+            }
+            is_sudden
+        });
+    }
+}

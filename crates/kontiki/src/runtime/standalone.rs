@@ -1,0 +1,231 @@
+//! A standalone node: a host with one group, which has its own threads, log and transport.
+
+use std::{
+    sync::{Arc, mpsc::Sender},
+    task::{Context, Poll, Waker},
+    thread::JoinHandle,
+};
+
+use kontiki_log::{Snapshots, shared::GroupId};
+use kontiki_raft::{EntryId, Envelope, Index, Membership, NodeId, Session, Timestamp};
+use tokio::sync::mpsc;
+
+use super::{
+    apply_thread::ApplyJobs,
+    driver::{Driver, Resources, TURN_MAX, WorkerEvent},
+    event_loop::{self, Next, Runnable},
+    log_thread::{self, LogJobs},
+    scheduler::Scheduler,
+};
+use crate::{
+    AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
+    api::handle::Phase,
+    host::{ApplyJob, LogJob, StoredRead, remove_snapshots},
+    transport::InboxReceiver,
+};
+
+/// Job queues of the worker threads. Dropping them lets the threads drain and exit.
+pub(crate) struct Threads<S: StateMachine> {
+    pub(crate) log: LogJobs<WorkerEvent<S::Response>>,
+    pub(crate) apply: ApplyJobs<S>,
+    pub(crate) stored: Sender<StoredRead>,
+    pub(crate) joins: Vec<JoinHandle<()>>,
+}
+
+/// The input queues.
+pub(crate) struct Sources<S: StateMachine> {
+    pub(crate) internal: mpsc::UnboundedReceiver<WorkerEvent<S::Response>>,
+    pub(crate) outlet: InboxReceiver,
+    /// Kept so that the channels stay open when a thread or the transport has gone.
+    pub(crate) _keep: (mpsc::UnboundedSender<WorkerEvent<S::Response>>, Inbox),
+}
+
+/// The resources that the node has to itself.
+pub(crate) struct Dedicated<S: StateMachine> {
+    pub(crate) links: Box<dyn Links>,
+    pub(crate) threads: Threads<S>,
+    pub(crate) snapshots: Option<Snapshots>,
+}
+
+/// The only group of a standalone host.
+pub(crate) struct Standalone<S: StateMachine> {
+    driver: Driver<S>,
+    resources: Dedicated<S>,
+    sources: Sources<S>,
+    known_stores: Arc<KnownStores>,
+    /// The committed membership that `known_stores` reflects.
+    known_stores_at: Option<EntryId>,
+    /// The write of `known_stores` that is in flight.
+    stores_write: Option<tokio::task::JoinHandle<()>>,
+}
+
+struct StandaloneHost<'a, S: StateMachine> {
+    scheduler: Scheduler<Standalone<S>>,
+    clock: &'a dyn Clock,
+    stopped: Vec<(GroupId, Standalone<S>)>,
+}
+
+impl<S: StateMachine> Runnable for StandaloneHost<'_, S> {
+    fn turn(&mut self, waker: &Waker) -> Next {
+        self.scheduler.run_round(self.clock.now(), waker, &mut self.stopped, Standalone::turn);
+        if self.stopped.is_empty() { self.scheduler.next() } else { Next::Stop }
+    }
+}
+
+impl<S: StateMachine> Standalone<S> {
+    pub(crate) fn new(
+        driver: Driver<S>,
+        resources: Dedicated<S>,
+        sources: Sources<S>,
+        known_stores: Arc<KnownStores>,
+    ) -> Self {
+        Self { driver, resources, sources, known_stores, known_stores_at: None, stores_write: None }
+    }
+
+    /// Runs until the node stops or fails, then releases its resources.
+    pub(crate) async fn run(self, clock: Arc<dyn Clock>) {
+        let (scheduler, stopped) = (Scheduler::default(), Vec::new());
+        let mut host = StandaloneHost { scheduler, clock: &*clock, stopped };
+        host.scheduler.insert(GroupId(0), self);
+        event_loop::run(&mut host, &*clock).await;
+        if let Some((_, group)) = host.stopped.pop() {
+            group.stop().await;
+        }
+    }
+
+    fn turn(&mut self, waker: &Waker) -> Next {
+        let Self { driver, resources, sources: Sources { internal, outlet, .. }, .. } = self;
+        let InboxReceiver { notices, control, append } = outlet;
+        let counts = [internal.len(), notices.len(), control.len(), append.len()];
+        let now = driver.turn(resources, |driver, now| {
+            drain(driver, now, counts[0], || internal.try_recv().ok(), Driver::on_internal);
+            drain(driver, now, counts[1], || notices.try_recv().ok(), Driver::on_notice);
+            drain(driver, now, counts[2], || control.try_recv().ok(), Driver::on_message);
+            drain(driver, now, counts[3], || append.try_recv().ok(), Driver::on_message);
+        });
+        if let Some(status) = driver.measure(now, control.len(), append.len()) {
+            self.measure_peers(&status);
+            self.forget_removed(&status);
+        }
+        match self.driver.next(waker) {
+            Next::Wait(_) if self.poll_sources(waker) => Next::Again,
+            next => next,
+        }
+    }
+
+    /// Registers `waker` with all queues, unless one has an input. Returns whether one had.
+    fn poll_sources(&mut self, waker: &Waker) -> bool {
+        let Self { driver, sources: Sources { internal, outlet, .. }, .. } = self;
+        let cx = &mut Context::from_waker(waker);
+        if let Poll::Ready(Some(event)) = internal.poll_recv(cx) {
+            driver.on_internal(driver.now(), event);
+        } else if let Poll::Ready(Some(notice)) = outlet.notices.poll_recv(cx) {
+            driver.on_notice(driver.now(), notice);
+        } else if let Poll::Ready(Some(message)) = outlet.control.poll_recv(cx) {
+            driver.on_message(driver.now(), message);
+        } else if let Poll::Ready(Some(message)) = outlet.append.poll_recv(cx) {
+            driver.on_message(driver.now(), message);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn measure_peers(&mut self, status: &Status) {
+        if let Some(meters) = &mut self.driver.meters {
+            meters.set_peers(status, &self.resources.links.backlogs());
+            meters.set_traffic(&self.resources.links.traffic());
+        }
+    }
+
+    /// Drops the store IDs of members whose removal is committed.
+    fn forget_removed(&mut self, status: &Status) {
+        let at = status.membership_at;
+        let is_settled = at.index <= status.commit_index && status.damaged.is_none();
+        let is_busy = self.stores_write.as_ref().is_some_and(|task| !task.is_finished());
+        if !is_settled || is_busy || self.known_stores_at == Some(at) {
+            return;
+        }
+        self.known_stores_at = Some(at);
+        let (stores, own) = (Arc::clone(&self.known_stores), status.identity.id);
+        let membership = status.membership.clone();
+        let follow = move || stores.follow(own, &membership);
+        self.stores_write = Some(tokio::task::spawn_blocking(follow));
+    }
+
+    /// Publishes the fault, closes the transport and joins the threads.
+    async fn stop(self) {
+        let (fault, phase) = self.driver.stop();
+        drop(self.sources);
+        let Dedicated { links, threads, snapshots } = self.resources;
+        links.close().await;
+        if let Some(stores_write) = self.stores_write {
+            // A panic was printed, and nothing else depends on it.
+            drop(stores_write.await);
+        }
+        let Threads { log, apply, stored, joins } = threads;
+        drop((log, apply, stored)); // the threads drain their queues and exit
+        let diverged = snapshots.filter(|_| matches!(fault, Fault::Diverged { .. }));
+        let joined = tokio::task::spawn_blocking(move || {
+            for join in joins {
+                // A panic has been reported by the thread itself.
+                drop(join.join());
+            }
+            diverged.as_ref().map(remove_snapshots);
+        });
+        drop(joined.await);
+        phase.send_replace(Phase::Stopped(fault));
+    }
+}
+
+/// Handles up to `count` inputs from one queue without waiting.
+fn drain<S: StateMachine, T>(
+    driver: &mut Driver<S>,
+    now: Timestamp,
+    count: usize,
+    next: impl FnMut() -> Option<T>,
+    handle: impl Fn(&mut Driver<S>, Timestamp, T),
+) {
+    std::iter::from_fn(next).take(count.min(TURN_MAX)).for_each(|item| handle(driver, now, item));
+}
+
+/// Ignores send errors: a thread that exited reports its own fault.
+impl<S: StateMachine> Resources<S> for Dedicated<S> {
+    fn send(&mut self, envelope: Envelope) {
+        self.links.send(envelope);
+    }
+
+    fn log(&mut self, job: LogJob) -> Result<(), Fault> {
+        self.threads.log.submit(job).map_err(|_| Fault::Panicked { part: log_thread::PART })
+    }
+
+    fn apply(&mut self, job: ApplyJob<S>) {
+        self.threads.apply.submit(job);
+    }
+
+    fn read_stored(&mut self, read: StoredRead) {
+        drop(self.threads.stored.send(read));
+    }
+
+    fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
+        self.links.send_snapshot(transfer);
+    }
+
+    fn cancel_snapshot(&mut self, to: NodeId, session: Session) {
+        self.links.cancel_snapshot(to, session);
+    }
+
+    fn settle_snapshots(&mut self, durable: Index) {
+        if let Some(files) = &self.snapshots {
+            files.settle(durable);
+        }
+    }
+
+    fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {
+        self.links.tell_hashes(&hashes);
+    }
+
+    fn set_members(&mut self, membership: Arc<Membership>) {
+        self.links.set_members(&membership);
+    }
+}

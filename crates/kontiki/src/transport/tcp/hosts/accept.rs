@@ -1,0 +1,101 @@
+//! Incoming connections. They wait only for the engine, never for a group.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use tokio::{
+    io::AsyncReadExt,
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+    task::{AbortHandle, JoinSet},
+    time::{sleep, timeout},
+};
+use tracing::Instrument;
+
+use super::{Shared, hello};
+use crate::{
+    HostId,
+    codec::frame::take_frame,
+    multi::FrameSink,
+    targets,
+    transport::tcp::{lane::tune, stream::Stream},
+};
+
+/// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
+const HANDSHAKES_MAX: usize = 256;
+
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+const READ_BYTES: usize = 64 << 10;
+
+pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener, sink: FrameSink) {
+    let (mut handshakes, mut readers) = (JoinSet::new(), JoinSet::new());
+    let mut current: BTreeMap<(HostId, u8), AbortHandle> = BTreeMap::new();
+    let mut last_error = String::new();
+    loop {
+        let error = tokio::select! {
+            accepted = listener.accept(), if handshakes.len() < HANDSHAKES_MAX => match accepted {
+                Ok((stream, _)) => {
+                    handshakes.spawn(handshake(Arc::clone(&shared), stream));
+                    continue;
+                }
+                Err(error) => {
+                    sleep(ACCEPT_BACKOFF).await;
+                    error
+                }
+            },
+            Some(Ok(result)) = handshakes.join_next() => match result {
+                Ok((key, stream)) => {
+                    shared.peer_connected.notify_waiters();
+                    let read = read_frames(Arc::clone(&shared), key.0, stream, sink.clone());
+                    // After a power failure, the peer's previous connection never closes.
+                    if let Some(previous) = current.insert(key, readers.spawn(read.in_current_span())) {
+                        previous.abort();
+                    }
+                    continue;
+                }
+                Err(error) => error,
+            },
+            Some(_) = readers.join_next() => continue,
+        };
+        let error = error.to_string();
+        if error != last_error {
+            tracing::warn!(target: targets::TCP_ACCEPT, error, "cannot accept a host connection");
+            last_error = error;
+        }
+    }
+}
+
+async fn handshake(shared: Arc<Shared>, stream: TcpStream) -> io::Result<((HostId, u8), Stream)> {
+    let greet = async {
+        tune(&stream)?;
+        let mut stream = shared.settings.encryption.accept(stream).await?;
+        Ok((hello::receive(&mut stream, &shared.settings).await?, stream))
+    };
+    timeout(hello::TIMEOUT, greet).await?
+}
+
+async fn read_frames(shared: Arc<Shared>, from: HostId, mut stream: Stream, sink: FrameSink) {
+    let capacity = shared.settings.queue_bytes_max;
+    let (room, mut buf) = (Arc::new(Semaphore::new(capacity)), BytesMut::new());
+    loop {
+        match take_frame(&mut buf, shared.settings.frame_bytes_max) {
+            Ok(Some(frame)) => {
+                let bytes = u32::try_from(frame.len().min(capacity)).unwrap_or(u32::MAX);
+                let permit = Arc::clone(&room).acquire_many_owned(bytes).await.ok();
+                sink.deliver(from, frame, permit);
+            }
+            Ok(None) => {
+                buf.reserve(READ_BYTES);
+                if !stream.read_buf(&mut buf).await.is_ok_and(|read| 0 < read) {
+                    return; // the peer reconnects and reports the failure
+                }
+            }
+            Err(error) => {
+                let peer = from.0;
+                return tracing::warn!(target: targets::TCP_ACCEPT, peer, %error, "closing connection");
+            }
+        }
+    }
+}

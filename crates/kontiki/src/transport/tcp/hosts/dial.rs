@@ -1,0 +1,128 @@
+//! One outgoing connection, which reconnects until the host stops.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::{mpsc, watch},
+    time::{sleep, timeout},
+};
+
+use super::{Shared, hello};
+use crate::{
+    HostId,
+    codec::frame::put_frame,
+    multi::HostLane,
+    targets,
+    transport::tcp::{
+        lane::tune,
+        stream::{Stream, Writer, split},
+    },
+};
+
+const BACKOFF_MIN: Duration = Duration::from_millis(25);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Queued frames are coalesced into writes of about this size.
+const WRITE_BYTES: usize = 256 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct LaneState {
+    pub(super) is_connected: AtomicBool,
+    pub(super) queued_bytes: AtomicUsize,
+}
+
+pub(super) struct Dialer {
+    pub(super) shared: Arc<Shared>,
+    pub(super) host: HostId,
+    pub(super) lane: HostLane,
+    pub(super) address: watch::Receiver<String>,
+    pub(super) frames: mpsc::UnboundedReceiver<Vec<u8>>,
+    pub(super) state: Arc<LaneState>,
+}
+
+impl Dialer {
+    pub(super) async fn run(mut self) {
+        let (mut backoff, mut last_error) = (BACKOFF_MIN, String::new());
+        loop {
+            let address = self.address.borrow_and_update().clone();
+            let connected = timeout(hello::TIMEOUT, self.connect(&address)).await;
+            let error = match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(stream) => {
+                    (backoff, last_error) = (BACKOFF_MIN, String::new());
+                    self.serve(stream).await
+                }
+                Err(error) => error,
+            };
+            if self.frames.is_closed() {
+                return;
+            }
+            let error = error.to_string();
+            if self.lane == HostLane::Control && error != last_error {
+                let peer = self.host.0;
+                tracing::warn!(target: targets::TCP, peer, address, error, "no connection to host");
+                last_error = error;
+            }
+            sleep(BACKOFF_MIN).await;
+            drop(timeout(backoff - BACKOFF_MIN, self.shared.peer_connected.notified()).await);
+            backoff = BACKOFF_MAX.min(backoff * 2);
+        }
+    }
+
+    async fn connect(&self, address: &String) -> io::Result<Stream> {
+        let (stream, settings) = (TcpStream::connect(address).await?, &self.shared.settings);
+        tune(&stream)?;
+        let mut stream = settings.encryption.connect(stream, std::slice::from_ref(address)).await?;
+        hello::send(&mut stream, settings, self.host, self.lane).await?;
+        Ok(stream)
+    }
+
+    /// Sends frames until the connection fails or the address changes.
+    async fn serve(&mut self, stream: Stream) -> io::Error {
+        let Self { frames, state, address, .. } = self;
+        // Frames for an earlier connection are outdated.
+        while let Ok(frame) = frames.try_recv() {
+            state.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
+        }
+        state.is_connected.store(true, Ordering::Relaxed);
+        let (mut reader, mut writer) = split(stream);
+        let error = tokio::select! {
+            error = write_frames(frames, state, &mut writer) => error,
+            // The peer sends nothing after the handshake.
+            read = reader.read_u8() => read.err().unwrap_or(io::ErrorKind::InvalidData.into()),
+            _ = address.changed() => io::Error::other("the address has changed"),
+        };
+        state.is_connected.store(false, Ordering::Relaxed);
+        error
+    }
+}
+
+async fn write_frames(
+    frames: &mut mpsc::UnboundedReceiver<Vec<u8>>,
+    state: &LaneState,
+    writer: &mut Writer,
+) -> io::Error {
+    let mut buf = Vec::new();
+    while let Some(first) = frames.recv().await {
+        let mut next = Some(first);
+        while let Some(frame) = next {
+            state.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
+            put_frame(&mut buf, |buf| buf.extend_from_slice(&frame));
+            next = if buf.len() < WRITE_BYTES { frames.try_recv().ok() } else { None };
+        }
+        if let Err(error) = writer.write_all(&buf).await.and(writer.flush().await) {
+            return error;
+        }
+        buf.clear();
+        buf.shrink_to(2 * WRITE_BYTES);
+    }
+    io::Error::other("the host has stopped")
+}

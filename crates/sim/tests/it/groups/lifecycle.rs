@@ -1,0 +1,223 @@
+//! Creating, moving and deleting groups, despite crashes, absent hosts and late messages.
+
+use kontiki::{Fault, GroupError, GroupId, HostId, NodeId};
+use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
+
+use super::{Cluster, after};
+
+#[test]
+fn invalid_operations_return_typed_errors() {
+    let mut cluster = Cluster::new(5);
+    cluster.create(1, 1, IN_MEMORY, [1, 2, 3]).unwrap();
+    cluster.create(1, 2, IN_MEMORY, [1, 2, 3]).unwrap();
+    cluster.run(1_000);
+    cluster.delete(2, 2).unwrap();
+    cluster.run(1_000);
+    let errors = [
+        cluster.try_raft(1, 9).map(drop),
+        cluster.create(1, 1, IN_MEMORY, [1, 2, 3]),
+        cluster.create(4, 1, IN_MEMORY, [3, 4, 5]),
+        cluster.create(1, 2, IN_MEMORY, [1, 2, 3]),
+        cluster.create(4, 2, IN_MEMORY, [3, 4, 5]),
+        cluster.delete(1, 2),
+        cluster.delete(4, 1),
+        cluster.create(1, 3, "other", [1]),
+        cluster.create(1, 3, IN_MEMORY, [2, 3]),
+        cluster.create(1, 3, IN_MEMORY, [1, 2, 2]),
+        cluster.create(1, 3, IN_MEMORY, [1, 2, 9]),
+        cluster.move_replica(1, 1, 4, 5),
+        cluster.move_replica(1, 1, 2, 9),
+        cluster.move_replica(1, 1, 2, 3),
+    ];
+    let expected = [
+        "group 9 has no replica on this host",
+        "group 1 already exists",
+        "group 1 already exists",
+        "group 2 was deleted",
+        "group 2 was deleted",
+        "group 2 was deleted",
+        "group 1 has no replica on this host",
+        "host 1 has no machines of kind \"other\"",
+        "invalid hosts: the list must include",
+        "invalid hosts: the list contains a host twice",
+        "host 9 is unreachable",
+        "host 4 has no voting replica of group 1",
+        "host 9 is unreachable",
+        "host 3 already has a replica of group 1",
+    ];
+    for (error, expected) in errors.into_iter().zip(expected) {
+        let error = error.expect_err(expected).to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
+    assert_eq!([1, 4].map(|host| cluster.host(host).groups()), [vec![GroupId(1)], vec![]]);
+}
+
+#[test]
+fn all_founders_may_create_a_group_concurrently() {
+    let mut cluster = Cluster::new(3);
+    for id in 1..=3 {
+        let host = cluster.host(id);
+        cluster.hosts.spawn(async move {
+            match host.create::<Ledger>(1, IN_MEMORY, [id, after(id), after(after(id))]).await {
+                Ok(_) | Err(GroupError::AlreadyExists(_)) => drop(host.group::<Ledger>(1).unwrap()),
+                Err(error) => panic!("{error}"),
+            }
+        });
+    }
+    cluster.run(2_000);
+    assert_eq!([1, 2, 3].map(|host| cluster.write(host, 1)), [1, 2, 3]);
+}
+
+#[test]
+fn a_founder_that_was_down_gets_its_replica_when_it_returns() {
+    let mut cluster = Cluster::idle(0);
+    cluster.hosts.kill(3);
+    cluster.create(1, 1, IN_MEMORY, [1, 2, 3]).unwrap();
+    cluster.write(1, 1);
+    cluster.run(5_000);
+    cluster.hosts.start(3);
+    cluster.run(2_000);
+    assert_eq!(cluster.count(3, 1), 1);
+}
+
+#[test]
+fn groups_with_the_same_id_and_different_founders_do_not_merge() {
+    let mut cluster = Cluster::new(5);
+    cluster.run(3_000);
+    cluster.isolate(3);
+    cluster.run(2_000);
+    // Host 3 is the third replica of one and the first of the other.
+    cluster.create(1, 1, IN_MEMORY, [1, 2, 3]).unwrap();
+    cluster.hosts.observes_replicas = false;
+    cluster.create(4, 1, IN_MEMORY, [3, 4, 5]).unwrap();
+    cluster.run(2_000);
+    cluster.hosts.links.cut.clear();
+    cluster.run(5_000);
+    let [first, shared, second] = [1, 3, 4].map(|host| cluster.raft(host, 1).identity().cluster);
+    assert!(first != second && [first, second].contains(&shared));
+    assert_eq!(cluster.leaders(1).len(), 2);
+}
+
+#[test]
+fn a_wiped_host_is_rejected_and_its_replicas_can_be_moved() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_all(1);
+    cluster.write(1, 1);
+    cluster.hosts.crash(3);
+    cluster.hosts.wipe(3);
+    cluster.hosts.start(3);
+    let wiped = cluster.host(3);
+    cluster.run(3_000);
+    let error = wiped.group::<Ledger>(1).unwrap_err();
+    assert!(matches!(error, GroupError::HostStopped(Fault::HostStoreChanged { .. })), "{error}");
+    cluster.move_replica(1, 1, 3, 4).unwrap();
+    assert_eq!(cluster.write(4, 1), 2);
+}
+
+#[test]
+fn a_replica_that_returns_to_a_host_has_a_new_id() {
+    let mut cluster = Cluster::new(4);
+    cluster.hosts.links.duplicate_percent = 50;
+    cluster.create(1, 1, PERSISTENT, [1, 2, 3]).unwrap();
+    cluster.write(1, 1);
+    cluster.move_replica(1, 1, 3, 4).unwrap();
+    cluster.move_replica(1, 1, 3, 4).expect("repeating a move is safe");
+    cluster.run(4_000);
+    assert!(matches!(cluster.try_raft(3, 1), Err(GroupError::Moved(GroupId(1)))));
+    cluster.move_replica(4, 1, 4, 3).expect("a replica can move itself");
+    assert_eq!((cluster.raft(3, 1).identity().id, cluster.write(3, 1)), (NodeId(5), 2));
+}
+
+#[test]
+fn a_replica_learns_of_its_removal_after_all_members_it_knew_have_left() {
+    let mut cluster = Cluster::new(6);
+    cluster.create_all(1);
+    cluster.hosts.kill(3);
+    for (from, to) in [(3, 4), (2, 5), (1, 6)] {
+        cluster.move_replica(1, 1, from, to).unwrap();
+    }
+    cluster.run(3_000);
+    cluster.hosts.start(3);
+    cluster.run(8_000);
+    assert!(matches!(cluster.try_raft(3, 1), Err(GroupError::Moved(_))));
+    assert_eq!(cluster.status(3).peers.iter().map(|peer| peer.id).max(), Some(HostId(6)));
+}
+
+#[test]
+fn a_host_that_was_down_learns_of_a_deletion_from_tombstones() {
+    let mut cluster = Cluster::idle(1);
+    cluster.write(3, 1);
+    let raft = cluster.raft(3, 1);
+    cluster.wait(async move { raft.snapshot_now().await }).unwrap();
+    cluster.hosts.kill(3);
+    cluster.delete(1, 1).unwrap();
+    cluster.run(1_000);
+    (1..=3).for_each(|host| cluster.hosts.crash(host));
+    (1..=3).for_each(|host| cluster.hosts.start(host));
+    cluster.run(3_000);
+    for host in 1..=3 {
+        assert!(matches!(cluster.try_raft(host, 1), Err(GroupError::Deleted(_))));
+    }
+    assert!(!cluster.hosts.disk(3).files().iter().any(|path| path.starts_with("data/snapshots")));
+}
+
+/// The checker fails the run if a replica returns after its data was removed.
+#[test]
+fn late_invitations_do_not_recreate_a_deleted_or_moved_replica() {
+    for seed in 1..=6 {
+        let mut cluster = Cluster::with(seed, 4, |builder| builder);
+        cluster.run(1_000);
+        cluster.hosts.links.replays_after = Some(std::time::Duration::from_secs(6));
+        for group in [1, 2] {
+            cluster.create(1, group, PERSISTENT, [1, 2, 3]).unwrap();
+        }
+        cluster.run(600);
+        cluster.delete(1, 1).unwrap();
+        cluster.move_replica(1, 2, 3, 4).unwrap();
+        cluster.run(500);
+        if seed % 2 == 0 {
+            cluster.hosts.crash(3);
+            cluster.hosts.start(3);
+        }
+        cluster.hosts.links.replays_after = None;
+        cluster.run(12_000);
+        assert_eq!(cluster.host(3).groups(), []);
+        assert_eq!(cluster.write(4, 2), 1);
+    }
+}
+
+#[test]
+fn a_deletion_finishes_after_a_power_failure_at_any_point() {
+    for operations in 0..16 {
+        let mut cluster = Cluster::with(operations, 3, |builder| builder);
+        cluster.create(1, 1, PERSISTENT, [1, 2, 3]).unwrap();
+        cluster.write(1, 1);
+        cluster.run(2_000);
+        let (raft, disk) = (cluster.raft(2, 1), cluster.hosts.disk(2));
+        cluster.wait(async move { raft.snapshot_now().await }).unwrap();
+        disk.halt_after(disk.ops() + operations);
+        while !matches!(cluster.delete(1, 1), Ok(()) | Err(GroupError::Deleted(_))) {}
+        cluster.run(1_000);
+        cluster.hosts.crash(2);
+        cluster.hosts.start(2);
+        cluster.run(5_000);
+        assert!(matches!(cluster.try_raft(2, 1), Err(GroupError::Deleted(_))), "{operations}");
+        assert!(
+            !disk.files().iter().any(|path| path.starts_with("data/snapshots")),
+            "{operations}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_was_shut_down_reopens_from_the_shared_log() {
+    let mut cluster = Cluster::idle(1);
+    cluster.write(1, 1);
+    let (host, raft) = (cluster.host(1), cluster.raft(1, 1));
+    cluster.wait(raft.shutdown()).unwrap();
+    let error = cluster.try_raft(1, 1).unwrap_err();
+    assert!(matches!(error, GroupError::Stopped { fault: Fault::Shutdown, .. }), "{error}");
+    cluster.write(2, 1);
+    cluster.wait(async move { host.open::<Ledger>(1).await }).unwrap();
+    assert_eq!(cluster.write(1, 1), 3);
+}

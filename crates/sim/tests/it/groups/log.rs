@@ -1,0 +1,342 @@
+//! The shared log against a model, with a power failure at every operation and corruption in every
+//! sector.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki_log::{
+    Identity, IdentityRequest, Log, LogError, LogOptions,
+    shared::{
+        GroupId, GroupWrite, HostId, HostIdentity, RegistryRecord, ReplicaSpec, ReplicaState,
+        SharedLog, SharedOpened,
+    },
+};
+use kontiki_raft::{
+    Entry, EntryId, HardState, Index, Membership, NodeId, Payload, StoreId, Term, WriteBatch,
+};
+use kontiki_sim::{Dice, Draws, SimDisk, Stream};
+
+const IDENTITY: HostIdentity = HostIdentity { cluster: 7, host: HostId(1), store: StoreId(9) };
+const GROUPS: u64 = 8;
+
+fn options() -> LogOptions {
+    LogOptions { segment_bytes: 64 << 10, spares: 1, seed: 3, ..LogOptions::default() }
+}
+
+fn open(disk: &SimDisk) -> Result<(SharedLog, SharedOpened), LogError> {
+    SharedLog::open(Arc::new(disk.clone()), Path::new("data"), IDENTITY, &options(), 1 << 30)
+}
+
+fn spec(group: u64) -> ReplicaSpec {
+    let genesis = Arc::new(Membership::of_voters([(NodeId(1), "1"), (NodeId(2), "2")]));
+    ReplicaSpec { group: GroupId(group), node: NodeId(1), kind: "kind".into(), genesis }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Replica {
+    hard_state: HardState,
+    start: EntryId,
+    entries: Vec<Entry>,
+}
+
+impl Replica {
+    fn last(&self) -> Index {
+        Index(self.start.index.get() + self.entries.len() as u64)
+    }
+
+    /// Returns the replica, and whether it is damaged.
+    fn load(log: &mut SharedLog, group: GroupId) -> (Self, bool) {
+        let (recovered, reader) = log.load(group).unwrap();
+        let range = recovered.log_start.index.next()..=recovered.last.index;
+        let entries =
+            if range.is_empty() { Vec::new() } else { reader.read(range, usize::MAX).unwrap() };
+        let replica =
+            Self { hard_state: recovered.hard_state, start: recovered.log_start, entries };
+        (replica, recovered.damaged.is_some())
+    }
+}
+
+type Model = BTreeMap<GroupId, Replica>;
+
+/// Random writes. Each command consists of its group's marker byte.
+struct Script {
+    log: SharedLog,
+    draws: Draws,
+    /// The state before and after the operation in progress.
+    durable: Model,
+    pending: Model,
+}
+
+impl Script {
+    fn new(disk: &SimDisk, seed: u64) -> Self {
+        let (mut log, _) = open(disk).unwrap();
+        let specs: Vec<_> = (1..=GROUPS).map(spec).collect();
+        log.prepare(&specs).unwrap();
+        log.register(&specs.iter().cloned().map(RegistryRecord::Replica).collect::<Vec<_>>())
+            .unwrap();
+        let model: Model = specs.iter().map(|spec| (spec.group, Replica::default())).collect();
+        let draws = Draws::new(Dice::new(seed), Stream::Scenario, 0);
+        Self { log, draws, durable: model.clone(), pending: model }
+    }
+
+    fn write(&mut self, groups: &[u64], bytes_max: u64, purges: bool) -> Result<(), LogError> {
+        let changes: Vec<_> =
+            groups.iter().map(|&it| self.change(GroupId(it), bytes_max, purges)).collect();
+        let writes: Vec<_> = changes
+            .iter()
+            .map(|(group, batch, purge)| GroupWrite {
+                group: *group,
+                batches: std::slice::from_ref(batch),
+                lost: None,
+                purge: *purge,
+            })
+            .collect();
+        self.log.write(&writes)?;
+        self.durable = self.pending.clone();
+        Ok(())
+    }
+
+    fn change(
+        &mut self,
+        group: GroupId,
+        bytes_max: u64,
+        purges: bool,
+    ) -> (GroupId, WriteBatch, Option<EntryId>) {
+        let (replica, draws) = (self.pending.get_mut(&group).unwrap(), &mut self.draws);
+        let committed =
+            usize::try_from(replica.hard_state.commit.get() - replica.start.index.get()).unwrap();
+        if replica.entries.is_empty() || draws.percent(30) {
+            replica.hard_state.term = replica.hard_state.term.next();
+            replica.hard_state.voted_for = Some(NodeId(draws.within(1..=2)));
+            replica.entries.truncate(committed);
+        }
+        let purge = (purges && 0 < committed && draws.percent(50)).then(|| {
+            replica.start = replica.entries.drain(..committed).next_back().unwrap().id;
+            replica.start
+        });
+        let first = replica.entries.len();
+        for _ in 0..draws.within(1..=2) {
+            let id = EntryId { index: replica.last().next(), term: replica.hard_state.term };
+            let command =
+                vec![marker(group); usize::try_from(draws.log_uniform(16..=bytes_max)).unwrap()];
+            replica.entries.push(Entry::new(id, Payload::Command(command.into())));
+        }
+        if draws.percent(60) {
+            replica.hard_state.commit = replica.last().prev().max(replica.hard_state.commit);
+        }
+        let (hard_state, entries) = (Some(replica.hard_state), replica.entries[first..].to_vec());
+        (group, WriteBatch { hard_state, entries, ..WriteBatch::default() }, purge)
+    }
+
+    fn some_groups(&mut self) -> Vec<u64> {
+        let groups: BTreeSet<u64> =
+            (0..self.draws.within(1..=3)).map(|_| self.draws.within(1..=GROUPS)).collect();
+        groups.into_iter().collect()
+    }
+
+    /// Writes to all groups once, and then only to two, so that the others are copied forward.
+    fn churn(&mut self) -> Result<(), LogError> {
+        self.write(&[1, 2, 3, 4, 5, 6, 7, 8], 200, false)?;
+        for _ in 0..60 {
+            self.write(&[1, 2], 12_000, true)?;
+            while self.log.collect(false, &mut Vec::new())? {}
+        }
+        Ok(())
+    }
+}
+
+fn marker(group: GroupId) -> u8 {
+    0xC0 + u8::try_from(group.0).unwrap()
+}
+
+fn segments(disk: &SimDisk) -> Vec<PathBuf> {
+    disk.files().into_iter().filter(|path| path.extension().is_some_and(|it| it == "wal")).collect()
+}
+
+/// Returns the damaged groups, after checking that the others are intact and that the damaged ones
+/// have kept only entries of their latest log.
+fn check_recovery(disk: &SimDisk, model: &Model, context: &str) -> BTreeSet<GroupId> {
+    let (mut log, _) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let mut damaged = BTreeSet::new();
+    for (&group, expected) in model {
+        let (found, is_damaged) = Replica::load(&mut log, group);
+        if is_damaged {
+            damaged.insert(group);
+            let is_current = |entry: &Entry| {
+                entry.id.index <= expected.start.index || expected.entries.contains(entry)
+            };
+            assert!(
+                found.entries.iter().all(is_current),
+                "{context}: {group} has a replaced entry"
+            );
+        } else {
+            assert!(found == *expected, "{context}: {group} differs but is not damaged");
+        }
+    }
+    damaged
+}
+
+#[test]
+fn a_power_failure_at_any_operation_loses_nothing_while_segments_are_collected() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 1);
+    let before = disk.ops();
+    script.churn().unwrap();
+    assert!(!segments(&disk)[0].ends_with("0000000000000001.wal"), "nothing was collected");
+    for operations in before..disk.ops() {
+        let disk = SimDisk::new();
+        let mut script = Script::new(&disk, 1);
+        disk.halt_after(operations);
+        script.churn().unwrap_err();
+        disk.crash(operations);
+        let (mut log, opened) = open(&disk).unwrap();
+        assert_eq!(opened.damaged, [], "after operation {operations}: {:?}", opened.corruption);
+        let found: Model =
+            script.durable.keys().map(|&it| (it, Replica::load(&mut log, it).0)).collect();
+        assert!(found == script.durable || found == script.pending, "after operation {operations}");
+    }
+}
+
+/// A log of several segments with frames of all sizes.
+fn filled() -> (SimDisk, Model) {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 2);
+    script.write(&[1, 2, 3, 4, 5, 6, 7, 8], 16, false).unwrap();
+    for round in 0..90 {
+        let groups = script.some_groups();
+        script.write(&groups, if round % 10 == 0 { 3_000 } else { 40 }, false).unwrap();
+    }
+    script.log.repeat_manifests().unwrap();
+    disk.kill();
+    assert!(3 <= segments(&disk).len());
+    (disk, script.durable)
+}
+
+#[test]
+fn a_bad_sector_affects_only_the_groups_with_data_in_it() {
+    let (disk, model) = filled();
+    let (all, mut damaged_count) = (segments(&disk), 0);
+    for (path, size) in all.iter().flat_map(|path| [(path, 512), (path, 4096)]) {
+        let content = disk.content(path);
+        let used = content.iter().rposition(|&byte| byte != 0).unwrap();
+        // Corruption at the end of the log may hide further frames.
+        let end = if Some(path) == all.last() { used - used % 4096 } else { content.len() };
+        for start in (0..end.min(used + 4096)).step_by(size) {
+            let (disk, context) =
+                (disk.fork(), format!("{} at {start}, {size} bytes", path.display()));
+            match start / size % 2 {
+                0 => disk.overwrite(path, start as u64, &vec![0x5A; size]),
+                _ => disk.make_unreadable(path, start as u64..(start + size) as u64),
+            }
+            // A section's header precedes its first command, and padding follows its last.
+            let near = &content[start.saturating_sub(40)..content.len().min(start + size + 96)];
+            let damaged = check_recovery(&disk, &model, &context);
+            // A frame's mask hides its markers.
+            if near.windows(16).any(|it| it[..8] == it[8..] && it[0] != it[1] && !it.contains(&0)) {
+                continue;
+            }
+            for group in damaged {
+                let has_data = near.windows(8).any(|bytes| bytes == [marker(group); 8]);
+                assert!(has_data, "{context}: {group} has no data there");
+                damaged_count += 1;
+            }
+        }
+    }
+    assert!(50 < damaged_count, "{damaged_count}");
+}
+
+#[test]
+fn corruption_at_the_end_of_the_log_affects_all_groups_and_is_remembered() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 3);
+    script.write(&[1], 16, false).unwrap();
+    disk.kill();
+    let path = segments(&disk).pop().unwrap();
+    let used = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() as u64;
+    disk.overwrite(&path, used - used % 64 - 192, &[0x5A; 256]);
+    for _ in 0..2 {
+        assert_eq!(check_recovery(&disk, &script.durable, "tail").len() as u64, GROUPS);
+    }
+    let (mut log, _) = open(&disk).unwrap();
+    let vote = HardState { term: Term(9), ..HardState::default() };
+    let [vote, repair] = [false, true].map(|is_repaired| {
+        [WriteBatch { hard_state: Some(vote), is_repaired, ..WriteBatch::default() }]
+    });
+    let write =
+        |group, batches| GroupWrite { group: GroupId(group), batches, lost: None, purge: None };
+    log.write(&[write(2, &vote), write(3, &repair)]).unwrap();
+    drop(log);
+    assert_eq!(open(&disk).unwrap().1.damaged, [1, 2, 4, 5, 6, 7, 8].map(GroupId));
+}
+
+#[test]
+fn a_missing_or_truncated_segment_is_noticed() {
+    let (disk, model) = filled();
+    for path in segments(&disk) {
+        let (missing, truncated) = (disk.fork(), disk.fork());
+        missing.lose(&path);
+        truncated.cut(&path, 4096 + 128);
+        let is_empty =
+            !disk.content(&path).windows(8).any(|it| it[0] & 0xF0 == 0xC0 && it == [it[0]; 8]);
+        for disk in [missing, truncated] {
+            let damaged = check_recovery(&disk, &model, &path.display().to_string());
+            assert!(is_empty || !damaged.is_empty(), "{}", path.display());
+        }
+    }
+}
+
+#[test]
+fn the_registry_survives_the_loss_of_either_copy_but_not_of_both() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 4);
+    script.write(&[1, 2], 100, false).unwrap();
+    script.log.register(&[RegistryRecord::Deleted(GroupId(2))]).unwrap();
+    disk.kill();
+    let copies = ["data/registry-1", "data/registry-2"].map(Path::new);
+    let faults: [fn(&SimDisk, &Path); 3] = [
+        |disk, path| disk.lose(path),
+        |disk, path| disk.flip_bit(path, 8 * disk.content(path).len() as u64 - 1),
+        |disk, path| disk.make_unreadable(path, 0..512),
+    ];
+    for fault in faults {
+        let (repaired, lost) = (disk.fork(), disk.fork());
+        for path in copies {
+            fault(&repaired, path);
+            fault(&lost, path);
+            let (mut log, opened) = open(&repaired).unwrap();
+            assert_eq!(opened.groups[&GroupId(2)].state, ReplicaState::Deleted);
+            assert!(opened.groups.len() == 8 && log.load(GroupId(2)).is_none());
+        }
+        assert!(open(&lost).is_err_and(|error| error.to_string().contains("both copies")));
+    }
+}
+
+#[test]
+fn a_replica_exists_only_once_it_is_registered() {
+    let disk = SimDisk::new();
+    open(&disk).unwrap().0.prepare(&[spec(1)]).unwrap();
+    disk.crash(1);
+    let (mut log, opened) = open(&disk).unwrap();
+    assert!(opened.groups.is_empty() && log.load(GroupId(1)).is_none());
+}
+
+#[test]
+fn a_directory_belongs_to_one_host_or_one_standalone_node() {
+    let (shared, standalone, dir) = (SimDisk::new(), SimDisk::new(), Path::new("data"));
+    let genesis = Membership::clone(&spec(1).genesis);
+    let request = IdentityRequest { cluster: 7, node: NodeId(1), genesis, new_store: StoreId(1) };
+    let open_standalone =
+        |disk: &SimDisk| Log::open(Arc::new(disk.clone()), dir, &request, options());
+    drop((open(&shared).unwrap(), open_standalone(&standalone).unwrap()));
+    assert!(matches!(open(&standalone), Err(LogError::WrongLayout { .. })));
+    assert!(matches!(open_standalone(&shared), Err(LogError::WrongLayout { .. })));
+    assert!(Identity::of_dir(&standalone, dir).unwrap().is_some());
+    let other = HostIdentity { host: HostId(2), ..IDENTITY };
+    let opened = SharedLog::open(Arc::new(shared.clone()), dir, other, &options(), 1 << 30);
+    assert!(matches!(opened, Err(LogError::WrongIdentity { .. })));
+    let (_log, _) = open(&shared).unwrap();
+    assert!(matches!(open(&shared), Err(LogError::Locked { .. })));
+}

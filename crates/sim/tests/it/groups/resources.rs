@@ -1,0 +1,171 @@
+//! The groups of a host share its disk and memory, and one group's trouble stays its own.
+
+use kontiki::{Fault, GroupError, ProposeError, Rejection};
+use kontiki_sim::{
+    disk,
+    groups::{IN_MEMORY, Ledger},
+};
+
+use super::{Cluster, after, command};
+
+#[test]
+fn concurrent_writes_to_many_groups_share_syncs() {
+    let mut cluster = Cluster::idle(30);
+    let before = cluster.hosts.disk(1).ops();
+    for group in 1..=30 {
+        let raft = cluster.raft(cluster.leader(group), group);
+        cluster.hosts.spawn(async move { _ = raft.propose(command(8)).await.unwrap() });
+    }
+    cluster.run(100);
+    (1..=30).for_each(|group| assert_eq!(cluster.count(1, group), 1));
+    let writes_and_syncs = cluster.hosts.disk(1).ops() - before;
+    assert!(writes_and_syncs <= 16, "{writes_and_syncs}");
+}
+
+#[test]
+fn idle_groups_do_not_pin_old_segments() {
+    let mut cluster = Cluster::with(1, 3, |builder| builder.log_bytes_max(256 << 10));
+    cluster.create_all(6);
+    // Groups 2 and 3 are too large to be copied, and the others are small.
+    for (group, bytes) in [(2, 20_000), (3, 20_000), (4, 100), (5, 100)] {
+        cluster.write_bytes(1, group, bytes).unwrap();
+    }
+    for _ in 0..600 {
+        cluster.write_bytes(1, 1, 4_000).unwrap();
+    }
+    let log_bytes = cluster.status(1).log_bytes;
+    assert!(log_bytes <= 448 << 10, "{log_bytes} bytes remain of 2.4 MB");
+    (1..=3).for_each(|host| cluster.hosts.crash(host));
+    (1..=3).for_each(|host| cluster.hosts.start(host));
+    cluster.run(10);
+    assert_eq!([1, 2, 3, 4, 5, 6].map(|group| cluster.write(1, group)), [601, 2, 2, 2, 2, 1]);
+}
+
+#[test]
+fn a_full_disk_does_not_block_votes() {
+    let mut cluster = Cluster::idle(4);
+    let dead = cluster.leader(1);
+    let (full, other) = (after(dead), after(after(dead)));
+    let disk = cluster.hosts.disk(full);
+    disk.set_capacity(disk.used());
+    for _ in 0..40 {
+        cluster.write_bytes(dead, 1, 4_000).unwrap();
+    }
+    assert!(cluster.status(full).is_storage_full && cluster.count(full, 1) < 40);
+    assert!(matches!(cluster.create(full, 9, IN_MEMORY, [1, 2, 3]), Err(GroupError::NoSpace)));
+    cluster.hosts.kill(dead);
+    cluster.run(5_000);
+    (1..=4).for_each(|group| assert!([full, other].contains(&cluster.leader(group))));
+
+    disk.set_capacity(u64::MAX);
+    cluster.run(3_000);
+    assert_eq!(cluster.write(full, 1), 41);
+    cluster.hosts.crash(full);
+    cluster.hosts.start(full);
+    cluster.run(10);
+    assert_eq!(cluster.write(full, 1), 42);
+}
+
+#[test]
+fn a_failed_sync_acknowledges_nothing_and_stops_every_group() {
+    let mut cluster = Cluster::new(1);
+    (1..=2).for_each(|group| cluster.create(1, group, IN_MEMORY, [1]).unwrap());
+    cluster.run(3_000);
+    let (host, disk) = (cluster.host(1), cluster.hosts.disk(1));
+    let (first, second) = (cluster.raft(1, 1), cluster.raft(1, 2));
+    cluster.hosts.exits_on_errors = false;
+    disk.fail_at(disk.ops() + 2, disk::Fault::Io);
+    let result = cluster.wait(async move { first.propose(command(8)).await });
+    assert!(matches!(result, Err(ProposeError::Stopped(Fault::Log(_)))), "{result:?}");
+    assert!(matches!(cluster.wait(async move { second.stopped().await }), Fault::Log(_)));
+    assert!(matches!(
+        cluster.wait(async move { host.delete(2).await }),
+        Err(GroupError::HostStopped(_))
+    ));
+}
+
+#[test]
+fn a_group_over_its_share_of_memory_is_throttled_alone() {
+    let mut cluster = Cluster::with(1, 3, |builder| builder.memory_budget(100_000));
+    cluster.create_all(1);
+    let host = cluster.leader(1);
+    cluster.create(host, 2, IN_MEMORY, [host]).unwrap();
+    // Without its followers, the group can neither commit nor evict its entries.
+    cluster.isolate(host);
+    for _ in 0..50 {
+        let raft = cluster.raft(host, 1);
+        cluster.hosts.spawn(async move { drop(raft.propose(command(10_000)).await) });
+        cluster.run(5);
+    }
+    let rejected = cluster.write_bytes(host, 1, 10_000);
+    assert!(matches!(rejected, Err(ProposeError::Rejected(Rejection::Busy))), "{rejected:?}");
+    assert!(cluster.status(host).memory_bytes <= 120_000);
+    assert_eq!(cluster.write(host, 2), 1);
+    cluster.hosts.links.cut.clear();
+    cluster.run(3_000);
+    cluster.write_bytes(host, 1, 10_000).unwrap();
+}
+
+/// Corrupts the `nth` command of 2,000 bytes in a host's log.
+fn corrupt_command(cluster: &Cluster, host: u64, nth: usize) {
+    let disk = cluster.hosts.disk(host);
+    let segments =
+        disk.files().into_iter().filter(|it| it.extension().is_some_and(|it| it == "wal"));
+    let mut commands = segments.flat_map(|path| {
+        let content = disk.content(&path);
+        let starts = (1..content.len() - 64)
+            .filter(|&at| content[at - 1] != 7 && content[at..at + 64] == [7; 64]);
+        starts.map(|at| (path.clone(), at as u64)).collect::<Vec<_>>()
+    });
+    let (path, at) = commands.nth(nth).unwrap();
+    disk.overwrite(&path, (at + 500).next_multiple_of(512), &[0x5A; 512]);
+}
+
+#[test]
+fn bad_sectors_on_all_hosts_stop_no_group() {
+    let mut cluster = Cluster::idle(4);
+    for group in 1..=4 {
+        cluster.write_bytes(1, group, 2_000).unwrap();
+    }
+    cluster.run(3_000);
+    for host in 1..=3 {
+        cluster.hosts.crash(host);
+        corrupt_command(&cluster, host, usize::try_from(host).unwrap() - 1);
+    }
+    (1..=3).for_each(|host| cluster.hosts.start(host));
+    cluster.run(10);
+    for (host, group) in (1..=3).flat_map(|host| (1..=4).map(move |group| (host, group))) {
+        let raft = cluster.raft(host, group);
+        let status = cluster.wait(async move { raft.status().await }).unwrap();
+        assert_eq!(status.damaged.is_some(), host == group, "host {host}, group {group}");
+    }
+    cluster.run(5_000);
+    // Each repaired replica is now needed for a quorum.
+    for host in 1..=3 {
+        cluster.hosts.kill(after(host));
+        cluster.run(3_000);
+        assert_eq!(cluster.write(host, host), 2);
+        cluster.hosts.start(after(host));
+    }
+}
+
+#[test]
+fn corruption_that_appears_while_running_is_repaired_by_reopening_the_replica() {
+    let mut cluster = Cluster::idle(1);
+    cluster.write_bytes(1, 1, 2_000).unwrap();
+    cluster.write(1, 1);
+    cluster.run(1_000);
+    corrupt_command(&cluster, 1, 0);
+    cluster.wait(cluster.raft(1, 1).shutdown()).unwrap();
+    let reopen = |cluster: &mut Cluster| {
+        let host = cluster.host(1);
+        drop(cluster.wait(async move { host.open::<Ledger>(1).await }));
+        cluster.run(100);
+        cluster.try_raft(1, 1)
+    };
+    let replayed = reopen(&mut cluster);
+    assert!(matches!(replayed, Err(GroupError::Stopped { fault: Fault::Log(_), .. })));
+    reopen(&mut cluster).unwrap();
+    cluster.run(5_000);
+    assert_eq!(cluster.write(1, 1), 3);
+}

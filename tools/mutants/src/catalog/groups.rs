@@ -1,0 +1,161 @@
+//! Mutants of the shared log, quiescence, and the creation and deletion of groups.
+
+use super::{Mutant, Patch};
+
+const fn log(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "log", patches }
+}
+
+const fn host(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "kontiki", patches }
+}
+
+const fn core(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "raft", patches }
+}
+
+pub(super) const MUTANTS: &[Mutant] = &[
+    log(
+        "groups: forget that the latest section of a group is lost",
+        &[("lose_section", "self.is_uncertain = true;", "")],
+    ),
+    log(
+        "groups: keep uncommitted entries that a lost section may have replaced",
+        &[("lose_section", "self.hard_state.commit.max(self.start.at.index).next()", "self.next")],
+    ),
+    log(
+        "groups: ignore a gap in a group's log",
+        &[("finish_recovery", "end < self.next || self.is_uncertain", "self.is_uncertain")],
+    ),
+    log(
+        "groups: ignore the loss of a frame and its manifest",
+        &[("lose_all", "self.index.update_all(GroupLog::lose_section);", "")],
+    ),
+    log(
+        "groups: repeat a manifest in the same disk block",
+        &[("is_repeated_at", ".next_multiple_of(BLOCK_BYTES)", "")],
+    ),
+    log(
+        "groups: salvage a section without its checksum",
+        &[("read_section", "crc32c::crc32c(&bytes) == listing.crc", "true")],
+    ),
+    log(
+        "groups: forget corruption at the next write",
+        &[("GroupLog::head", "self.damaged.clone()", "None")],
+    ),
+    log(
+        "groups: delete a segment that holds the start of a log",
+        &[("GroupLog::pin", ".min(self.start_segment)", "")],
+    ),
+    log(
+        "groups: copy a log forward without its entries",
+        &[("Collector::release", "entries.iter().collect()", "entries.iter().take(0).collect()")],
+    ),
+    log(
+        "groups: let entries use the reserve",
+        &[
+            (
+                "FrameWriter::append",
+                "self.roll(needed, is_essential)?;",
+                "self.roll(needed, true)?;",
+            ),
+            ("FrameWriter::append", "self.maker.spares.fill()?;", ""),
+        ],
+    ),
+    log(
+        "groups: write only one copy of the registry",
+        &[("Registry::append", "in &self.copies", "in &self.copies[..1]")],
+    ),
+    log(
+        "groups: take a corrupt registry for a torn one",
+        &[("Registry::read", "merged.len() < copies[1].len() || is_ambiguous", "is_ambiguous")],
+    ),
+    core(
+        "groups: restart the election timer of a woken follower",
+        &[("resume_election", "seen + timeout", "seen.max(self.now) + timeout")],
+    ),
+    core(
+        "groups: renew the lease on waking",
+        &[(
+            "Leading::lease_until",
+            "Timestamp(self.quorum_round(node).0) + promised",
+            "Timestamp(self.quorum_expires(node).0 - 1_000_000_000) + promised",
+        )],
+    ),
+    host(
+        "groups: ignore the restart of a host",
+        &[("Peers::admit", "peer.set_health(host, false, &mut self.changes);", "")],
+    ),
+    host(
+        "groups: stop a leader without waking its followers",
+        &[("wake_followers", "std::mem::take(&mut self.quiescence.has_offered)", "false")],
+    ),
+    host(
+        "groups: hide a stalled disk from the peers",
+        &[("Peers::on_heartbeat", "= heartbeat.is_stalled", "= false")],
+    ),
+    host(
+        "groups: keep a leader quiescent without a quorum",
+        &[("must_wake_for", "self.is_leader() && !self.has_quorum(peers)", "false")],
+    ),
+    host(
+        "groups: wake all groups at once",
+        &[(
+            "WakeQueue::release",
+            "WAKES_IN_FLIGHT_MAX.min(self.in_flight.len() + WAKE_BATCH)",
+            "usize::MAX",
+        )],
+    ),
+    host(
+        "groups: accept a wiped host",
+        &[("Peers::admit", "record.store != header.store", "false")],
+    ),
+    host(
+        "groups: recreate a replica from a late invitation",
+        &[(
+            "on_invitation",
+            "entry.cluster != route.cluster || route.to <= entry.spec.node",
+            "entry.cluster != route.cluster || !matches!(entry.stage, Stage::Gone) && route.to <= entry.spec.node",
+        )],
+    ),
+    host(
+        "groups: recreate a deleted group from a late invitation",
+        &[(
+            "on_invitation",
+            "self.on_absent(host, route)",
+            "self.create(ReplicaSpec { group, node: route.to, kind, genesis })",
+        )],
+    ),
+    host(
+        "groups: forget tombstones at a restart",
+        &[(
+            "Engine::restore",
+            "self.entries.insert(group, entry);",
+            "if error.is_some() && is_cleaned { return; } self.entries.insert(group, entry);",
+        )],
+    ),
+    host(
+        "groups: leave the data of a deleted replica after a crash",
+        &[("Engine::restore", "!is_cleaned", "false")],
+    ),
+    host(
+        "groups: merge groups that were created with the same ID",
+        &[("cluster_id", "cluster_hash(genesis, &token)", "group.0")],
+    ),
+    host(
+        "groups: discard a replica before its removal is committed",
+        &[(
+            "check_retirement",
+            "committed.has_removed(self.node) && !self.is_leader()",
+            "self.membership.has_removed(self.node) || self.membership.outgoing.contains(&self.node) && !self.membership.voters().any(|id| id == self.node)",
+        )],
+    ),
+    host(
+        "groups: acknowledge entries with the vote on a full disk",
+        &[(
+            "write_essential",
+            "self.report_written(group, Waiting { ticket, purge, ..Waiting::default() }); self.queued.insert(group, queued);",
+            "drop((ticket, purge)); self.report_written(group, queued.jobs);",
+        )],
+    ),
+];
