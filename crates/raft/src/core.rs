@@ -144,6 +144,7 @@ impl RaftCore {
             loyal_until,
             election_deadline: now,
             is_throttled: false,
+            skips_heartbeats: false,
             quiescent: None,
             held_by_all: log_start.index,
             ready: Vec::new(),

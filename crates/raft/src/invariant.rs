@@ -57,9 +57,9 @@ impl RaftCore {
             State::Leader(leading) => {
                 let last = self.node.log.last().index;
                 assert!(self.node.voted_for == Some(id), "a leader voted for itself");
-                let replicas = self.node.memberships.current().replicas();
+                let mut replicas = self.node.memberships.current().replica_ids();
                 assert!(
-                    replicas.iter().all(|peer| *peer == id || leading.progress.contains_key(peer)),
+                    replicas.all(|peer| peer == id || leading.progress.contains_key(&peer)),
                     "the leader must track the progress of every replica",
                 );
                 assert!(leading.blank <= last, "a leader never cuts its log (leader append-only)");

@@ -66,6 +66,7 @@ mod damage;
 mod effect;
 mod election;
 mod entry;
+mod heartbeats;
 mod id;
 mod input;
 mod invariant;

@@ -152,7 +152,12 @@ impl Membership {
     /// Returns every node that receives the log: all members and outgoing voters.
     #[must_use]
     pub fn replicas(&self) -> BTreeSet<NodeId> {
-        self.members.iter().map(|m| m.id).chain(self.outgoing.iter().copied()).collect()
+        self.replica_ids().collect()
+    }
+
+    /// Like [`replicas`](Self::replicas), but without allocating. It may repeat an ID.
+    pub(crate) fn replica_ids(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().map(|m| m.id).chain(self.outgoing.iter().copied())
     }
 
     /// The voters of each half: one set, or two when joint.

@@ -244,6 +244,13 @@ impl Message {
         }
         self.body.purpose() == Purpose::Propose
     }
+
+    /// Returns whether the message only announces a new commit index. Any later append request to
+    /// the same follower makes it redundant.
+    #[must_use]
+    pub fn is_commit_update(&self) -> bool {
+        matches!(&self.body, Body::AppendEntries(append) if append.round == Round::UNANSWERED)
+    }
 }
 
 /// A message and its recipient.

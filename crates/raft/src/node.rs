@@ -40,6 +40,8 @@ pub(crate) struct Node {
     pub(crate) election_deadline: Timestamp,
     /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
     pub(crate) is_throttled: bool,
+    /// See [`RaftCore::skip_redundant_heartbeats`](crate::RaftCore::skip_redundant_heartbeats).
+    pub(crate) skips_heartbeats: bool,
     /// Set while the timers are suspended: the time of the latest evidence of the leader.
     pub(crate) quiescent: Option<Timestamp>,
     /// Every voter holds the log durably up to here, as far as this node knows.

@@ -428,7 +428,9 @@ impl Leading {
         if self.heartbeat_due <= node.now {
             self.heartbeat_due = node.now + node.config.heartbeat_interval;
             self.retry_stranded(node);
-            self.broadcast_heartbeat(node);
+            if !self.can_skip_heartbeat(node) {
+                self.broadcast_heartbeat(node);
+            }
             self.maybe_relieve(node);
             self.maybe_yield(node);
         }
@@ -456,8 +458,7 @@ impl Leading {
         let held = node
             .memberships
             .current()
-            .replicas()
-            .into_iter()
+            .replica_ids()
             .map(|id| self.progress.get(&id).map_or(durable, Progress::match_index))
             .fold(node.commit_index, Index::min);
         node.held_by_all = node.held_by_all.max(held);

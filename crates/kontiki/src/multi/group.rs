@@ -9,6 +9,7 @@ use kontiki_raft::{
 
 use super::{
     HostLane,
+    commit_updates::CommitUpdates,
     handle::AnyRaft,
     instance::{GroupFiles, Instance, Outputs, TransferOrder},
     log_writer::LogRequest,
@@ -77,6 +78,7 @@ pub(super) struct Group {
     pub(super) committed: Option<(EntryId, Arc<Membership>)>,
     routes: Vec<(NodeId, HostId)>,
     pub(super) quiescence: Quiescence,
+    commit_updates: CommitUpdates,
     usage: Usage,
 }
 
@@ -101,8 +103,10 @@ impl Group {
             committed: None,
             routes: Vec::new(),
             quiescence: Quiescence::default(),
+            commit_updates: CommitUpdates::default(),
             usage: Usage::default(),
         };
+        group.instance.core_mut().skip_redundant_heartbeats();
         group.set_members(membership);
         group
     }
@@ -184,7 +188,10 @@ impl Group {
         }
         self.update_quiescence(now, has_sent_append, context);
         self.charge(context);
-        self.instance.next(waker)
+        match self.instance.next(waker) {
+            Next::Wait(_) if self.commit_updates.needs_turn() => Next::Again,
+            next => next,
+        }
     }
 
     /// Passes the outputs to the shared resources. Returns whether they include an append request.
@@ -194,10 +201,19 @@ impl Group {
             self.set_members(membership);
         }
         log.extend(outputs.log.drain(..).map(|job| LogRequest::Job(self.id, job)));
+        let is_responding = self.instance.is_responding();
         let mut has_sent_append = false;
-        for envelope in outputs.messages.drain(..) {
+        let mut send = |group: &mut Self, envelope: Envelope| {
             has_sent_append |= matches!(envelope.message.body, Body::AppendEntries(_));
-            self.send(now, envelope, peers);
+            group.send(now, envelope, peers);
+        };
+        for envelope in outputs.messages.drain(..) {
+            if let Some(envelope) = self.commit_updates.filter(envelope, is_responding) {
+                send(self, envelope);
+            }
+        }
+        for update in self.commit_updates.release(is_responding) {
+            send(self, update);
         }
         if !outputs.hashes.is_empty() {
             let hashes = std::mem::take(&mut outputs.hashes);

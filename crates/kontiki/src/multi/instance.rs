@@ -117,6 +117,8 @@ pub(super) trait Instance: Send {
     fn replica(&self) -> &Replica;
     fn soft_state(&self) -> SoftState;
     fn has_requests(&self) -> bool;
+    /// Whether the state machine is running while local callers are waiting.
+    fn is_responding(&self) -> bool;
     fn core_mut(&mut self) -> &mut RaftCore;
     fn handle(&mut self, now: Timestamp, event: Event);
     fn on_log(&mut self, now: Timestamp, event: LogEvent);
@@ -281,6 +283,10 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
 
     fn has_requests(&self) -> bool {
         0 < self.driver.node.waiter_count()
+    }
+
+    fn is_responding(&self) -> bool {
+        self.machine.is_none() && self.has_requests()
     }
 
     fn core_mut(&mut self) -> &mut RaftCore {

@@ -10,6 +10,7 @@
 //! everything else.
 
 mod builder;
+mod commit_updates;
 mod engine;
 mod environment;
 mod error;

@@ -169,3 +169,24 @@ fn corruption_that_appears_while_running_is_repaired_by_reopening_the_replica() 
     cluster.run(5_000);
     assert_eq!(cluster.write(1, 1), 3);
 }
+
+/// Runs one caller for a second, and returns the number of its writes.
+fn write_continuously(cluster: &mut Cluster, host: u64) -> u64 {
+    let (before, until) = (cluster.count(host, 1), cluster.hosts.now().as_millis() + 1_000);
+    while cluster.hosts.now().as_millis() < until {
+        cluster.write(host, 1);
+    }
+    cluster.count(host, 1) - before
+}
+
+#[test]
+fn followers_learn_of_a_commit_without_waiting_for_a_heartbeat() {
+    let mut cluster = Cluster::idle(1);
+    let leader = cluster.leader(1);
+    for round in 1..=10 {
+        cluster.write(leader, 1);
+        cluster.run(20);
+        assert_eq!(cluster.count(after(leader), 1), round);
+    }
+    assert!(20 < write_continuously(&mut cluster, after(leader)));
+}
