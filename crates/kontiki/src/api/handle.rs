@@ -642,9 +642,15 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// This method is cancel safe.
     pub async fn removed(&self) -> Result<(), ReadError> {
-        let mut statuses = self.watch_status().await?;
-        let heard = statuses.wait_for(Status::is_removed).await;
-        heard.map(|_| ()).map_err(|_| ReadError::Stopped(self.fault()))
+        let wait = async {
+            let mut statuses = self.watch_status().await?;
+            let heard = statuses.wait_for(Status::is_removed).await;
+            heard.map(|_| ()).map_err(|_| ReadError::Stopped(self.fault()))
+        };
+        match wait.await {
+            Err(ReadError::Stopped(Fault::Removed)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Creates a snapshot of everything applied before this call, and returns its metadata once it

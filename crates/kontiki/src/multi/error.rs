@@ -73,7 +73,10 @@ pub enum GroupError {
         /// The host with the conflicting replica.
         host: HostId,
     },
-    /// This host's disk is full. Nothing was changed.
+    /// The new replica of a move was removed before it became a voter.
+    #[error("the move of {0} was aborted by a membership change")]
+    MoveAborted(GroupId),
+    /// This host's disk is full. If the creation had started, it completes once there is space.
     #[error("cannot create a group: the disk is full")]
     NoSpace,
     /// The group could not commit a move or deletion. Repeating the call is safe.

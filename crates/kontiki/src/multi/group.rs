@@ -119,6 +119,10 @@ impl Group {
         self.routes.iter().find(|(id, _)| *id == node).map(|(_, host)| *host)
     }
 
+    pub(super) fn has_route_to(&self, host: HostId) -> bool {
+        self.routes.iter().any(|(_, known)| *known == host)
+    }
+
     /// The other members and their hosts.
     pub(super) fn others(&self) -> impl Iterator<Item = (NodeId, HostId)> {
         let others = self.membership.members.iter().filter(|member| member.id != self.node);

@@ -276,8 +276,8 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// Fails if `to` is unreachable or has a replica, if `from` has none, or if the group has no
-    /// quorum. Repeating the call is safe, and resumes a move that has started.
+    /// Fails if `to` is unreachable or has a replica, if `from` has none, if the group has no
+    /// quorum, or if the learner is removed. Repeating the call is safe, and resumes a move that has started.
     ///
     /// # Cancel safety
     ///
@@ -292,8 +292,11 @@ impl Host {
         if from == to {
             return Err(GroupError::InvalidHosts("the source and the target are the same host"));
         }
-        let raft = self.any(group)?;
-        match self.retrying(|| self.run_move(&*raft, group, from, to)).await {
+        let run = async {
+            let raft = self.any(group)?;
+            self.retrying(|| self.run_move(&*raft, group, from, to)).await
+        };
+        match run.await {
             Err(GroupError::Moved(_)) if from == self.id() => Ok(()),
             result => result,
         }
@@ -308,23 +311,31 @@ impl Host {
     ) -> Result<(), GroupError> {
         let of_read = |error| GroupError::of_read(group, error);
         raft.read_barrier().await.map_err(of_read)?;
+        let mut has_started = false;
         loop {
             let status = raft.status().await.map_err(of_read)?;
             let is_settled =
                 status.membership_at.index <= status.commit_index && !status.membership.is_joint();
             match is_settled.then(|| plan_move(&status.membership, group, from, to)).transpose()? {
                 Some(MoveStep::Done) => return Ok(()),
+                Some(MoveStep::Start(_)) if has_started => {
+                    return Err(GroupError::MoveAborted(group));
+                }
                 Some(MoveStep::Start(change)) => {
                     self.request(|reply| Command::CheckTarget { group, host: to, reply }).await?;
                     // A leader that was restored from a snapshot may not know older entries.
                     let expect = Some(status.last);
                     match raft.change(ChangeSet { changes: vec![change], expect }).await {
-                        Ok(_)
-                        | Err(ProposeError::Rejected(Rejection::MembershipChanged { .. })) => {}
+                        Ok(_) => {
+                            has_started = true;
+                            raft.read_barrier().await.map_err(of_read)?;
+                        }
+                        Err(ProposeError::Rejected(Rejection::MembershipChanged { .. })) => {}
                         Err(error) => return Err(GroupError::of_change(group, error)),
                     }
                 }
-                Some(MoveStep::Wait) | None => {}
+                Some(MoveStep::Wait) => has_started = true,
+                None => {}
             }
             self.pause().await;
         }
@@ -388,14 +399,14 @@ impl Host {
         response.await.map_err(|_| self.stopped_error())
     }
 
-    /// Stops all replicas, and waits until their state machines are dropped and the data directory
-    /// and port are released. The other hosts take over after one election timeout.
+    /// Transfers the leadership of the groups that this host leads, and stops all replicas. Waits
+    /// until their state machines are dropped and the data directory and port are released.
     ///
     /// # Errors
     ///
     /// Returns the fault if the host had already failed.
     pub async fn shutdown(self) -> Result<(), Fault> {
-        self.0.inbox.push(Input::Failed(Fault::Shutdown));
+        self.0.inbox.push(Input::Command(Command::Shutdown));
         match self.stopped().await {
             Fault::Shutdown => Ok(()),
             fault => Err(fault),

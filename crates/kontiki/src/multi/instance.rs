@@ -17,7 +17,9 @@ use kontiki_log::{
     Snapshots,
     shared::{GroupId, GroupReader},
 };
-use kontiki_raft::{Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState, Timestamp};
+use kontiki_raft::{
+    Apply, Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState, Timestamp,
+};
 use tokio::sync::watch;
 use tracing::Span;
 
@@ -36,7 +38,7 @@ use crate::{
     transport::Notice,
 };
 
-/// A group whose batch takes this long runs its next one in [`Pool::Slow`].
+/// A group whose job takes this long uses [`Pool::Slow`] until it applies entries quickly again.
 const SLOW_AFTER: Duration = Duration::from_millis(50);
 
 /// The interval between checks of a state machine that reports a full disk.
@@ -125,6 +127,8 @@ pub(super) trait Instance: Send {
     fn on_notice(&mut self, now: Timestamp, notice: Notice);
     fn compact(&mut self, now: Timestamp, upto: Index);
     fn fail(&mut self, fault: Fault);
+    /// Stops the replica, after transferring its leadership.
+    fn shut_down(&mut self);
     fn release_memory(&mut self);
     /// Handles the queued requests and job results, and polls the node. Returns the time.
     fn poll(&mut self, waker: &Waker, is_log_full: bool, outputs: &mut Outputs) -> Timestamp;
@@ -214,7 +218,9 @@ impl<S: StateMachine> TypedInstance<S> {
         let is_due = self.check_at.take_if(|at| *at <= now).is_some() || !self.queue.is_empty();
         let Some(mut machine) = self.machine.take_if(|_| is_due) else { return };
         let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
-        let pool = if machine.is_slow { Pool::Slow } else { Pool::Apply };
+        let restores = |job: &_| matches!(job, ApplyJob::Apply { what: Apply::Snapshot(_), .. });
+        let pool =
+            if machine.is_slow || queue.iter().any(restores) { Pool::Slow } else { Pool::Apply };
         let run = move |_: &GroupFiles| match catch_unwind(AssertUnwindSafe(|| {
             machine.run(queue, &returned)
         })) {
@@ -233,6 +239,7 @@ impl<S: StateMachine> Machine<S> {
     fn run(&mut self, jobs: Vec<ApplyJob<S>>, returned: &Mailbox<Returned<S>>) -> Vec<Returned<S>> {
         let _applying = applying_for(self.identity);
         let (began, mut events) = (self.clock.now(), Vec::new());
+        self.is_slow &= !jobs.iter().any(|job| matches!(job, ApplyJob::Apply { .. }));
         for job in jobs {
             self.applier.step(job, &mut events);
             let results = self.take_results(&mut events);
@@ -246,7 +253,7 @@ impl<S: StateMachine> Machine<S> {
         self.applier.flush(&mut events);
         let now = self.clock.now();
         self.retry_at = self.retry_at.or(self.applier.retry_after().map(|after| now + after));
-        self.is_slow = began + SLOW_AFTER <= now;
+        self.is_slow |= began + SLOW_AFTER <= now;
         self.is_full = self.applier.is_storage_full();
         self.take_results(&mut events)
     }
@@ -311,6 +318,11 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
 
     fn fail(&mut self, fault: Fault) {
         self.driver.node.fail(fault);
+    }
+
+    fn shut_down(&mut self) {
+        let now = self.driver.now();
+        self.driver.node.shut_down(now);
     }
 
     fn release_memory(&mut self) {

@@ -131,8 +131,9 @@ impl<S: StateMachine> Kind for Machines<S> {
         });
         let node = Node::new(replica, start, settings, clock.now());
         let (room, driver_clock) = (parts.room, Arc::clone(&clock));
-        let (driver, handle) =
+        let (mut driver, handle) =
             Driver::new(DriverParts { node, identity, clock: driver_clock, room, meters });
+        driver.is_hosted = true;
         let raft =
             Raft::new(HandleParts { session_limits, extension: builder.extension, ..handle });
         (builder.on_start)(&raft);

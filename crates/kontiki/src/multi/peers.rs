@@ -72,9 +72,9 @@ impl Peers {
         self.peers.entry(host).or_default().is_configured = true;
     }
 
-    /// Uses an address from a third host, unless one is known.
+    /// Uses an address from a third host, unless the peer is healthy or has a configured one.
     pub(super) fn suggest(&mut self, host: HostId, address: Arc<str>) {
-        if self.peers.get(&host).is_none_or(|peer| peer.address.is_none()) {
+        if self.peers.get(&host).is_none_or(|peer| !peer.is_configured && !peer.is_healthy) {
             self.set_address(host, address);
         }
     }
@@ -99,6 +99,20 @@ impl Peers {
 
     pub(super) fn store_of(&self, host: HostId) -> Option<StoreId> {
         Some(self.peers.get(&host)?.record.as_ref()?.store)
+    }
+
+    /// The peers that have presented another data directory and are no longer heard from with the
+    /// recorded one.
+    pub(super) fn replaced(&self) -> Vec<HostId> {
+        let is_replaced = |peer: &Peer| peer.has_wrong_store && !peer.is_healthy;
+        self.peers.iter().filter(|(_, peer)| is_replaced(peer)).map(|(&host, _)| host).collect()
+    }
+
+    /// Makes the next heartbeat from `host` count as the first contact.
+    pub(super) fn forget_store(&mut self, host: HostId) {
+        if let Some(peer) = self.peers.get_mut(&host) {
+            (peer.record, peer.incarnation, peer.has_wrong_store) = (None, None, false);
+        }
     }
 
     /// Returns a healthy peer's epoch.
@@ -168,6 +182,9 @@ impl Peers {
         store: StoreId,
         heartbeat: Heartbeat,
     ) -> Option<PeerRecord> {
+        if !self.peers.get(&host)?.is_configured {
+            self.set_address(host, Arc::clone(&heartbeat.address));
+        }
         let peer = self.peers.get_mut(&host)?;
         peer.accepts_quiescence = heartbeat.accepts_quiescence;
         peer.is_stalled = heartbeat.is_stalled;

@@ -17,11 +17,19 @@ pub(super) fn address_of(host: HostId) -> Arc<str> {
 }
 
 pub(super) fn host_of(member: &Member) -> Option<HostId> {
-    member.address.parse().ok().map(HostId)
+    // Another spelling of an ID would put two members on one host.
+    let is_canonical = &*member.address == "0" || !member.address.starts_with(['0', '+']);
+    member.address.parse().ok().filter(|_| is_canonical).map(HostId)
 }
 
 pub(super) fn member_on(membership: &Membership, host: HostId) -> Option<&Member> {
     membership.members.iter().find(|member| host_of(member) == Some(host))
+}
+
+/// Returns the member on `host` if it is the only one there.
+pub(super) fn sole_member_on(membership: &Membership, host: HostId) -> Option<&Member> {
+    let mut members = membership.members.iter().filter(|member| host_of(member) == Some(host));
+    members.next().filter(|_| members.next().is_none())
 }
 
 /// The founding membership. It names each host's data directory, so that a wiped host cannot found

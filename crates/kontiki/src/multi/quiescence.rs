@@ -77,6 +77,11 @@ impl Group {
         self.instance.replica().is_quiescent()
     }
 
+    /// Whether the replica has quiesced because it found no leader.
+    pub(super) fn is_orphan(&self) -> bool {
+        self.is_quiescent() && self.quiescence.leader.is_none() && !self.is_leader()
+    }
+
     /// Suspends a replica that has just opened, so that the [`WakeQueue`] paces its first election.
     pub(super) fn start_quiescent(&mut self) {
         self.instance.core_mut().quiesce(Timestamp(0));

@@ -105,7 +105,11 @@ impl HostBuilder {
         let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
         let (bound, listener): (SocketAddr, _) =
             bound.map_err(|source| StartError::Listen { address, source })?;
-        if self.advertise.is_none() && own.is_none_or(|address| address.ends_with(":0")) {
+        let is_wildcard = |address: &String| {
+            address.ends_with(":0")
+                || address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified())
+        };
+        if self.advertise.is_none() && own.is_none_or(is_wildcard) {
             if bound.ip().is_unspecified() {
                 return Err(setting(format!("peers cannot connect to {bound}; set `advertise`")));
             }

@@ -224,10 +224,12 @@ async fn invalid_settings_and_foreign_directories_are_rejected() {
     let node = |dir| Raft::builder(1, List::default()).data_dir(dir).log_options(small_log());
     let standalone = node(dir.join("node")).bootstrap([(1, free_address())]).start().await;
     standalone.unwrap().shutdown().await.unwrap();
+    let wildcard = free_address().replace("127.0.0.1", "0.0.0.0");
     let cases = [
         (Host::builder(2).listen("127.0.0.1:0"), "requires a data directory"),
         (Host::builder(2).data_dir(dir.join("2")), "requires an address"),
         (Host::builder(2).data_dir(dir.join("2")).listen("0.0.0.0:0"), "set `advertise`"),
+        (Host::builder(2).data_dir(dir.join("2")).peers([(2, wildcard)]), "set `advertise`"),
         (cluster.builder(2).peers([(1, "a:1")]), "contains host 1 twice"),
         (cluster.builder(2).machines("list", |_| Ok(List::default())), "registered twice"),
         (cluster.builder(2).apply_threads(1), "at least 2"),
@@ -257,4 +259,26 @@ async fn dropping_a_group_handle_keeps_the_group_and_dropping_the_host_stops_it(
     assert_eq!(list.propose("item").await.unwrap().response, 1);
     drop(host);
     assert!(matches!(list.stopped().await, Fault::Shutdown));
+}
+
+#[tokio::test]
+async fn hosts_that_change_their_addresses_together_find_each_other() {
+    let cluster = Hosts::new(1);
+    let start = |id: u64| {
+        let builder = Host::builder(id).data_dir(cluster.dir.path().join(id.to_string()));
+        let peers = [(1, cluster.addresses[0].clone()), (id, free_address())];
+        builder.peers(peers).log_options(small_log()).tune(quick).start()
+    };
+    let _first = cluster.builder(1).start().await.unwrap();
+    for _ in 0..2 {
+        let hosts = [start(2).await.unwrap(), start(3).await.unwrap()];
+        eventually("the hosts are connected", || async {
+            let peers = hosts[0].status().await.unwrap().peers;
+            (peers.iter().filter(|peer| peer.is_healthy).count() == 2).then_some(())
+        })
+        .await;
+        for host in hosts {
+            host.shutdown().await.unwrap();
+        }
+    }
 }

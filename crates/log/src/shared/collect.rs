@@ -162,7 +162,7 @@ impl Collector {
         };
         // A group that did not purge when asked may be stopped, or its entries uncommitted.
         let bytes_max = match pass.is_retry {
-            true => self.segment_bytes,
+            true => RETRY_BYTES_MAX.min(self.segment_bytes),
             false => COPY_BYTES_MAX.min(self.segment_bytes / 16),
         };
         let is_small = log.bytes <= bytes_max;
@@ -191,6 +191,9 @@ impl Collector {
             || frames.maker.spares.fill().is_ok()
     }
 }
+
+/// The limit for copying a group that has not purged when asked. It must fit into one frame.
+const RETRY_BYTES_MAX: u64 = 256 << 20;
 
 /// The lowest possible pin.
 const FIRST: (u32, GroupId) = (0, GroupId(0));

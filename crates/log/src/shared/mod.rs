@@ -9,6 +9,7 @@
 //!
 //! The `kontiki` crate's `Host` is the supported interface to this module.
 
+mod ballast;
 mod collect;
 mod directory;
 mod frames;

@@ -15,7 +15,7 @@ use std::{
 use kontiki_disk::{ByteReader, Disk, DiskError, DiskFile, read_around};
 use kontiki_raft::{Membership, NodeId, StoreId};
 
-use super::{GroupId, HostId, layout::replace_file};
+use super::{GroupId, HostId, ballast::Ballast, layout::replace_file};
 use crate::{
     LogError,
     codec::{decode_membership, encode_membership, put_len, put_u32, put_u64},
@@ -119,6 +119,7 @@ pub(super) struct Registry {
     len: u64,
     /// Batches that found the disk full. They may be partly written, so they must not change.
     unfinished: Vec<u8>,
+    ballast: Ballast,
 }
 
 impl Registry {
@@ -152,17 +153,27 @@ impl Registry {
 
     /// Makes both copies equal to `merged`, durably, and opens them.
     pub(super) fn open(disk: &dyn Disk, root: &Path, merged: &[u8]) -> Result<Self, LogError> {
-        let mut copies = Vec::new();
-        for path in NAMES.map(|name| root.join(name)) {
-            if read_copy(disk, &path)?.as_deref() != Some(merged) {
-                replace_file(disk, &path, merged)?;
+        let (mut copies, mut ballast) = (Vec::new(), Ballast::open(disk, root));
+        let paths = NAMES.map(|name| root.join(name));
+        let found = [read_copy(disk, &paths[0])?, read_copy(disk, &paths[1])?];
+        let has_intact = found.iter().flatten().any(|copy| copy.starts_with(merged));
+        for (path, found) in paths.into_iter().zip(found) {
+            if found.as_deref() != Some(merged) {
+                match (replace_file(disk, &path, merged), found) {
+                    (Err(LogError::NoSpace { .. }), Some(found)) if has_intact => {
+                        drop(disk.remove(&path.with_extension("tmp")));
+                        ballast.make_room_for(|| repair_in_place(disk, &path, &found, merged))?;
+                    }
+                    (result, _) => result?,
+                }
             }
             let file = disk.open(&path).map_err(LogError::io("open", &path))?;
             file.sync_data().map_err(DiskError::making("sync", &path))?;
             copies.push((path, file));
         }
+        ballast.refill();
         disk.sync_dir(root).map_err(LogError::io("sync", root))?;
-        Ok(Self { copies, len: merged.len() as u64, unfinished: Vec::new() })
+        Ok(Self { copies, len: merged.len() as u64, unfinished: Vec::new(), ballast })
     }
 
     /// Returns the contents of a new registry.
@@ -184,13 +195,32 @@ impl Registry {
             let encode = |buf: &mut Vec<u8>| records.iter().for_each(|record| record.encode(buf));
             self.unfinished.extend(batch(offset, encode));
         }
-        for (path, file) in &self.copies {
-            file.write_at(self.len, &self.unfinished).map_err(DiskError::making("write", path))?;
-            file.sync_data().map_err(DiskError::making("sync", path))?;
-        }
+        self.ballast.make_room_for(|| {
+            for (path, file) in &self.copies {
+                let written = file.write_at(self.len, &self.unfinished);
+                written.map_err(DiskError::making("write", path))?;
+                file.sync_data().map_err(DiskError::making("sync", path))?;
+            }
+            Ok(())
+        })?;
+        self.ballast.refill();
         self.len += std::mem::take(&mut self.unfinished).len() as u64;
         Ok(())
     }
+}
+
+/// Rewrites a copy from its first wrong byte. A crash may damage it further.
+fn repair_in_place(
+    disk: &dyn Disk,
+    path: &Path,
+    found: &[u8],
+    merged: &[u8],
+) -> Result<(), LogError> {
+    let intact = found.iter().zip(merged).take_while(|(found, merged)| found == merged).count();
+    let file = disk.open(path).map_err(LogError::io("open", path))?;
+    file.write_at(intact as u64, &merged[intact..]).map_err(DiskError::making("write", path))?;
+    file.set_len(merged.len() as u64).map_err(DiskError::making("truncate", path))?;
+    Ok(file.sync_data().map_err(DiskError::making("sync", path))?)
 }
 
 /// Returns `None` if the file does not exist. Unreadable sectors become zeros.

@@ -227,7 +227,12 @@ impl Hosts {
 
     /// Replaces the disk of a host that is down with an empty one.
     pub fn wipe(&mut self, host: u64) {
-        self.machine(host).disk = SimDisk::new();
+        self.set_disk(host, SimDisk::new());
+    }
+
+    /// Replaces the disk of a host that is down.
+    pub fn set_disk(&mut self, host: u64, disk: SimDisk) {
+        self.machine(host).disk = disk;
     }
 
     fn end_process(&mut self, host: u64) {

@@ -127,6 +127,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     ),
     host(
+        "groups: invite a replica to the host of another member",
+        &[(
+            "sole_member_on",
+            "members.next().filter(|_| members.next().is_none())",
+            "members.next_back()",
+        )],
+    ),
+    host(
+        "groups: forget the directory of a host that shares a group",
+        &[("Engine::maintain", "!self.may_depend_on(host)", "true")],
+    ),
+    host(
         "groups: forget tombstones at a restart",
         &[(
             "Engine::restore",

@@ -1,9 +1,6 @@
 //! Creates groups, after asking their hosts whether the ID is free.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use kontiki_log::shared::{GroupId, HostId, ReplicaSpec, ReplicaState};
 use kontiki_raft::{Membership, Timestamp};
@@ -21,8 +18,6 @@ use crate::{
 pub(super) struct Queries {
     next_id: u64,
     open: BTreeMap<u64, Query>,
-    /// The groups of the open creations.
-    creating: BTreeSet<GroupId>,
 }
 
 struct Query {
@@ -39,7 +34,7 @@ struct Query {
 impl Queries {
     /// `first_id` must differ on every start.
     pub(super) fn new(first_id: u64) -> Self {
-        Self { next_id: first_id, open: BTreeMap::new(), creating: BTreeSet::new() }
+        Self { next_id: first_id, open: BTreeMap::new() }
     }
 }
 
@@ -56,7 +51,6 @@ impl Engine {
             Some(ReplicaState::Deleted) => GroupError::Deleted(group),
             Some(_) => GroupError::AlreadyExists(group),
             None if self.context.is_full => GroupError::NoSpace,
-            None if !self.queries.creating.insert(group) => GroupError::AlreadyExists(group),
             None => return self.ask(now, (group, kind), hosts, None, reply),
         };
         drop(reply.send(Err(error)));
@@ -139,7 +133,6 @@ impl Engine {
         if existing.is_some() {
             return drop(reply.send(result.map(drop)));
         }
-        self.queries.creating.remove(&group);
         match result.and_then(|genesis| self.found(group, kind, genesis)) {
             Ok(()) => self.open(group, false, reply),
             Err(error) => drop(reply.send(Err(error))),
@@ -193,7 +186,7 @@ impl Engine {
     ) -> Result<(), GroupError> {
         let cluster = placement::cluster_id(group, &kind, &genesis);
         match self.entries.get(&group) {
-            // Another founder's invitation has arrived in the meantime.
+            // Another call or another founder has created it in the meantime.
             Some(entry) if entry.cluster == cluster => return Ok(()),
             Some(_) => return Err(GroupError::AlreadyExists(group)),
             None => {}

@@ -83,7 +83,7 @@ impl Entry {
         self.retirement().map(|fault| GroupError::stopped(self.spec.group, fault))
     }
 
-    fn respond(&mut self, to_discards: bool, result: &Result<(), GroupError>) {
+    pub(super) fn respond(&mut self, to_discards: bool, result: &Result<(), GroupError>) {
         for (reply, _) in self.waiters.extract_if(.., |(_, is_discard)| *is_discard == to_discards)
         {
             drop(reply.send(result.clone()));
@@ -100,7 +100,10 @@ impl Engine {
         let error = entry.retirement_error();
         self.entries.insert(group, entry);
         match error {
-            None => self.load(group),
+            None => {
+                self.unloaded += 1;
+                self.load(group);
+            }
             Some(error) => {
                 self.setup.directory.set(group, Err(error));
                 if !is_cleaned {
@@ -183,6 +186,10 @@ impl Engine {
                     && let Some(running) = self.groups.schedule(group)
                 {
                     running.instance.fail(fault);
+                } else if self.is_draining
+                    && let Some(running) = self.groups.schedule(group)
+                {
+                    running.instance.shut_down();
                 }
             }
             (Stage::Stopped, ReplicaState::Live) if !entry.waiters.is_empty() => self.load(group),
@@ -234,7 +241,10 @@ impl Engine {
                 .unwrap_or_else(|_| Err(StartError::Machine(io::Error::other("it panicked"))))
         };
         let job = move || inbox.push(Input::Opened(group, span.in_scope(open)));
-        self.context.outputs.jobs.push((Pool::Apply, Box::new(job)));
+        // Opening may be slow, and only at startup are there no running groups to delay.
+        let pool = if 0 < self.unloaded { Pool::Apply } else { Pool::Slow };
+        self.unloaded = self.unloaded.saturating_sub(1);
+        self.context.outputs.jobs.push((pool, Box::new(job)));
     }
 
     pub(super) fn on_opened(&mut self, group: GroupId, result: Result<Opened, StartError>) {
@@ -311,6 +321,7 @@ impl Engine {
             phase.send_replace(Phase::Stopped(fault));
         }
         entry.stage = Stage::Stopped;
+        self.stopped.insert(group);
         self.advance(group);
     }
 
@@ -318,12 +329,19 @@ impl Engine {
     pub(super) fn clean(&mut self, group: GroupId) {
         self.set_stage(group, Stage::Cleaning);
         let spec = self.entries[&group].spec.clone();
-        let kind = self.setup.kinds.get(&spec.kind).cloned();
+        let Some(kind) = self.setup.kinds.get(&spec.kind).cloned() else {
+            let (group, kind) = (group.0, &*spec.kind);
+            return tracing::warn!(
+                group,
+                kind,
+                "cannot remove the data of a replica; register its kind and restart the host",
+            );
+        };
         let (files, inbox) = (self.files.clone(), self.setup.inbox.clone());
         let job = move || {
             let remove = || {
                 files.remove(&spec)?;
-                kind.map_or(Ok(()), |kind| kind.remove(group))
+                kind.remove(group)
             };
             let result = catch_unwind(AssertUnwindSafe(remove))
                 .unwrap_or_else(|_| Err(io::Error::other("`on_remove` panicked")));

@@ -5,10 +5,11 @@
 
 mod creation;
 mod lifecycle;
+mod maintenance;
 mod receive;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     sync::Arc,
     task::Waker,
@@ -47,7 +48,7 @@ use crate::{
     with_causes,
 };
 
-/// Metrics, addresses and failed cleanups are handled at every tenth heartbeat.
+/// Metrics, addresses and maintenance are handled at every tenth heartbeat.
 const SLOW_TICKS: u64 = 10;
 
 /// A snapshot transfer fails after this many election timeouts of silence.
@@ -97,6 +98,8 @@ pub(super) enum Command {
         reply: Reply,
     },
     AddPeer(HostId, String),
+    /// Stops the host once its leaders have transferred their leadership.
+    Shutdown,
     Status(oneshot::Sender<HostStatus>),
 }
 
@@ -149,6 +152,10 @@ pub(super) struct Engine {
     /// The number of replicas whose data is in use.
     occupied: usize,
     failed_cleanups: Vec<GroupId>,
+    /// Includes all replicas that have stopped and are not being discarded.
+    stopped: BTreeSet<GroupId>,
+    /// The number of stored replicas that have not been loaded since the host started.
+    unloaded: usize,
     wakes: WakeQueue,
     queries: Queries,
     /// The log's unacknowledged marks, and when they were sent.
@@ -158,6 +165,7 @@ pub(super) struct Engine {
     metrics: HostMetrics,
     tick_at: Timestamp,
     ticks: u64,
+    is_draining: bool,
     /// Set once the host is stopping.
     fault: Option<Fault>,
 }
@@ -200,6 +208,8 @@ impl Engine {
             entries: BTreeMap::new(),
             occupied: 0,
             failed_cleanups: Vec::new(),
+            stopped: BTreeSet::new(),
+            unloaded: 0,
             wakes: WakeQueue::new(setup.random()),
             queries: Queries::new(setup.random()),
             marks: VecDeque::new(),
@@ -208,6 +218,7 @@ impl Engine {
             metrics: HostMetrics::new(identity.host),
             tick_at: setup.clock.now(),
             ticks: 0,
+            is_draining: false,
             fault: None,
             setup,
         };
@@ -245,6 +256,10 @@ impl Engine {
                 self.context.peers.configure(host, &address);
             }
             Command::AddPeer(..) => {}
+            Command::Shutdown => {
+                self.is_draining = true;
+                self.advance_all();
+            }
             Command::Status(reply) => drop(reply.send(self.status())),
         }
     }
@@ -304,6 +319,10 @@ impl Engine {
         }
         self.phase.0.send_replace(Phase::Stopping(fault.clone()));
         self.fault = Some(fault);
+        self.advance_all();
+    }
+
+    fn advance_all(&mut self) {
         for group in self.groups.iter().map(|(id, _)| id).collect::<Vec<_>>() {
             self.advance(group);
         }
@@ -336,7 +355,7 @@ impl Engine {
         self.retry_queries(now);
         if is_slow_tick {
             self.metrics.set(&self.status());
-            std::mem::take(&mut self.failed_cleanups).into_iter().for_each(|id| self.clean(id));
+            self.maintain();
         }
     }
 
@@ -344,14 +363,19 @@ impl Engine {
     fn on_health_changes(&mut self, now: Timestamp) {
         for (host, is_healthy) in self.context.peers.take_changes() {
             let member_on = |group: &Group| group.others().find(|(_, it)| *it == host);
-            let affected = self.groups.iter().filter_map(|(id, it)| Some((id, member_on(it)?.0)));
-            for (id, member) in affected.collect::<Vec<_>>() {
+            // Any host may know of the removal of a replica that has no leader.
+            let is_affected =
+                |it: &Group| member_on(it).is_some() || (is_healthy && it.is_orphan());
+            let affected = self.groups.iter().filter(|(_, group)| is_affected(group));
+            for (id, member) in affected.map(|(id, it)| (id, member_on(it))).collect::<Vec<_>>() {
                 let Some(group) = self.groups.get_mut(id) else { continue };
                 if group.is_quiescent() {
                     if group.must_wake_for(host, is_healthy, &self.context.peers) {
                         self.wakes.push(id);
                     }
-                } else if !is_healthy && let Some(group) = self.groups.schedule(id) {
+                } else if let Some((member, _)) = member.filter(|_| !is_healthy)
+                    && let Some(group) = self.groups.schedule(id)
+                {
                     group.instance.handle(now, Event::PeerUnreachable { id: member });
                 }
             }
@@ -414,6 +438,9 @@ impl Runnable for Engine {
         self.on_health_changes(now);
         self.wakes.release(now, &mut self.groups, &self.context);
         self.run_groups(now, waker);
+        if self.is_draining && self.context.totals.running == 0 {
+            self.fail(Fault::Shutdown);
+        }
         self.flush(now);
         match self.groups.next() {
             _ if self.fault.is_some() && self.occupied == 0 => Next::Stop,

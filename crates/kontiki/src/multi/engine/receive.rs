@@ -63,7 +63,8 @@ impl Engine {
                     self.context.log.push(LogRequest::Record(RegistryRecord::Peer(host, record)));
                 }
             }
-            Item::WrongStore(known) if known != self.identity.store => {
+            // If this host has replicas, the peer may be the one that met the wrong directory.
+            Item::WrongStore(known) if known != self.identity.store && self.entries.is_empty() => {
                 self.fail(Fault::HostStoreChanged { peer: host });
             }
             // A peer must be recorded durably before any replica depends on it.
@@ -143,8 +144,10 @@ impl Engine {
             }
             GroupMessage::Missing => {
                 // The node ID of an uncommitted member may yet be given to another host.
-                let member = group.committed.as_ref().and_then(|(_, it)| it.member(from));
-                if let Some(member) = member.filter(|it| placement::host_of(it) == Some(host)) {
+                // An invitation also discards an earlier replica, which must have been removed.
+                let committed = group.committed.as_ref();
+                let member = committed.and_then(|(_, it)| placement::sole_member_on(it, host));
+                if let Some(member) = member.filter(|it| it.id == from) {
                     let ReplicaSpec { kind, genesis, .. } = self.entries[&route.group].spec.clone();
                     let invitation =
                         Invitation { kind, genesis, store: member.store.unwrap_or(store) };

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use kontiki_raft::{Index, Timestamp};
+use kontiki_raft::{
+    Change, ChangeError, ChangeSet, Index, Membership, NodeId, Rejection, Timestamp,
+};
 use tokio::sync::watch;
 
 use super::{Driver, Waiter};
@@ -28,15 +30,20 @@ impl<S: StateMachine> Driver<S> {
                     Event::Propose { id, command, is_session, deadline }
                 });
             }
-            Request::ChangeMembership { change, promoted_within: Some(timeout), reply } => {
-                node.change_and_wait(now, Waiter::Change(reply), change, timeout);
-            }
-            Request::ChangeMembership { change, promoted_within: None, reply } => {
-                node.ask(now, Waiter::Change(reply), |id, deadline| Event::ChangeMembership {
-                    id,
-                    change,
-                    deadline,
-                });
+            Request::ChangeMembership { change, promoted_within, reply } => {
+                let in_place = replaced_in_place(node.status().membership, &change);
+                if let Some(old) = in_place.filter(|_| self.is_hosted) {
+                    let rejection = Rejection::InvalidChange(ChangeError::AddressInUse(old));
+                    drop(reply.send(Err(ProposeError::Rejected(rejection))));
+                } else if let Some(timeout) = promoted_within {
+                    node.change_and_wait(now, Waiter::Change(reply), change, timeout);
+                } else {
+                    node.ask(now, Waiter::Change(reply), |id, deadline| Event::ChangeMembership {
+                        id,
+                        change,
+                        deadline,
+                    });
+                }
             }
             Request::Read { mode, serve } => node.read(now, mode, serve),
             Request::ReadBarrier { mode, reply } => {
@@ -158,4 +165,12 @@ impl<S: StateMachine> Driver<S> {
         self.is_stuck = is_stuck;
         Some(status)
     }
+}
+
+/// Returns a member that `change` would replace with a new one at the same address.
+fn replaced_in_place(membership: &Membership, change: &ChangeSet) -> Option<NodeId> {
+    change.changes.iter().find_map(|change| {
+        let Change::Replace { old, address, .. } = change else { return None };
+        (membership.member(*old)?.address == *address).then_some(*old)
+    })
 }

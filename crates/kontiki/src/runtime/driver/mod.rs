@@ -80,6 +80,8 @@ pub(crate) struct Driver<S: StateMachine> {
     phase: ExitGuard,
     pub(crate) node: Node<S, Waiter<S>>,
     pub(crate) identity: NodeIdentity,
+    /// Whether the node runs on a [`Host`](crate::Host), which has one replica per group.
+    pub(crate) is_hosted: bool,
     clock: Arc<dyn Clock>,
     requests: mpsc::Receiver<Request<S>>,
     actions: Vec<NodeAction<S, Waiter<S>>>,
@@ -147,6 +149,7 @@ impl<S: StateMachine> Driver<S> {
             log_end: node.status().last.index,
             node,
             identity,
+            is_hosted: false,
             clock,
             requests,
             actions: Vec::new(),

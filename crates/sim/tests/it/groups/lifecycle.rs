@@ -1,6 +1,6 @@
 //! Creating, moving and deleting groups, despite crashes, absent hosts and late messages.
 
-use kontiki::{Fault, GroupError, GroupId, HostId, NodeId};
+use kontiki::{Bytes, Change, ChangeSet, Fault, GroupError, GroupId, HostId, NodeId, ProposeError};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, after};
@@ -220,4 +220,150 @@ fn a_replica_that_was_shut_down_reopens_from_the_shared_log() {
     cluster.write(2, 1);
     cluster.wait(async move { host.open::<Ledger>(1).await }).unwrap();
     assert_eq!(cluster.write(1, 1), 3);
+}
+
+fn change(cluster: &mut Cluster, host: u64, changes: Vec<Change>) -> Result<(), ProposeError> {
+    let raft = cluster.raft(host, 1);
+    cluster.wait(async move {
+        raft.change_membership(ChangeSet { changes, expect: None }).await.map(drop)
+    })
+}
+
+fn learner(address: &str) -> Change {
+    Change::AddLearner { address: address.into(), context: Bytes::new(), auto_promote: false }
+}
+
+#[test]
+fn a_second_member_on_a_host_does_not_discard_its_voter() {
+    let mut cluster = Cluster::new(2);
+    cluster.create(1, 1, IN_MEMORY, [1, 2]).unwrap();
+    cluster.write(1, 1);
+    let replace = |old, address: &str| {
+        vec![Change::Replace { old: NodeId(old), address: address.into(), context: Bytes::new() }]
+    };
+    let error = change(&mut cluster, 1, replace(2, "2")).unwrap_err();
+    assert!(error.to_string().contains("address is already used"), "{error}");
+    for address in ["01", "+2"] {
+        change(&mut cluster, 1, vec![learner(address)]).unwrap();
+    }
+    cluster.run(5_000);
+    assert_eq!([1, 2].map(|host| cluster.write(host, 1)), [2, 3]);
+}
+
+#[test]
+fn a_replica_is_replaced_on_its_host_only_after_its_removal_is_committed() {
+    for seed in 1..=4 {
+        let mut cluster = Cluster::with(seed, 2, |builder| builder);
+        cluster.create(1, 1, IN_MEMORY, [1, 2]).unwrap();
+        cluster.write(1, 1);
+        let (leader, follower) = (cluster.leader(1), 3 - cluster.leader(1));
+        cluster.hosts.links.jitter = std::time::Duration::from_millis(50);
+        let changes = vec![Change::Remove(NodeId(follower)), learner(&follower.to_string())];
+        change(&mut cluster, leader, changes).unwrap();
+        cluster.run(8_000);
+        assert_eq!(cluster.raft(follower, 1).identity().id, NodeId(3));
+        assert_eq!(cluster.write(leader, 1), 2);
+    }
+}
+
+#[test]
+fn a_stopped_replica_learns_that_it_was_moved_or_deleted() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_all(2);
+    for group in [1, 2] {
+        cluster.wait(cluster.raft(3, group).shutdown()).unwrap();
+    }
+    cluster.isolate(3);
+    cluster.move_replica(1, 1, 3, 4).unwrap();
+    cluster.delete(1, 2).unwrap();
+    cluster.run(3_000);
+    cluster.hosts.links.cut.clear();
+    cluster.run(3_000);
+    assert_eq!(cluster.host(3).groups(), []);
+    cluster.move_replica(3, 1, 3, 4).expect("repeating a move on its source is safe");
+}
+
+#[test]
+fn a_host_recovers_from_one_start_with_the_wrong_directory() {
+    let mut cluster = Cluster::new(4);
+    cluster.hosts.kill(4);
+    cluster.hosts.wipe(4);
+    cluster.create_all(1);
+    cluster.hosts.kill(3);
+    let original = cluster.hosts.disk(3);
+    // Only host 4, which is new, meets the empty directory.
+    cluster.hosts.wipe(3);
+    cluster.hosts.links.cut.extend([(1, 3), (3, 1), (2, 3), (3, 2)]);
+    [3, 4].into_iter().for_each(|host| cluster.hosts.start(host));
+    cluster.run(2_000);
+    cluster.hosts.kill(3);
+    cluster.hosts.set_disk(3, original);
+    cluster.hosts.links.cut.clear();
+    cluster.hosts.start(3);
+    cluster.run(5_000);
+    assert_eq!(cluster.write(3, 1), 1);
+    cluster.create(4, 2, IN_MEMORY, [3, 4]).unwrap();
+    assert_eq!(cluster.write(4, 2), 1);
+}
+
+#[test]
+fn removing_the_learner_aborts_a_move() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_all(1);
+    // The learner cannot catch up, because its host does not hear from the leader.
+    let leader = cluster.leader(1);
+    cluster.hosts.links.cut.insert((leader, 4));
+    let host = cluster.host(after(leader));
+    let (sender, result) = std::sync::mpsc::channel();
+    cluster.hosts.spawn(async move { sender.send(host.move_replica(1, 3, 4).await).unwrap() });
+    cluster.run(1_000);
+    change(&mut cluster, 2, vec![Change::Remove(NodeId(4))]).unwrap();
+    cluster.run(1_000);
+    assert!(matches!(result.try_recv(), Ok(Err(GroupError::MoveAborted(GroupId(1))))));
+}
+
+#[test]
+fn a_pending_creation_does_not_make_the_group_exist() {
+    let mut cluster = Cluster::new(1);
+    let host = cluster.host(1);
+    cluster.hosts.spawn(async move { drop(host.create::<Ledger>(1, IN_MEMORY, [1, 8, 9]).await) });
+    cluster.run(100);
+    let result = cluster.create(1, 1, IN_MEMORY, [1, 8, 9]);
+    assert!(matches!(result, Err(GroupError::Unreachable(_))), "{result:?}");
+}
+
+#[test]
+fn a_removed_replica_reports_its_removal() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_all(1);
+    let raft = cluster.raft(3, 1);
+    cluster.move_replica(1, 1, 3, 4).unwrap();
+    cluster.run(5_000);
+    cluster.wait(async move { raft.removed().await }).unwrap();
+}
+
+#[test]
+fn a_replica_without_a_leader_asks_any_host_that_returns() {
+    let mut cluster = Cluster::new(6);
+    cluster.create_all(1);
+    cluster.isolate(3);
+    for (from, to) in [(3, 4), (2, 5), (1, 6)] {
+        cluster.move_replica(1, 1, from, to).unwrap();
+    }
+    cluster.run(15_000);
+    [1, 2].into_iter().for_each(|host| cluster.hosts.kill(host));
+    cluster.hosts.links.cut.clear();
+    cluster.run(8_000);
+    assert_eq!(cluster.host(3).groups(), []);
+}
+
+#[test]
+fn a_host_transfers_leadership_when_it_shuts_down() {
+    let mut cluster = Cluster::idle(12);
+    let leaving = cluster.leader(1);
+    let host = cluster.host(leaving);
+    cluster.hosts.spawn(async move { drop(host.shutdown().await) });
+    cluster.run(200);
+    assert!(matches!(cluster.try_raft(leaving, 1), Err(GroupError::HostStopped(Fault::Shutdown))));
+    (1..=12).for_each(|group| assert_ne!(cluster.leader(group), leaving));
 }

@@ -10,8 +10,8 @@ use std::{
 use kontiki_log::{
     Identity, IdentityRequest, Log, LogError, LogOptions,
     shared::{
-        GroupId, GroupWrite, HostId, HostIdentity, RegistryRecord, ReplicaSpec, ReplicaState,
-        SharedLog, SharedOpened,
+        GroupId, GroupWrite, HostId, HostIdentity, PeerRecord, RegistryRecord, ReplicaSpec,
+        ReplicaState, SharedLog, SharedOpened,
     },
 };
 use kontiki_raft::{
@@ -339,4 +339,45 @@ fn a_directory_belongs_to_one_host_or_one_standalone_node() {
     assert!(matches!(opened, Err(LogError::WrongIdentity { .. })));
     let (_log, _) = open(&shared).unwrap();
     assert!(matches!(open(&shared), Err(LogError::Locked { .. })));
+}
+
+/// A difference means that existing directories may no longer open. It requires a new format version.
+#[test]
+fn format_version_1_is_unchanged() {
+    let disk = SimDisk::new();
+    let (mut log, _) = open(&disk).unwrap();
+    let specs = [1, 2, 3].map(spec);
+    log.prepare(&specs).unwrap();
+    let peer = PeerRecord { store: StoreId(5), address: "b:1".into() };
+    log.register(&specs.map(RegistryRecord::Replica)).unwrap();
+    log.register(&[
+        RegistryRecord::Peer(HostId(2), peer),
+        RegistryRecord::Removed(GroupId(2)),
+        RegistryRecord::Deleted(GroupId(3)),
+        RegistryRecord::Cleaned(GroupId(3)),
+    ])
+    .unwrap();
+    let id = |index| EntryId { index: Index(index), term: Term(2) };
+    let entries = [1, 2].map(|index| Entry::new(id(index), Payload::Command("put".into())));
+    let hard_state = HardState { term: Term(2), voted_for: Some(NodeId(1)), commit: Index(2) };
+    let batch = WriteBatch {
+        hard_state: Some(hard_state),
+        entries: entries.to_vec(),
+        ..Default::default()
+    };
+    for (batches, purge) in [(&[batch][..], None), (&[], Some(id(1)))] {
+        log.write(&[GroupWrite { group: GroupId(1), batches, lost: None, purge }]).unwrap();
+    }
+    log.repeat_manifests().unwrap();
+    disk.kill();
+
+    let fnv = |path: &Path| {
+        let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        disk.content(path).iter().fold(0x811C_9DC5, step)
+    };
+    let segment = segments(&disk).remove(0);
+    let files = [Path::new("data/identity"), Path::new("data/registry-1"), &segment];
+    assert_eq!(files.map(fnv), [2_300_974_296, 1_213_837_972, 792_172_983]);
+    let expected = Replica { hard_state, start: id(1), entries: entries[1..].to_vec() };
+    assert_eq!(Replica::load(&mut open(&disk).unwrap().0, GroupId(1)), (expected, false));
 }

@@ -190,3 +190,37 @@ fn followers_learn_of_a_commit_without_waiting_for_a_heartbeat() {
     }
     assert!(20 < write_continuously(&mut cluster, after(leader)));
 }
+
+#[test]
+fn on_a_full_disk_groups_can_be_deleted_and_the_host_restarts() {
+    let mut cluster = Cluster::new(1);
+    (1..=4).for_each(|group| cluster.create(1, group, IN_MEMORY, [1]).unwrap());
+    cluster.run(3_000);
+    let disk = cluster.hosts.disk(1);
+    for group in 1..=3 {
+        disk.set_capacity(disk.used());
+        cluster.delete(1, group).unwrap();
+    }
+    cluster.hosts.crash(1);
+    // The second copy lacks the latest batch, and there is no room for a temporary file.
+    let path = std::path::Path::new("data/registry-2");
+    disk.cut(path, disk.content(path).len() as u64 - 10);
+    disk.set_capacity(disk.used());
+    cluster.hosts.start(1);
+    cluster.run(3_000);
+    assert_eq!(cluster.host(1).groups(), [kontiki::GroupId(4)]);
+    assert_eq!(disk.content(path), disk.content(std::path::Path::new("data/registry-1")));
+}
+
+#[test]
+fn a_creation_that_finds_the_disk_full_fails_and_completes_later() {
+    let mut cluster = Cluster::new(1);
+    cluster.run(1_000);
+    let disk = cluster.hosts.disk(1);
+    disk.set_capacity(0);
+    let result = cluster.create(1, 1, IN_MEMORY, [1]);
+    assert!(matches!(result, Err(GroupError::NoSpace)), "{result:?}");
+    disk.set_capacity(u64::MAX);
+    cluster.run(3_000);
+    assert_eq!(cluster.write(1, 1), 1);
+}

@@ -1,6 +1,11 @@
 //! Incoming connections. They wait only for the engine, never for a group.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use tokio::{
@@ -27,11 +32,15 @@ const HANDSHAKES_MAX: usize = 256;
 /// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// The connections that are kept per peer and lane. A peer's old connection never closes after a
+/// power failure, but a second process with the same host ID must not evict the real host's.
+const LANE_CONNECTIONS_MAX: usize = 4;
+
 const READ_BYTES: usize = 64 << 10;
 
 pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener, sink: FrameSink) {
     let (mut handshakes, mut readers) = (JoinSet::new(), JoinSet::new());
-    let mut current: BTreeMap<(HostId, u8), AbortHandle> = BTreeMap::new();
+    let mut current: BTreeMap<(HostId, u8), VecDeque<AbortHandle>> = BTreeMap::new();
     let mut last_error = String::new();
     loop {
         let error = tokio::select! {
@@ -49,10 +58,12 @@ pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener, sink: FrameS
                 Ok((key, stream)) => {
                     shared.peer_connected.notify_waiters();
                     let read = read_frames(Arc::clone(&shared), key.0, stream, sink.clone());
-                    // After a power failure, the peer's previous connection never closes.
-                    if let Some(previous) = current.insert(key, readers.spawn(read.in_current_span())) {
-                        previous.abort();
+                    let open = current.entry(key).or_default();
+                    open.retain(|reader| !reader.is_finished());
+                    if open.len() == LANE_CONNECTIONS_MAX && let Some(oldest) = open.pop_front() {
+                        oldest.abort();
                     }
+                    open.push_back(readers.spawn(read.in_current_span()));
                     continue;
                 }
                 Err(error) => error,
