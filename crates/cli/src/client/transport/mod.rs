@@ -266,6 +266,9 @@ async fn connect_with(
     let patient = |endpoint: Endpoint| {
         endpoint
             .connect_timeout(dial_timeout)
+            // Late responses to requests that timed out count as errors. They must not close the
+            // connection, which other requests and watches share.
+            .http2_max_local_error_reset_streams(None)
             .http2_keep_alive_interval(transport.keepalive_time.unwrap_or_default().max(KEEP_ALIVE))
             .keep_alive_timeout(timeout.unwrap_or(KEEP_ALIVE_TIMEOUT))
     };
