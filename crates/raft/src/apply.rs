@@ -232,6 +232,7 @@ impl Node {
         self.log.evict(bytes_max, keep_after);
         // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.
         let unneeded = keep_after.min(self.held_by_all).min(self.applying.handed_out);
-        self.log.evict(bytes_max / UNNEEDED_CACHE_DIVISOR, unneeded);
+        let unneeded_max = if self.evicts_eagerly { 0 } else { bytes_max / UNNEEDED_CACHE_DIVISOR };
+        self.log.evict(unneeded_max, unneeded);
     }
 }

@@ -145,6 +145,7 @@ impl RaftCore {
             election_deadline: now,
             is_throttled: false,
             skips_heartbeats: false,
+            evicts_eagerly: false,
             quiescent: None,
             held_by_all: log_start.index,
             ready: Vec::new(),

@@ -23,6 +23,12 @@ impl RaftCore {
         self.node.is_throttled
     }
 
+    /// Stops caching entries once all replicas have them and they were passed to the state machine.
+    /// Only a new member would need them, and it is served from the log.
+    pub fn evict_eagerly(&mut self) {
+        self.node.evicts_eagerly = true;
+    }
+
     /// Evicts all entries that can be read back from the log, and frees unused buffer capacity.
     pub fn release_memory(&mut self) {
         let node = &mut self.node;

@@ -42,6 +42,8 @@ pub(crate) struct Node {
     pub(crate) is_throttled: bool,
     /// See [`RaftCore::skip_redundant_heartbeats`](crate::RaftCore::skip_redundant_heartbeats).
     pub(crate) skips_heartbeats: bool,
+    /// See [`RaftCore::evict_eagerly`](crate::RaftCore::evict_eagerly).
+    pub(crate) evicts_eagerly: bool,
     /// Set while the timers are suspended: the time of the latest evidence of the leader.
     pub(crate) quiescent: Option<Timestamp>,
     /// Every voter holds the log durably up to here, as far as this node knows.

@@ -107,6 +107,7 @@ impl Group {
             usage: Usage::default(),
         };
         group.instance.core_mut().skip_redundant_heartbeats();
+        group.instance.core_mut().evict_eagerly();
         group.set_members(membership);
         group
     }
