@@ -373,7 +373,11 @@ impl Progress {
             && round == self.acked_round
             && received.next() < self.next_index;
         if has_fallen_back || (is_missing_lost && self.awaits.is_none()) {
-            self.take_back_newest(received.max(self.match_index).max(log_start));
+            let known = received.max(self.match_index);
+            self.take_back_newest(known.max(log_start));
+            if known < log_start && self.is_idle() {
+                self.probe_after(log_start); // there may be no entry left that it could reject
+            }
             self.link.on_lost(round);
         } else if self.is_idle() {
             self.link.on_idle();
@@ -450,5 +454,23 @@ impl Progress {
             inflight_bytes: self.window_bytes,
             report: self.report,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_is_probed_if_its_lost_entries_were_purged_up_to_the_end_of_the_log() {
+        let (held, last) = (Index(24), Index(29));
+        let mut progress = Progress::new(Session(1), held, Round(1));
+        progress.on_match((held, held), Index::ZERO, Round(2));
+        progress.on_sent(last, 100, Round(3));
+        for heartbeat in [10, 20].map(|seconds| Round(seconds * 1_000_000_000)) {
+            progress.on_answer(Timestamp(heartbeat.get()), heartbeat);
+            progress.maybe_resend(held, heartbeat, (Duration::from_millis(75), last));
+        }
+        assert!(progress.must_ask(last), "{progress:?}");
     }
 }
