@@ -236,7 +236,13 @@ impl Group {
         }
         (self.quiescence.contact_at, self.quiescence.has_probed) = (now, true);
         for host in peers.healthy() {
-            peers.send_control(host, self.route_to(NodeId(0)), GroupMessage::Probe);
+            // A founder that has missed its invitation responds with `Missing`.
+            let member = self.others().find(|(_, it)| *it == host).map(|(id, _)| id);
+            peers.send_control(
+                host,
+                self.route_to(member.unwrap_or(NodeId(0))),
+                GroupMessage::Probe,
+            );
         }
     }
 }

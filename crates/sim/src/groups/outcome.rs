@@ -82,8 +82,9 @@ fn find_problem(hosts: &mut Hosts) -> Result<Option<String>, Failure> {
                     it.membership.members.iter().map(|m| (m.id, &m.address, m.role)).collect();
                 format!(
                     "\n  host {host}: {} {soft_state:?}, last {last}, committed {commit_index}, \
-                     applied {applied_index}, damaged {damaged:?}, members {members:?}",
-                    it.identity.id,
+                     applied {applied_index}, damaged {damaged:?}, members {members:?}, \
+                     log start {}, progress {:?}",
+                    it.identity.id, it.log_start, it.progress,
                 )
             };
             return Ok(Some(format!(
