@@ -8,6 +8,7 @@ use crate::{HostId, HostStatus};
 pub(crate) struct HostMetrics {
     running: Gauge,
     quiescent: Gauge,
+    stopped: Gauge,
     leaders: Gauge,
     memory_bytes: Gauge,
     log_bytes: Gauge,
@@ -31,6 +32,7 @@ impl HostMetrics {
         Self {
             running: gauge("kontiki_host_groups", "Running replicas."),
             quiescent: gauge("kontiki_host_quiescent_groups", "Replicas with suspended timers."),
+            stopped: gauge("kontiki_host_stopped_groups", "Replicas that have stopped."),
             leaders: gauge("kontiki_host_leaders", "Replicas that lead their group."),
             memory_bytes: gauge("kontiki_host_memory_bytes", "Usage of the memory budget."),
             log_bytes: gauge("kontiki_host_log_bytes", "Size of the shared log's segments."),
@@ -42,6 +44,7 @@ impl HostMetrics {
     pub(crate) fn set(&self, status: &HostStatus) {
         self.running.set(status.running_groups as f64);
         self.quiescent.set(status.quiescent_groups as f64);
+        self.stopped.set(status.stopped_groups as f64);
         self.leaders.set(status.leaders as f64);
         self.memory_bytes.set(status.memory_bytes as f64);
         self.log_bytes.set(status.log_bytes as f64);

@@ -183,6 +183,9 @@ impl HostBuilder {
 
     /// Sets the approximate size limit of the shared log. As it is approached, the groups with the
     /// largest logs take snapshots. Defaults to 4 GiB.
+    ///
+    /// The log shrinks by whole segments, and may keep three of them despite a lower limit. See
+    /// [`log_options`](Self::log_options).
     pub fn log_bytes_max(mut self, bytes: u64) -> Self {
         self.log_bytes_max = bytes;
         self

@@ -17,8 +17,8 @@ pub enum GroupError {
     /// The group was deleted. Its ID cannot be used again.
     #[error("{0} was deleted; its ID cannot be reused")]
     Deleted(GroupId),
-    /// This host's replica was removed from the group.
-    #[error("{0} was moved away from this host")]
+    /// This host's replica was removed from the group, or discarded by force.
+    #[error("the replica of {0} was removed from this host")]
     Moved(GroupId),
     /// The replica is being opened. [`Host::open`](crate::Host::open) waits for it.
     #[error("{0} is still opening; retry later")]
@@ -39,8 +39,11 @@ pub enum GroupError {
         /// The cause.
         fault: Fault,
     },
-    /// The group's state machine has a different type than the one requested.
-    #[error("{0} has a different state machine type")]
+    /// Only a stopped replica can be discarded by force.
+    #[error("the replica of {0} has not stopped; move or delete it instead")]
+    NotStopped(GroupId),
+    /// The state machines of the group's kind have a different type than the one requested.
+    #[error("the kind of {0} is registered with a different state machine type")]
     WrongType(GroupId),
     /// A host has no state machines of this kind.
     #[error("{host} has no machines of kind {kind:?}; register them with `HostBuilder::machines`")]
@@ -54,7 +57,9 @@ pub enum GroupError {
     #[error("invalid hosts: {0}")]
     InvalidHosts(&'static str),
     /// A host did not respond before the request timeout. Nothing was changed.
-    #[error("{0} is unreachable; check that it is running and that its address is known")]
+    #[error(
+        "{0} is unreachable; check that it is running with its original data directory, and that its address is known"
+    )]
     Unreachable(HostId),
     /// The source of a move has no voting replica of the group.
     #[error("{host} has no voting replica of {group}")]

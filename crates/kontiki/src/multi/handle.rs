@@ -98,6 +98,8 @@ pub struct HostStatus {
     pub running_groups: usize,
     /// The number of replicas whose timers are suspended.
     pub quiescent_groups: usize,
+    /// The number of replicas that have failed, could not be opened or were shut down.
+    pub stopped_groups: usize,
     /// The number of replicas that lead their group.
     pub leaders: usize,
     /// The size of the commands and entries that count towards the memory budget.
@@ -118,7 +120,7 @@ pub struct PeerStatus {
     pub id: HostId,
     /// The address used to reach it. Empty if it is not known yet.
     pub address: String,
-    /// Whether its heartbeats arrive and do not report a stalled disk.
+    /// Whether this host is connected to it, and its heartbeats arrive and report no stalled disk.
     pub is_healthy: bool,
 }
 
@@ -269,14 +271,15 @@ impl Host {
     }
 
     /// Replaces the group's voter on host `from` with a new one on host `to`. Call this on any host
-    /// that has a replica of the group. `from` may be down.
+    /// that has a running replica of the group. `from` may be down. If `to` is already a voter and
+    /// `from` is not a member, this returns `Ok` without a change.
     ///
     /// The new replica catches up as a learner before it takes over the vote. The old one is then
     /// discarded by its host. This waits without a timeout, because the copy can take long.
     ///
     /// # Errors
     ///
-    /// Fails if `to` is unreachable or has a replica, if `from` has none, if the group has no
+    /// Fails if `to` is unreachable or has a replica, if `from` has no voter, if the group has no
     /// quorum, or if the learner is removed. Repeating the call is safe, and resumes a move that has started.
     ///
     /// # Cancel safety
@@ -341,7 +344,7 @@ impl Host {
         }
     }
 
-    /// Deletes a group on all hosts, permanently. Call this on any host that has a replica of it.
+    /// Deletes a group on all hosts, permanently. Call this on any host with a running replica.
     ///
     /// Returns once the group has committed its deletion and this host has removed its data. Hosts
     /// that are down remove theirs when they return.
@@ -380,6 +383,20 @@ impl Host {
                 }
             }
         }
+    }
+
+    /// Permanently discards this host's stopped replica, without the agreement of its group.
+    ///
+    /// Use this on each host of a group that cannot be [deleted](Self::delete) because its replicas
+    /// keep failing. Any other replicas still count this one as a member, so the group loses its
+    /// data and its quorum once a majority is discarded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host has never had a replica of the group, or if the replica has not stopped.
+    pub async fn force_discard(&self, group: impl Into<GroupId>) -> Result<(), GroupError> {
+        let group = group.into();
+        self.request(|reply| Command::Abandon { group, reply }).await
     }
 
     /// Adds a host, or changes its address. This is needed only if neither host knows the other,

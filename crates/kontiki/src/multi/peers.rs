@@ -141,7 +141,7 @@ impl Peers {
         let status = |(&id, peer): (&HostId, &Peer)| PeerStatus {
             id,
             address: peer.address.as_deref().unwrap_or_default().to_owned(),
-            is_healthy: peer.is_healthy,
+            is_healthy: peer.is_healthy && self.network.room(id, HostLane::Control).is_some(),
         };
         self.peers.iter().map(status).collect()
     }

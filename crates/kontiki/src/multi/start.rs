@@ -89,6 +89,12 @@ impl HostBuilder {
 
     /// Binds the listen address, and determines the advertised one.
     async fn bind(&mut self) -> Result<TcpListener, StartError> {
+        let others = self.peers.iter().filter(|(id, _)| **id != self.id).map(|(_, it)| it);
+        if let Some(address) = others.chain(&self.advertise).find(|it| !is_connectable(it)) {
+            return Err(setting(format!(
+                "hosts cannot connect to {address:?}; use HOST:PORT with a specific host and port"
+            )));
+        }
         let own = self.peers.get(&self.id);
         let address = self.listen.as_ref().or(own).cloned().unwrap_or_default();
         let listener = match self.socket.take() {
@@ -105,11 +111,7 @@ impl HostBuilder {
         let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
         let (bound, listener): (SocketAddr, _) =
             bound.map_err(|source| StartError::Listen { address, source })?;
-        let is_wildcard = |address: &String| {
-            address.ends_with(":0")
-                || address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified())
-        };
-        if self.advertise.is_none() && own.is_none_or(is_wildcard) {
+        if self.advertise.is_none() && own.is_none_or(|address| !is_connectable(address)) {
             if bound.ip().is_unspecified() {
                 return Err(setting(format!("peers cannot connect to {bound}; set `advertise`")));
             }
@@ -117,4 +119,11 @@ impl HostBuilder {
         }
         Ok(listener)
     }
+}
+
+fn is_connectable(address: &str) -> bool {
+    let has_port =
+        |(host, port): (&str, &str)| !host.is_empty() && port.parse().is_ok_and(|it: u16| 0 < it);
+    address.rsplit_once(':').is_some_and(has_port)
+        && !address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified())
 }

@@ -319,7 +319,8 @@ fn open_registry(
     is_new: bool,
 ) -> Result<(Registry, Contents), LogError> {
     let (contents, mut bytes) = Registry::read(disk, root)?;
-    let name = |it: HostIdentity| format!("{} of cluster {:016x}", it.host, it.cluster);
+    let name =
+        |it: HostIdentity| format!("{} with cluster token hash {:016x}", it.host, it.cluster);
     match contents.identity {
         Some((found, _)) if (found.cluster, found.host) != (identity.cluster, identity.host) => {
             let (path, found, asked) = (root.to_owned(), name(found), name(identity));

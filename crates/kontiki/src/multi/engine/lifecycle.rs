@@ -163,7 +163,29 @@ impl Engine {
         self.retire(group, ReplicaState::Deleted);
     }
 
-    /// Starts to discard a replica whose removal or deletion is committed.
+    /// To the rest of its group, this is the permanent failure of one member.
+    pub(super) fn abandon(&mut self, group: GroupId, reply: Reply) {
+        let Some(entry) = self.entries.get_mut(&group) else {
+            return drop(reply.send(Err(GroupError::Unknown(group))));
+        };
+        match (&entry.stage, entry.state) {
+            (Stage::Gone, _) => drop(reply.send(Ok(()))),
+            (Stage::Loading { .. } | Stage::Opening | Stage::Running, ReplicaState::Live) => {
+                drop(reply.send(Err(GroupError::NotStopped(group))));
+            }
+            _ => {
+                entry.waiters.push((reply, true));
+                self.retire(group, ReplicaState::Removed);
+            }
+        }
+    }
+
+    pub(super) fn stopped_count(&self) -> usize {
+        let is_stopped = |group: &&GroupId| matches!(self.entries[group].stage, Stage::Stopped);
+        self.stopped.iter().filter(is_stopped).count()
+    }
+
+    /// Starts to discard a replica whose removal or deletion is committed, or that is abandoned.
     pub(super) fn retire(&mut self, group: GroupId, state: ReplicaState) {
         let entry = self.entries.get_mut(&group).expect("entries are never removed");
         let is_recorded = matches!(entry.stage, Stage::Retiring | Stage::Cleaning | Stage::Gone);

@@ -97,6 +97,11 @@ pub(super) enum Command {
         group: GroupId,
         reply: Reply,
     },
+    /// Discards a stopped replica without the agreement of its group.
+    Abandon {
+        group: GroupId,
+        reply: Reply,
+    },
     AddPeer(HostId, String),
     /// Stops the host once its leaders have transferred their leadership.
     Shutdown,
@@ -252,6 +257,7 @@ impl Engine {
             }
             Command::Open { group, restarts, reply } => self.open(group, restarts, reply),
             Command::Discard { group, reply } => self.discard(group, reply),
+            Command::Abandon { group, reply } => self.abandon(group, reply),
             Command::AddPeer(host, address) if host != self.identity.host => {
                 self.context.peers.configure(host, &address);
             }
@@ -417,6 +423,7 @@ impl Engine {
         HostStatus {
             running_groups: totals.running,
             quiescent_groups: totals.quiescent,
+            stopped_groups: self.stopped_count(),
             leaders: totals.leaders,
             memory_bytes: totals.memory_bytes,
             log_bytes: self.log_bytes,

@@ -367,3 +367,20 @@ fn a_host_transfers_leadership_when_it_shuts_down() {
     assert!(matches!(cluster.try_raft(leaving, 1), Err(GroupError::HostStopped(Fault::Shutdown))));
     (1..=12).for_each(|group| assert_ne!(cluster.leader(group), leaving));
 }
+
+#[test]
+fn a_stopped_replica_can_be_discarded_by_force_and_does_not_return() {
+    let mut cluster = Cluster::idle(1);
+    let discard = |cluster: &mut Cluster| {
+        let host = cluster.host(3);
+        cluster.wait(async move { host.force_discard(1).await })
+    };
+    assert!(matches!(discard(&mut cluster), Err(GroupError::NotStopped(GroupId(1)))));
+    cluster.wait(cluster.raft(3, 1).shutdown()).unwrap();
+    assert_eq!(cluster.status(3).stopped_groups, 1);
+    (0..2).for_each(|_| discard(&mut cluster).unwrap());
+    cluster.run(3_000);
+    assert_eq!(cluster.write(1, 1), 1);
+    cluster.run(5_000);
+    assert_eq!((cluster.host(3).groups(), cluster.status(3).stopped_groups), (vec![], 0));
+}
