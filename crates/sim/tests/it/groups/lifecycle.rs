@@ -105,11 +105,17 @@ fn a_wiped_host_is_rejected_and_its_replicas_can_be_moved() {
     cluster.write(1, 1);
     cluster.hosts.crash(3);
     cluster.hosts.wipe(3);
-    cluster.hosts.start(3);
-    let wiped = cluster.host(3);
-    cluster.run(3_000);
-    let error = wiped.group::<Ledger>(1).unwrap_err();
-    assert!(matches!(error, GroupError::HostStopped(Fault::HostStoreChanged { .. })), "{error}");
+    for _ in 0..2 {
+        cluster.hosts.start(3);
+        let wiped = cluster.host(3);
+        cluster.run(3_000);
+        let error = wiped.group::<Ledger>(1).unwrap_err();
+        assert!(
+            matches!(error, GroupError::HostStopped(Fault::HostStoreChanged { .. })),
+            "{error}"
+        );
+        cluster.hosts.kill(3);
+    }
     cluster.move_replica(1, 1, 3, 4).unwrap();
     assert_eq!(cluster.write(4, 1), 2);
 }
@@ -383,4 +389,25 @@ fn a_stopped_replica_can_be_discarded_by_force_and_does_not_return() {
     assert_eq!(cluster.write(1, 1), 1);
     cluster.run(5_000);
     assert_eq!((cluster.host(3).groups(), cluster.status(3).stopped_groups), (vec![], 0));
+}
+
+#[test]
+fn a_replacement_in_place_from_a_stale_follower_does_not_discard_the_voter() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_all(1);
+    let (leader, stale) = (cluster.leader(1), after(cluster.leader(1)));
+    cluster.write(leader, 1);
+    cluster.hosts.links.cut.insert((leader, stale));
+    change(&mut cluster, leader, vec![learner("4")]).unwrap();
+    cluster.run(400);
+    change(&mut cluster, leader, vec![Change::Promote(NodeId(4))]).unwrap();
+    let replace = Change::Replace { old: NodeId(4), address: "4".into(), context: Bytes::new() };
+    let raft = cluster.raft(stale, 1);
+    cluster.hosts.spawn(async move { drop(raft.change_membership(ChangeSet::one(replace)).await) });
+    cluster.run(200);
+    cluster.hosts.links.cut.clear();
+    cluster.run(5_000);
+    let raft = cluster.raft(4, 1);
+    let status = cluster.wait(async move { raft.status().await }).unwrap();
+    assert_eq!((status.identity.id, status.membership.members.len()), (NodeId(4), 5));
 }
