@@ -720,9 +720,10 @@ mod tests {
             let parts = text.split(quote).map(str::to_owned);
             parts.filter(|name| name.starts_with("kontiki_")).collect()
         };
-        let code = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
+        let node = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
+        let code = [node, include_str!("host.rs")].concat();
         let page = include_str!("../../../../docs/metrics.md");
         let page = page.split("## Server metrics").next().unwrap();
-        assert_eq!(names(code, '"'), names(page, '`'));
+        assert_eq!(names(&code, '"'), names(page, '`'));
     }
 }
