@@ -324,3 +324,59 @@ fn with_advice(said: String) -> String {
     };
     said + advice
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+        sync::mpsc,
+    };
+
+    use super::*;
+
+    /// Serves one HTTP/2 connection. It reports each request, and responds once it is canceled.
+    async fn respond_late(listener: TcpListener, requests: mpsc::Sender<()>) -> io::Result<()> {
+        const HEADERS: u8 = 1;
+        const RST_STREAM: u8 = 3;
+        const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        const END_STREAM_AND_HEADERS: u8 = 5;
+        const STATUS_200: u8 = 0x88;
+        const CANCEL: [u8; 4] = [0, 0, 0, 8];
+
+        let (mut socket, _) = listener.accept().await?;
+        socket.read_exact(&mut [0; 24]).await?; // the preface
+        socket.write_all(&EMPTY_SETTINGS).await?;
+        loop {
+            let [length @ .., kind] = socket.read_u32().await?.to_be_bytes();
+            let (_flags, stream) = (socket.read_u8().await?, socket.read_u32().await?);
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([length[1], length[2]]))];
+            socket.read_exact(&mut payload).await?;
+            if kind == HEADERS {
+                requests.send(()).await.map_err(io::Error::other)?;
+            } else if kind == RST_STREAM && payload == CANCEL {
+                let start = [0, 0, 1, HEADERS, END_STREAM_AND_HEADERS];
+                let frame = [&start[..], &stream.to_be_bytes(), &[STATUS_200]].concat();
+                socket.write_all(&frame).await?;
+            }
+        }
+    }
+
+    /// By default, `h2` closes a connection after 1,024 late responses.
+    #[tokio::test]
+    async fn late_responses_to_canceled_requests_do_not_close_the_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        let (sender, mut requests) = mpsc::channel(1);
+        tokio::spawn(respond_late(listener, sender));
+        let (timeout, tls) = (Duration::from_secs(60), TlsArgs::default());
+        let mut connection = connect(&endpoint, timeout, &tls).await.unwrap();
+        for count in 0..3000 {
+            let has_arrived = tokio::select! {
+                _ = connection.status(pb::StatusRequest::default()) => false,
+                request = requests.recv() => request.is_some(),
+            };
+            assert!(has_arrived, "the connection was closed after {count} requests");
+        }
+    }
+}
