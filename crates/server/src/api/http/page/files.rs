@@ -53,6 +53,7 @@ const FILES: &[(&str, &str)] = files![
     "manual/operations/upgrades.md",
     "manual/operations/leases-and-locks.md",
     "manual/operations/resource-limits.md",
+    "manual/operations/sizing.md",
     "alerts.js",
     "api.js",
     "bytes.js",
