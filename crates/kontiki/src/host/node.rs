@@ -372,11 +372,7 @@ impl<S: StateMachine, W> Node<S, W> {
         match event {
             LogEvent::Persisted { ticket, .. } => {
                 self.handle(now, Event::Persisted(ticket));
-                if self.scheduler.has_unsettled() {
-                    let durable = self.status().durable_index;
-                    self.scheduler.on_log_durable(durable);
-                    self.actions.push(NodeAction::SettleSnapshots(durable));
-                }
+                self.settle_snapshots();
             }
             LogEvent::Failed { ticket, error } => {
                 if let Some(ticket) = ticket {
@@ -448,6 +444,15 @@ impl<S: StateMachine, W> Node<S, W> {
         self.applied_index = upto;
         self.machine_durable = durable;
         self.tell_applied(now);
+        self.settle_snapshots();
+    }
+
+    /// Allows the removal of snapshots that a received one has replaced.
+    fn settle_snapshots(&mut self) {
+        if self.scheduler.has_unsettled() {
+            let upto = self.scheduler.settle(self.status().durable_index);
+            self.actions.push(NodeAction::SettleSnapshots(upto));
+        }
     }
 
     /// What a snapshot holds survives power loss as well.

@@ -50,8 +50,8 @@ pub(super) struct SnapshotScheduler<R> {
     orders: Vec<SnapshotOrder<R>>,
     /// The newest one that was received from a leader. It counts when the state machine is there.
     received: Option<SnapshotMeta>,
-    /// A snapshot up to here was received, and the log may not be reset to it durably yet.
-    unsettled: Option<Index>,
+    /// The received snapshots that the durable log or the state machine has not reached.
+    unsettled: Vec<Index>,
 }
 
 /// A snapshot that could not be written is tried again after this time, if nobody asks for it:
@@ -79,7 +79,7 @@ impl<R> SnapshotScheduler<R> {
             asked: Vec::new(),
             orders: Vec::new(),
             received: None,
-            unsettled: None,
+            unsettled: Vec::new(),
         }
     }
 
@@ -116,23 +116,29 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// A snapshot was received. Its file must not be removed before the log is reset to it.
+    /// A snapshot was received. Its file must not be removed before it is installed.
     pub(super) fn on_received(&mut self, meta: &SnapshotMeta) {
-        self.unsettled = self.unsettled.max(Some(meta.last.index));
+        self.unsettled.push(meta.last.index);
         let is_newer = |other: &SnapshotMeta| other.last.index < meta.last.index;
         if self.received.as_ref().is_none_or(is_newer) {
             self.received = Some(meta.clone());
         }
     }
 
-    /// Whether the files have to hear how far the log is durable.
+    /// Whether the installation of a received snapshot is incomplete.
     pub(super) fn has_unsettled(&self) -> bool {
-        self.unsettled.is_some()
+        !self.unsettled.is_empty()
     }
 
-    /// The log is durable up to here, and the files hear of it.
-    pub(super) fn on_log_durable(&mut self, durable: Index) {
-        self.unsettled = self.unsettled.filter(|&upto| durable < upto);
+    /// Returns the index up to which received snapshots may displace older ones, given that the log
+    /// is durable up to `durable`.
+    ///
+    /// A slow state machine can have several snapshots in its queue. The next one displaces older
+    /// files, which frees space for its restore. The later ones must not displace it.
+    pub(super) fn settle(&mut self, durable: Index) -> Index {
+        let applied = self.applied_index;
+        self.unsettled.retain(|&last| durable.min(applied) < last);
+        self.unsettled.iter().copied().filter(|&last| applied < last).fold(durable, Index::min)
     }
 
     /// The state machine may have come by its log to where a received snapshot ends.
@@ -363,6 +369,22 @@ mod tests {
         assert!(scheduler.cancel(to, session));
         assert!(orders(&mut scheduler, |it| it.on_written(now, Ok(meta(5)))).is_empty());
         assert!(!scheduler.cancel(to, session));
+    }
+
+    #[test]
+    fn received_snapshots_settle_up_to_the_next_one_to_restore() {
+        let mut scheduler = scheduler(None);
+        for last in [10, 20, 30] {
+            scheduler.on_received(&meta(last));
+        }
+        assert_eq!(scheduler.settle(Index(5)), Index(5));
+        assert_eq!(scheduler.settle(Index(35)), Index(10));
+        scheduler.on_restored(&meta(10));
+        assert_eq!(scheduler.settle(Index(35)), Index(20));
+        assert!(scheduler.has_unsettled());
+        scheduler.on_restored(&meta(30));
+        assert_eq!(scheduler.settle(Index(35)), Index(35));
+        assert!(!scheduler.has_unsettled());
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::{fs, sync::atomic::Ordering, time::Duration};
 
 use kontiki::{
-    Builder, Compaction, Index, ProposeError, Raft, ReadError, Rejection, SnapshotError, StartError,
+    Builder, Compaction, Index, Isolation, ProposeError, Raft, ReadError, Rejection, SnapshotError,
+    StartError,
 };
 
 use crate::{
@@ -237,6 +238,56 @@ async fn a_follower_that_needs_what_is_purged_is_caught_up_by_a_snapshot() {
     eventually("it follows", || async {
         let len = back.read_stale(|list| list.0.len()).await.unwrap();
         (len == 401).then_some(())
+    })
+    .await;
+}
+
+/// Only two snapshots are normally kept, but a blocked state machine has more in its queue.
+#[tokio::test]
+async fn queued_snapshots_are_kept_until_they_are_restored() {
+    let cluster = Cluster::new(3);
+    let switches: [Isolation; 3] = Default::default();
+    let mut nodes = Vec::new();
+    for (id, switch) in (1..).zip(&switches) {
+        let compaction =
+            Compaction { snapshot_after_bytes: 100_000, keep_bytes: 0, slow_follower_bytes_max: 1 };
+        let builder = often(cluster.builder(id)).compaction(compaction).isolation(switch);
+        nodes.push(builder.start().await.unwrap());
+    }
+    let at = leader(&nodes).await;
+    let (writer, slow, switch) = (&nodes[at], &nodes[(at + 1) % 3], &switches[(at + 1) % 3]);
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (blocks, is_blocked) = tokio::sync::oneshot::channel();
+    let reader = slow.clone();
+    tokio::spawn(
+        async move { reader.read_stale(move |_| (blocks.send(()), released.recv())).await },
+    );
+    is_blocked.await.unwrap();
+
+    let mut count = 0;
+    for _ in 0..3 {
+        switch.set(true);
+        let log_start = async |node: &Raft<List>| node.status().await.unwrap().log_start.index;
+        fill(writer, 10).await;
+        count += 10;
+        let missed = writer.status().await.unwrap().last.index;
+        while log_start(writer).await < missed {
+            fill(writer, 10).await;
+            count += 10;
+        }
+        switch.set(false);
+        eventually("the log is reset to a snapshot", || async {
+            let status = slow.status().await.unwrap();
+            (missed <= status.log_start.index && status.last.index <= status.durable_index)
+                .then_some(())
+        })
+        .await;
+    }
+    drop(release);
+    assert_eq!(slow.read(|list| list.0.len()).await.unwrap(), count);
+    eventually("the restored snapshots are removed", || async {
+        let dir = cluster.data_dir(slow.identity().id.get()).join("snapshot");
+        (fs::read_dir(dir).unwrap().count() <= 2).then_some(())
     })
     .await;
 }
