@@ -176,13 +176,13 @@ impl History {
     /// Hands all frames that may hold events from `revision` on to `each`, until that has
     /// enough.
     fn frames_from(&self, revision: i64, each: &mut UntilFrame<'_>) -> Result<(), Fatal> {
-        // A part begins after what the one before it ends with, which its first frame tells.
+        // If a part's first frame ends before `revision`, so do all earlier parts. The search starts
+        // at the newest part, because most watchers are only slightly behind.
         let mut first = 0;
-        for (at, part) in self.parts.iter().enumerate().skip(1) {
-            match part.first_revision()? {
-                Some(begins) if begins < revision => first = at,
-                Some(_) => break,
-                None => {}
+        for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
+            if part.first_revision()?.is_some_and(|ends| ends < revision) {
+                first = at;
+                break;
             }
         }
         for part in self.parts.iter().skip(first) {
@@ -219,7 +219,8 @@ impl Part {
                 return Ok(Some(revision));
             }
             let mut scan = segment.scan(SEGMENT_HEADER_BYTES as u64, *end);
-            if let Some((_, header, _)) = scan.next_intact()? {
+            if let Some((at, header, frame)) = scan.next_intact()? {
+                segment.marks.note(header.position.revision, at + frame.len() as u64);
                 return Ok(Some(header.position.revision));
             }
         }
@@ -248,9 +249,7 @@ impl Part {
             let start = segment.marks.before(revision).unwrap_or(SEGMENT_HEADER_BYTES as u64);
             let mut scan = segment.scan(start, *end);
             while let Some((at, header, frame)) = scan.next_intact()? {
-                if self.header.generation == 0 {
-                    segment.marks.note(header.position.revision, at + frame.len() as u64);
-                }
+                segment.marks.note(header.position.revision, at + frame.len() as u64);
                 if each(&header, frame)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }

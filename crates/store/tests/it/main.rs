@@ -6,6 +6,7 @@
 
 mod bit_flips;
 mod bounds;
+mod catch_up;
 mod codec;
 mod compact;
 mod crash;
