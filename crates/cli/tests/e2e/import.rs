@@ -287,8 +287,14 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         let revision = revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
         assert!(from.says(&format!("compact {}", revision.unwrap())).starts_with("compacted"));
         signal(&import.child, Signal::CONT);
-        until("it has caught up", async || (to.says("get last") == "last\n1\n").then_some(()))
-            .await;
+        // A key can arrive before the copy is complete, and Ctrl-C would then interrupt it.
+        until("the import has copied the keys again", async || {
+            let progress = import.read("err");
+            let (_, after) = progress.split_once("copying again. Do not cut over yet.")?;
+            after.contains("Following the source").then_some(())
+        })
+        .await;
+        assert_eq!(to.says("get last"), "last\n1\n");
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: 2999 keys"), "{told}");
         assert_eq!(from.content(), to.content());

@@ -223,7 +223,10 @@ impl Import {
                 Ok(follower) => follower,
             };
             match self.follow(follower, &mut interrupts).await {
-                Err(Stop::Behind) => {}
+                Err(Stop::Behind) => self.copy.progress.say(
+                    "The source compacted required history, or the destination lost keys; \
+                     copying again. Do not cut over yet.",
+                ),
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(compared) if compared.different == 0 => break compared,
                 Ok(compared) => {
