@@ -87,6 +87,7 @@ async fn cluster(flags: &[&str]) -> Servers {
 
 fn unstarted(flags: &[&str]) -> Servers {
     let mut servers = Servers::unstarted();
+    servers.varies_threads = false;
     if let Some(program) = std::env::var_os("KONTIKI") {
         (0..3).for_each(|index| servers.set_program(index, program.as_ref()));
     }

@@ -114,6 +114,8 @@ pub(crate) struct Servers {
     links: Option<Links>,
     /// Beside those that say who a server is.
     flags: Vec<String>,
+    /// Gives the servers different thread counts. Benchmarks turn this off to use the default.
+    pub(crate) varies_threads: bool,
 }
 
 struct Node {
@@ -181,8 +183,9 @@ impl Servers {
 
     /// Three servers that do not run yet.
     pub(crate) fn unstarted() -> Self {
+        let (nodes, flags) = (Vec::new(), Vec::new());
         let mut servers =
-            Self { dir: directory(), nodes: Vec::new(), links: None, flags: Vec::new() };
+            Self { dir: directory(), nodes, links: None, flags, varies_threads: true };
         TIMES.iter().for_each(|flag| servers.set_flag(flag));
         servers.set_flag("--log-segment-bytes=1048576");
         for _ in 0..3 {
@@ -298,9 +301,11 @@ impl Servers {
             format!("--initial-cluster={}", members.join(",")),
             format!("--initial-cluster-state={state}"),
             "--stop-with-stdin".to_owned(),
-            // Every fault test covers both kinds of runtime, whatever the machine's default is.
-            format!("--threads={}", 1 + index % 3),
         ];
+        // Every fault test covers both kinds of runtime, whatever the machine's default is.
+        if self.varies_threads {
+            flags.push(format!("--threads={}", 1 + index % 3));
+        }
         // Its endpoint may be that of a proxy.
         if node.env.iter().all(|(name, _)| *name != "KONTIKI_LISTEN_CLIENT_URLS") {
             flags.push(format!("--listen-client-urls=http://127.0.0.1:{}", node.client_port));
