@@ -33,6 +33,15 @@ fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
     (1..=3).map(start).collect()
 }
 
+/// Waits until every server answers a linearizable read. A quorum can be up before the last one.
+async fn until_all_serve(endpoints: &[String]) {
+    for endpoint in endpoints {
+        let read = ["get", "ready", "--endpoints", endpoint];
+        until("a server that answers", async || kontiki(&read).status.success().then_some(()))
+            .await;
+    }
+}
+
 /// Ports, `--initial-cluster` and client endpoints of three servers.
 fn plan() -> (Vec<u16>, String, [String; 3]) {
     let ports = free_ports(6);
@@ -105,6 +114,7 @@ fn one_command_restores_a_whole_cluster() {
 
         fs::rename(&made, &new).unwrap();
         let _servers = serve(&new, &ports, &peers);
+        until_all_serve(&at).await;
         until("it serves", async || says(&at[2], "put b 2").starts_with("OK").then_some(())).await;
         for at in &at {
             assert_eq!(says(at, "get --prefix --print-value-only "), "1\n2\n");
@@ -122,9 +132,10 @@ fn a_cluster_begins_with_a_backup_of_another() {
         let shown = file.to_str().unwrap();
         let (ports, peers, at) = plan();
         let servers = serve(&old, &ports, &peers);
-        until("it serves", async || says(&at[0], "put a 1").starts_with("OK").then_some(())).await;
-        for line in ["put b 2", "put a 3", "put gone 4", "del gone", "user add root:r"] {
-            says(&at[1], line);
+        until_all_serve(&at).await;
+        for line in ["put a 1", "put b 2", "put a 3", "put gone 4", "del gone", "user add root:r"] {
+            let output = says(&at[1], line);
+            assert!(!output.contains("Error"), "{line}: {output}");
         }
         let lease = says(&at[0], "lease grant 600");
         let lease = lease.split(' ').nth(1).unwrap().to_owned();
@@ -152,6 +163,7 @@ fn a_cluster_begins_with_a_backup_of_another() {
         let (ports, peers, at) = plan();
         restore(shown, &new, &ports, &peers);
         let _servers = serve(&new, &ports, &peers);
+        until_all_serve(&at).await;
         until("it serves", async || says(&at[0], "put new 1").starts_with("OK").then_some(()))
             .await;
         for at in &at {

@@ -6,7 +6,7 @@ use etcd_client::{Client, GetOptions};
 use serde_json::Value;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::servers::{Servers, binary, run, shared, until};
+use crate::servers::{Servers, alone, binary, run, shared, until};
 
 const PODS: &str = "/registry/pods/kontiki-bench/";
 const EVENTS: &str = "/registry/events/kontiki-bench/";
@@ -82,7 +82,7 @@ fn pods_and_events_are_written_listed_and_reused_by_the_next_run() {
 
 #[test]
 fn writers_and_watchers_survive_a_leader_kill() {
-    let _machine = shared();
+    let _machine = alone(); // the failover must end well before the benchmark does
     run(async {
         let mut servers = Servers::three().await;
         let leader = servers.leader().await;
@@ -108,7 +108,7 @@ fn a_change_that_the_watchers_do_not_see_fails_the_run() {
     let _machine = shared();
     run(async {
         let servers = Servers::three().await;
-        let bench = start_bench(&servers, "--pods=2 --pod-rate=20 --duration=3s");
+        let bench = start_bench(&servers, "--pods=2 --pod-rate=20 --duration=8s");
         let mut client = servers.client(0).await;
         // The watchers filter out deletions.
         let pod = updated_pod(&mut client).await;

@@ -41,13 +41,16 @@ fn flipped_bytes_in_the_store_are_found_and_its_data_fetched_anew() {
         })
         .await;
         servers.until_ready(victim).await;
+        until("the repaired member clears its alarm", async || {
+            servers.log(victim).contains("clearing the CORRUPT alarm").then_some(())
+        })
+        .await;
         let endpoint = servers.endpoint(other);
         until("an alarm that is over", async || {
             let output = kontiki(&["alarm", "list", "--endpoints", &endpoint]);
             (output.status.success() && output.stdout.is_empty()).then_some(())
         })
         .await;
-        assert!(servers.log(victim).contains("clearing the CORRUPT alarm"), "it was raised before");
         // It has all of it, and takes part as before.
         servers.kill(other);
         pause(Duration::from_secs(1)).await;

@@ -210,7 +210,7 @@ fn who_watches_is_told_of_writes_and_of_leaders() {
 /// there is none.
 #[test]
 fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
-    let _shared = shared();
+    let _alone = alone(); // the election and a renewal must fit into the TTL
     run(async {
         let mut servers = Servers::three().await;
         let all = servers.endpoints().join(",");
@@ -223,6 +223,7 @@ fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
         let mut first = lock(&[&all, "--", "sh", "-c", script]);
         assert_eq!(first.lines(1), ["begin"]);
         servers.kill(0);
+        servers.until_ready(1).await;
         let mut second = lock(&[&all, "--", "echo", "next"]);
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert!(first.0.try_wait().unwrap().is_none(), "the lock was lost with one server");
