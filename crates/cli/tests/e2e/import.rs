@@ -154,7 +154,10 @@ impl Running {
         signal(&self.child, Signal::INT);
         let status = end_of(&mut self.child, "the end of the copy").await;
         assert!(status.success(), "{}{}", self.read("out"), self.read("err"));
-        self.read("out")
+        let (output, progress) = (self.read("out"), self.read("err"));
+        let was_verified = output.contains("The clusters match");
+        assert_eq!(progress.contains("Verifying the copy"), was_verified, "{progress}");
+        output
     }
 }
 
@@ -290,11 +293,15 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         // A key can arrive before the copy is complete, and Ctrl-C would then interrupt it.
         until("the import has copied the keys again", async || {
             let progress = import.read("err");
-            let (_, after) = progress.split_once("copying again. Do not cut over yet.")?;
+            let (_, after) = progress.split_once("compacted required history; copying again")?;
             after.contains("Following the source").then_some(())
         })
         .await;
         assert_eq!(to.says("get last"), "last\n1\n");
+        // If no request was in flight at the restart, the import does not notice it.
+        let progress = import.read("err");
+        let was_disconnected = progress.contains("the source: ");
+        assert_eq!(progress.contains("the source: reconnected"), was_disconnected, "{progress}");
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: 2999 keys"), "{told}");
         assert_eq!(from.content(), to.content());
@@ -406,11 +413,10 @@ fn an_older_source_asks_for_users_too() {
         let older = without("/etcdserverpb.Auth/AuthStatus", from.ports[0]).await;
         let (older, at) = (format!("127.0.0.1:{older}"), to.endpoint());
         let args = ["import", "--once", "--from", &older, "--from-user=root:r", "--endpoints", &at];
-        let import = Running::start(&args);
-        let told = until("it ends", async || {
-            Some(import.read("out")).filter(|told| told.contains("The clusters match"))
-        })
-        .await;
+        let mut import = Running::start(&args);
+        let status = end_of(&mut import.child, "the end of the import").await;
+        assert!(status.success(), "{}", import.read("err"));
+        let told = import.read("out");
         assert!(told.contains("Authentication is enabled at the source"), "{told}");
 
         // The imported root user does not prevent the released procedure, which adds its own.

@@ -218,15 +218,16 @@ impl Import {
         let compared = loop {
             let copied = Box::pin(self.copy_all(&mut users, resume_from.take()));
             let follower = match unless_interrupted(&mut interrupts, copied).await {
-                Err(Stop::Behind) => continue,
+                Err(Stop::Behind(_)) => continue,
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(follower) => follower,
             };
             match self.follow(follower, &mut interrupts).await {
-                Err(Stop::Behind) => self.copy.progress.say(
-                    "The source compacted required history, or the destination lost keys; \
-                     copying again. Do not cut over yet.",
-                ),
+                Err(Stop::Behind(cause)) => {
+                    self.copy
+                        .progress
+                        .say(&format!("{cause}; copying again. Do not cut over yet."));
+                }
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(compared) if compared.different == 0 => break compared,
                 Ok(compared) => {
@@ -302,6 +303,9 @@ impl Import {
                     .progress
                     .say("Following the source. To cut over, stop all writers, then press Ctrl-C.");
                 follower.follow(interrupts).await?;
+                self.copy
+                    .progress
+                    .say("Verifying the copy. Pressing Ctrl-C now interrupts the import.");
             }
             let compared = self.compare(&mut follower);
             if let Some(compared) = unless_interrupted(interrupts, compared).await? {
@@ -329,7 +333,7 @@ impl Import {
             if follower.changes() == changes || self.args.once {
                 self.leases.follow(self.args.prefix.is_empty()).await?;
                 return if self.copy.has_lost_keys() {
-                    Err(Stop::Behind)
+                    Err(Stop::LOST_KEYS)
                 } else {
                     Ok(Some(compared))
                 };

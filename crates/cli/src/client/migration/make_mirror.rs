@@ -198,7 +198,7 @@ async fn mirror(args: &MakeMirrorArgs, copy: &Copy) -> Result<(), Failure> {
 fn told(stop: Stop) -> Failure {
     match stop {
         Stop::Failed(failure) => failure,
-        Stop::Behind => Failure::new(
+        Stop::Behind(_) => Failure::new(
             "the source has compacted revisions that were not copied yet; restart without --rev, \
              or use `kontiki import` to also remove keys that were deleted in those revisions",
         ),

@@ -68,10 +68,14 @@ pub(in crate::client) struct Copy {
 
 /// Why a copy stopped.
 pub(in crate::client) enum Stop {
-    /// The source has compacted required revisions, or the destination has lost keys. Another pass
-    /// recovers.
-    Behind,
+    /// Another pass recovers. The text states the cause.
+    Behind(&'static str),
     Failed(Failure),
+}
+
+impl Stop {
+    const COMPACTED: Self = Self::Behind("The source compacted required history");
+    pub(in crate::client) const LOST_KEYS: Self = Self::Behind("The destination lost keys");
 }
 
 impl From<Failure> for Stop {
@@ -82,7 +86,7 @@ impl From<Failure> for Stop {
 
 impl Copy {
     fn stop(side: &Side, status: &Status) -> Stop {
-        if side::is_compacted(status) { Stop::Behind } else { side.failure(status).into() }
+        if side::is_compacted(status) { Stop::COMPACTED } else { side.failure(status).into() }
     }
 
     /// Maps a source key-value pair to the destination.

@@ -87,8 +87,8 @@ impl Side {
                 "request timed out after {time:?} (--command-timeout)"
             )))
         });
-        if answer.is_ok() {
-            self.is_missed.set(false);
+        if answer.is_ok() && self.is_missed.replace(false) {
+            self.progress.say(&format!("{}: reconnected", self.name));
         }
         answer
     }

@@ -140,7 +140,7 @@ impl<'a> Follower<'a> {
             Err(_) => return Ok(None),
             Ok(Ok(Some(answer))) if answer.canceled => {
                 if 0 < answer.compact_revision {
-                    return Err(Stop::Behind);
+                    return Err(Stop::COMPACTED);
                 }
                 refusal(&answer.cancel_reason)
             }
@@ -262,7 +262,7 @@ impl<'a> Follower<'a> {
             self.looked = Instant::now();
             leases.follow(self.copy.scope.from.is_empty()).await?;
         }
-        if self.copy.has_lost_keys() { Err(Stop::Behind) } else { Ok(()) }
+        if self.copy.has_lost_keys() { Err(Stop::LOST_KEYS) } else { Ok(()) }
     }
 }
 
