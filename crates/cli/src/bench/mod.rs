@@ -54,7 +54,7 @@ The workload ignores --total, and reuses the pods of an earlier run whatever the
 
 Its rows are node heartbeats (update), their delivery to watchers (event), watch progress requests
 (progress), pages of a continuous node list (list page), the same for pods, Kubernetes events (event
-write), and the client's own lag behind its schedule (send delay).";
+write) and their leases (lease grant), and the client's own lag behind its schedule (send delay).";
 
 /// How long a client waits after a failure, so that a dead server is not hammered.
 const BACK_OFF: Duration = Duration::from_millis(10);
@@ -178,13 +178,29 @@ impl Work {
     }
 }
 
+impl BenchArgs {
+    /// The upper limits catch typing errors, which would otherwise abort on an allocation.
+    fn validate(&self) -> Result<(), Failure> {
+        let kubernetes::KubernetesArgs { pods, pod_size, .. } = self.kubernetes;
+        let counts = [self.clients, self.conns, self.keys, self.watchers];
+        let problem = if counts.contains(&0) {
+            "--clients, --conns, --keys and --watchers must be greater than 0"
+        } else if counts.iter().chain(&[self.nodes, pods]).any(|count| 100_000_000 < *count) {
+            "--clients, --conns, --keys, --watchers, --nodes and --pods must be at most 100,000,000"
+        } else if [self.key_size, self.val_size, pod_size].iter().any(|size| 1 << 30 < *size) {
+            "--key-size, --val-size and --pod-size must be at most 1 GiB"
+        } else if self.work == Work::Kubernetes && self.duration.is_zero() {
+            "--duration must be greater than 0"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(problem))
+    }
+}
+
 /// Measures, and returns the text to print.
 pub(crate) async fn run(args: BenchArgs) -> Result<String, Failure> {
-    if [args.clients, args.conns, args.keys, args.watchers].contains(&0) {
-        return Err(Failure::usage(
-            "--clients, --conns, --keys and --watchers must be greater than 0",
-        ));
-    }
+    args.validate()?;
     let workload = Rc::new(Workload::new(&args)?);
     draw(&args, &[])?; // nobody measures for an hour, and hears then that there is no such place
     let connections = connect(&args).await?;

@@ -141,6 +141,10 @@ impl Options {
             "--read-ratio must be from 0 to 1"
         } else if [self.conns, self.clients, self.threads].contains(&0) {
             "--conns, --clients and --threads must be positive"
+        } else if self.conns.max(self.clients).max(self.threads) > 1_000_000 {
+            "--conns, --clients and --threads must be at most 1,000,000"
+        } else if self.key_size.max(self.val_size) > 1 << 30 {
+            "--key-size and --val-size must be at most 1 GiB"
         } else if [self.key_space, self.batch, self.range_keys].contains(&0) {
             "--key-space, --batch and --range-keys must be positive"
         } else if !(0.0..=1e9).contains(&self.warmup) {

@@ -11,11 +11,11 @@ use crate::duration;
 pub(in crate::bench) struct KubernetesArgs {
     /// Number of pods; --clients writers create the missing ones before the measurement
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
-    pub(super) pods: usize,
+    pub(in crate::bench) pods: usize,
 
     /// Size of a pod
     #[arg(long, value_name = "BYTES", default_value_t = 15_000, value_parser = crate::size::parse::<usize>)]
-    pub(super) pod_size: usize,
+    pub(in crate::bench) pod_size: usize,
 
     /// Pod updates per second, over all pods
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
