@@ -12,9 +12,6 @@ use crate::{
 /// Within this, writes must be possible again after the death of a leader.
 pub(crate) const GAP_MAX: Duration = Duration::from_secs(2);
 
-/// The same limit for tests that share the machine with other clusters.
-pub(crate) const SHARED_GAP_MAX: Duration = Duration::from_secs(8);
-
 pub(crate) const CLIENTS: usize = 16;
 
 pub(crate) async fn pause(time: Duration) {

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    chaos::{CLIENTS, SHARED_GAP_MAX, pause},
+    chaos::{CLIENTS, GAP_MAX, pause},
     failing_disk::FailingDisk,
     load::Load,
-    servers::{Servers, end_of, kontiki, run, shared, until},
+    servers::{Servers, alone, end_of, kontiki, run, until},
 };
 
 /// Pitfall D4: a failed fsync is final. The server says so and ends; nothing that it had not
 /// made durable was promised. With its disk mended it comes back.
 #[test]
 fn a_server_whose_fsync_fails_ends_and_comes_back() {
-    let _shared = shared();
+    let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
@@ -35,7 +35,7 @@ fn a_server_whose_fsync_fails_ends_and_comes_back() {
             assert!(last.contains("Input/output error"), "{last}");
             let gap = load.resumed_after(moment).await;
             eprintln!("writes again {gap:?} after the first failed fsync");
-            assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} after a disk failed");
+            assert!(gap < GAP_MAX, "no write for {gap:?} after a disk failed");
             disks[victim].mend();
             servers.start(victim);
             servers.until_ready(victim).await;
@@ -51,7 +51,7 @@ fn a_server_whose_fsync_fails_ends_and_comes_back() {
 /// before the last disk is full may leave nobody who can write down a vote.
 #[test]
 fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
-    let _shared = shared();
+    let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
@@ -71,7 +71,7 @@ fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
             .await;
             let gap = load.resumed_after(Instant::now()).await;
             eprintln!("one disk is full: writes go on after {gap:?}");
-            assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} with one full disk");
+            assert!(gap < GAP_MAX, "no write for {gap:?} with one full disk");
             let endpoint = servers.endpoint((victim + 1) % 3);
             until("an alarm that others hear of", async || {
                 let output = kontiki(&["alarm", "list", "--endpoints", &endpoint]);
@@ -87,7 +87,7 @@ fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
         disks.iter().for_each(FailingDisk::mend);
         let gap = load.resumed_after(Instant::now()).await;
         eprintln!("all disks were full: writes again {gap:?} after they were freed");
-        assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} after there was space again");
+        assert!(gap < 2 * GAP_MAX, "no write for {gap:?} after there was space again");
         load.finish().await;
     });
 }

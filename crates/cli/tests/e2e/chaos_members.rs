@@ -6,16 +6,16 @@ use std::{
 };
 
 use crate::{
-    chaos::{CLIENTS, SHARED_GAP_MAX, pause},
+    chaos::{CLIENTS, GAP_MAX, pause},
     load::Load,
-    servers::{Servers, run, shared},
+    servers::{Servers, alone, run},
 };
 
 /// First a follower is replaced, then the leader: each time a new server is added, catches up,
 /// gets its vote, and the old one is removed. Clients notice at most a change of leader.
 #[test]
 fn servers_are_replaced_under_load() {
-    let _shared = shared();
+    let _alone = alone();
     run(async {
         let mut servers = Servers::three().await;
         let mut load = Load::start(&servers, CLIENTS).await;
@@ -28,7 +28,7 @@ fn servers_are_replaced_under_load() {
             let new = servers.replace(old).await;
             eprintln!("{} for {}: {:?}", servers.name(new), servers.name(old), began.elapsed());
             let gap = load.resumed_after(Instant::now()).await;
-            assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} after a server was replaced");
+            assert!(gap < GAP_MAX, "no write for {gap:?} after a server was replaced");
             servers.until_ready(new).await;
         }
         load.ask(&servers);
@@ -40,7 +40,7 @@ fn servers_are_replaced_under_load() {
 /// added again with an id of its own; then it is as good as any.
 #[test]
 fn a_wiped_server_is_added_again_under_load() {
-    let _shared = shared();
+    let _alone = alone();
     run(async {
         let mut servers = Servers::three().await;
         let load = Load::start(&servers, CLIENTS).await;
@@ -52,14 +52,14 @@ fn a_wiped_server_is_added_again_under_load() {
         servers.become_joiner(victim);
         servers.add_member(victim).await;
         let gap = load.resumed_after(Instant::now()).await;
-        assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} after the server came back");
+        assert!(gap < GAP_MAX, "no write for {gap:?} after the server came back");
 
         // It counts: with it and one other there is a quorum.
         let other = (victim + 1) % 3;
         servers.kill(other);
         let gap = load.resumed_after(Instant::now()).await;
         eprintln!("writes {gap:?} after the wiped server was needed");
-        assert!(gap < SHARED_GAP_MAX, "no write for {gap:?} with the wiped server's vote");
+        assert!(gap < GAP_MAX, "no write for {gap:?} with the wiped server's vote");
         servers.start(other);
         servers.until_ready(other).await;
         load.finish().await;
