@@ -1,10 +1,10 @@
-//! A follower takes in what its leader appends (§5.3).
+//! Log replication on the follower: handling of `AppendEntries` (§5.3).
 //!
-//! The reply that claims entries waits for the disk (thesis §3.8). It is not a message that
-//! lies about until then: the follower remembers up to where its log agrees with the leader's,
-//! and what it may say follows from that and from what is durable at the moment of saying. So
-//! several acknowledgements become one, and one for entries that were cut away meanwhile cannot
-//! exist (pitfall B7, CCF #5674).
+//! A follower acknowledges entries only once they are durable (thesis §3.8). It does not queue a
+//! reply for each request. Instead, it tracks the last index at which its log matches the leader's,
+//! and derives the reply from that index and the durable index when the reply is sent. This
+//! coalesces acknowledgements, and makes it impossible to acknowledge entries that have since been
+//! truncated (pitfall B7, CCF #5674).
 
 use crate::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, EntryId, Index, NodeId, Payload,
@@ -13,31 +13,31 @@ use crate::{
     node::Node,
 };
 
-/// What a follower knows of its leader.
+/// The follower's state for its current leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Following {
     pub(crate) leader: Option<NodeId>,
-    /// The connection to the leader broke and it has not been heard of since. What would be
-    /// passed on to it now would be lost, and its outcome unknown.
+    /// Set when the connection to the leader breaks, until its next append arrives. A request
+    /// forwarded during that time would be lost, with an unknown outcome.
     pub(crate) is_leader_unreachable: bool,
     session: Session,
     /// The newest round seen in this session.
     round: Round,
-    /// The log agrees with this leader's up to here.
+    /// The last index known to match this leader's log.
     received: Index,
-    /// The last durable match that the leader was told.
+    /// The match index last reported to the leader.
     told: Index,
-    /// The leader waits for an answer that need not wait for the disk.
+    /// Whether a reply is due even if the durable match index has not advanced.
     owes_reply: bool,
 }
 
-/// How an append relates to the log.
+/// The result of merging an append request into the log.
 enum Merged {
-    /// The logs agree up to here.
+    /// The logs match up to this index.
     Agreed(Index),
-    /// They do not at `prev`; they may here.
+    /// The logs do not match at `prev`. They may match at this entry.
     Conflict(EntryId),
-    /// No leader of this term could have sent it: it has another entry than what is committed here.
+    /// The request conflicts with a locally committed entry, so no valid leader could have sent it.
     Impossible { committed: EntryId, theirs: EntryId },
 }
 
@@ -63,7 +63,7 @@ impl Following {
         Self { leader, ..Self::default() }
     }
 
-    /// The log agrees with the leader's up to here.
+    /// Records that the log matches the leader's up to `upto`.
     pub(crate) fn note_received(&mut self, upto: Index) {
         self.received = self.received.max(upto);
     }
@@ -72,15 +72,15 @@ impl Following {
         self.received
     }
 
-    /// The leader waits for an answer, or has reason to be glad of one.
+    /// Schedules a reply to the leader for the next poll.
     pub(crate) fn owe_reply(&mut self) {
         self.owes_reply = true;
     }
 }
 
 impl RaftCore {
-    /// Follows the sender, if it can be the leader of this term. There is one leader a term
-    /// (§5.2), so a second one is a liar, and is not listened to (pitfall D15).
+    /// Handles an append request of the current term. A term has at most one leader (§5.2), so a
+    /// request from a second sender is invalid and is ignored (pitfall D15).
     pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries) {
         if !is_well_formed(&append, self.node.term) {
             return;
@@ -136,7 +136,7 @@ impl Following {
         let (commit, held_by_all) = (append.commit, append.held_by_all);
         match self.merge(node, append) {
             Merged::Agreed(upto) => {
-                // What the disk has to take first is answered when it has.
+                // Entries that are not durable yet are acknowledged when their write completes.
                 let is_durable = upto <= node.writes.durable_index();
                 self.owes_reply |= is_answered && (is_empty || is_durable);
                 self.on_agreed(node, upto, commit, held_by_all);
@@ -148,13 +148,13 @@ impl Following {
         }
     }
 
-    /// Adds what is new. Cuts the log only at the first entry that conflicts: a late or
-    /// repeated message must not take back what a newer one has brought (pitfall M15).
+    /// Appends the new entries. Truncates the log only at the first conflicting entry, because a
+    /// delayed or duplicated request must not remove entries that a newer one added (pitfall M15).
     fn merge(&mut self, node: &mut Node, append: AppendEntries) -> Merged {
         let AppendEntries { prev, entries, .. } = append;
         match node.log.id_at(prev.index) {
             Some(known) if known == prev => {}
-            // Purged, so it was committed, so every later leader has it (§5.4.3).
+            // A purged entry was committed, so every later leader has it (§5.4.3).
             None if prev.index < node.log.start().index => {}
             Some(committed) if prev.index <= node.commit_index => {
                 return Merged::Impossible { committed, theirs: prev };
@@ -170,7 +170,7 @@ impl Following {
                 continue;
             }
             if let Some(known) = known {
-                // What the log starts after is committed, too.
+                // This also covers the last purged entry, which is committed.
                 if index <= node.commit_index {
                     return Merged::Impossible { committed: known, theirs: entry.id };
                 }
@@ -182,8 +182,8 @@ impl Following {
         Merged::Agreed(upto)
     }
 
-    /// The log was cut at `from`. An honest leader never contradicts what it sent in the same
-    /// term; of another one we must not believe both (pitfall D15).
+    /// Lowers the match state after the log was truncated at `from`. A correct leader never
+    /// contradicts what it sent in the same term, but a faulty one might (pitfall D15).
     pub(crate) fn forget_received(&mut self, from: Index) {
         self.received = self.received.min(from.prev());
         self.told = self.told.min(from.prev());
@@ -191,17 +191,17 @@ impl Following {
 
     fn on_agreed(&mut self, node: &mut Node, upto: Index, commit: Index, held_by_all: Index) {
         self.received = self.received.max(upto);
-        // Beyond `received` our entries may be those of another leader (Figure 2: the minimum
-        // of the leader's commit and the last new entry).
+        // Entries after `received` may come from another leader. Figure 2 therefore uses the
+        // minimum of the leader's commit index and the last new entry.
         let commit = commit.min(self.received);
         node.commit_index = node.commit_index.max(commit);
         node.held_by_all = node.held_by_all.max(held_by_all.min(node.commit_index));
     }
 
-    /// Tells the leader what is durable here, if it waits for an answer or there is news.
+    /// Reports the durable match index to the leader, if it has advanced or a reply is due.
     ///
-    /// Deviation: in Figure 2 each request is answered by `success`. One answer with an index
-    /// speaks for all requests before it.
+    /// Deviation: in Figure 2, each request gets its own `success` reply. Here, one reply with an
+    /// index covers all earlier requests.
     pub(crate) fn maybe_reply_to_leader(&mut self, node: &mut Node) {
         let Some(leader) = self.leader else { return };
         let matched = self.received.min(node.writes.durable_index());
@@ -222,7 +222,8 @@ impl Following {
 }
 
 impl Node {
-    /// Lets a leader of an earlier term hear of ours. Nothing is claimed.
+    /// Rejects an append from an earlier term, so that its sender learns the current term. The
+    /// reply acknowledges no entries.
     pub(crate) fn reject_append(&mut self, from: NodeId, append: &AppendEntries) {
         let reply = AppendEntriesReply {
             session: append.session,
@@ -235,9 +236,8 @@ impl Node {
     }
 }
 
-/// Whether a leader of `term` could have sent it: consecutive entries whose terms ascend and
-/// are not of the future, and memberships that could decide something. The bytes came from
-/// outside.
+/// Validates an untrusted append request. Indexes must be consecutive, terms must be non-decreasing
+/// and at most `term`, and memberships must be well-formed.
 fn is_well_formed(append: &AppendEntries, term: Term) -> bool {
     let mut last = append.prev;
     append.entries.iter().all(|entry| {

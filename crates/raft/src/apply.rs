@@ -1,41 +1,40 @@
-//! From committed to applied, and what may be purged (§5.3, §7).
+//! Dispatch of committed entries to the state machine, and log compaction (§5.3, §7).
 //!
-//! An entry is handed to the state machine once it is committed *and* durable on this very
-//! node. There is no way to have one without the other, a cluster of one included: what a
-//! client was told is done is on the disk of whoever told it (pitfall D1).
+//! An entry is passed to the state machine once it is committed *and* durable on this node. Both
+//! conditions always apply, even in a single-node cluster, so a write is durable on the node that
+//! acknowledges it to the client (pitfall D1).
 
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::{Apply, Entry, EntryId, Index, Membership, NodeId, RaftCore, SnapshotMeta, node::Node};
 
-/// Entries on their way through the state machine.
+/// Tracks the progress of the state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Applying {
     handed_out: Index,
     applied: Index,
-    /// The state machine will still know up to here after power loss.
+    /// The last applied index that survives power loss.
     durable: Index,
-    /// The state machine lacks what the log no longer has: nothing is applied before a snapshot
-    /// has come.
+    /// Whether the state machine needs purged entries. Nothing is applied until a snapshot arrives.
     is_bereft: bool,
-    /// A snapshot that replaces the whole state, and comes before any further entry. Waits for
-    /// the log to be reset to it.
+    /// A snapshot to install before any further entry is applied. It is dispatched once the log
+    /// reset is durable.
     install: Option<SnapshotMeta>,
-    /// The last entry that the state machine was told to read from the log.
+    /// The last index dispatched in an [`Apply::Stored`].
     stored_upto: Index,
-    /// A snapshot that has arrived while the state machine reads from the log that it replaces,
-    /// and from whom.
+    /// A deferred snapshot and its sender. It arrived while the state machine was reading from the
+    /// log that the snapshot replaces.
     held: Option<(NodeId, SnapshotMeta)>,
-    /// Batches that are handed out and not applied: last index and bytes.
+    /// The last index and size of each batch that is dispatched but not yet applied.
     outstanding: VecDeque<(Index, usize)>,
     outstanding_bytes: usize,
     purge_asked: Index,
-    /// The host needs the space of the entries up to here.
+    /// The index up to which the host has requested a purge to free space.
     purge_wanted: Index,
 }
 
-/// Entries of one [`Apply::Stored`]. Their size is not known here; a thousand of the usual
-/// commands are less than a message.
+/// The maximum number of entries in one [`Apply::Stored`]. Their size is unknown here, but this
+/// many typical commands fit in one message.
 const STORED_ENTRIES_MAX: u64 = 1024;
 
 /// Entries that every member has may use only this fraction of the log cache.
@@ -77,8 +76,8 @@ impl Applying {
             self.handed_out,
         );
         self.applied = self.applied.max(upto);
-        // A snapshot beyond that was received and is not installed: if the log is never reset to
-        // it, it stands for nothing, and what is before it is still needed.
+        // A higher value refers to a snapshot that was received but not installed. The log may
+        // never be reset to it, so the entries before it are still needed.
         if durable <= self.applied {
             self.durable = self.durable.max(durable);
         }
@@ -89,7 +88,7 @@ impl Applying {
         }
     }
 
-    /// The state of this snapshot comes next, in the place of everything up to its last entry.
+    /// Schedules the installation of a snapshot, unless its last entry was already dispatched.
     pub(crate) fn install(&mut self, meta: &SnapshotMeta) {
         if self.handed_out < meta.last.index {
             self.install = Some(meta.clone());
@@ -97,13 +96,14 @@ impl Applying {
         }
     }
 
-    /// Whether the state machine lacks what the log no longer has.
+    /// Returns whether the state machine needs entries that were purged.
     pub(crate) fn is_bereft(&self) -> bool {
         self.is_bereft
     }
 
-    /// Keeps a snapshot for later if the state machine reads from the log: it would find the
-    /// entries gone that it is to apply. The newest one is kept.
+    /// Defers a snapshot while the state machine is reading from the log, because a reset would
+    /// remove the entries being read. Keeps only the newest snapshot. Returns whether the caller
+    /// must wait.
     pub(crate) fn hold(&mut self, from: NodeId, meta: &SnapshotMeta) -> bool {
         let is_reading = self.applied < self.stored_upto;
         let is_newer = |(_, held): &(NodeId, SnapshotMeta)| held.last.index <= meta.last.index;
@@ -113,12 +113,12 @@ impl Applying {
         is_reading
     }
 
-    /// The snapshot that was kept, once nothing is read from the log any more.
+    /// Returns the deferred snapshot once the state machine has finished reading from the log.
     fn take_held(&mut self) -> Option<(NodeId, SnapshotMeta)> {
         if self.applied < self.stored_upto { None } else { self.held.take() }
     }
 
-    /// What the snapshot stands for that is to be installed next.
+    /// Returns the last entry of the snapshot that is waiting to be installed.
     pub(crate) fn installs(&self) -> Option<EntryId> {
         self.install.as_ref().map(|meta| meta.last)
     }
@@ -132,7 +132,7 @@ impl Applying {
 }
 
 impl RaftCore {
-    /// The state machine has applied everything up to `upto`.
+    /// Handles the report that the state machine has applied all entries up to `upto`.
     pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
         self.node.applying.on_applied(upto, durable);
         if let Some((from, meta)) = self.node.applying.take_held() {
@@ -193,11 +193,13 @@ impl Node {
         }
     }
 
-    /// What the state machine will not need again and no voter will ask for, all but the newest
-    /// part, which a server that was away might want.
+    /// Returns the entry up to which the log should be purged, if any. Entries qualify once they
+    /// are durably applied and stored by every member. The newest `log_keep_bytes` are retained, so
+    /// that a briefly unavailable node can catch up from the log.
     ///
-    /// A log that is too large is purged though a follower still needs it: a disk that fills up
-    /// because one server is away would take the others with it. That one gets a snapshot.
+    /// A log that exceeds `log_bytes_max` is purged even if a follower still needs the entries.
+    /// Otherwise, one unavailable node could fill the disks of all its peers. That follower
+    /// receives a snapshot instead.
     pub(crate) fn maybe_purge(&mut self) -> Option<EntryId> {
         let (sizes, config, last) = (self.log.sizes(), &self.config, self.log.last().index);
         let durable = self.applying.durable;
@@ -211,7 +213,7 @@ impl Node {
             upto = Index::ZERO;
         }
         if config.log_bytes_max < sizes.total() {
-            // A little more than must be, so that it is not done for each entry.
+            // Purge to below the limit, so that the next entry does not trigger another purge.
             let bytes = config.log_keep_bytes.max(config.log_bytes_max / 8 * 7);
             upto = upto.max(sizes.before_newest(bytes, last).min(durable));
         }
@@ -224,8 +226,8 @@ impl Node {
         self.log.id_at(upto)
     }
 
-    /// Keeps recent entries in memory for the followers, and always those that are not durable
-    /// or not committed. What waits for a slow state machine can be read back.
+    /// Evicts old entries from the cache. Entries that are uncommitted or not yet durable always
+    /// stay cached. Entries that wait for a slow state machine can be read back from the log.
     pub(crate) fn evict_cache(&mut self) {
         let keep_after = self.writes.durable_index().min(self.commit_index);
         let bytes_max = self.config.log_cache_bytes_max;

@@ -1,20 +1,23 @@
-//! A state machine that has lost its state, while the log of its node is whole (§7).
+//! Recovery from state machine loss on a node whose log is intact (§7).
 //!
-//! A disk may give back a log that begins after what the state machine holds: its files were
-//! damaged and set aside, and the entries that made them are purged. Nothing that this node has
-//! promised is forgotten. Its term, its vote and its log are what they were, so it votes, takes
-//! entries and acknowledges them as before, and counts in every quorum. It only cannot apply. So
-//! it says with each reply from where on it needs a snapshot, and its leader sends one although
-//! the logs agree. When the snapshot has come the state machine takes it over, at or after the
-//! start of the log, and what the log holds after it is applied on top.
+//! At startup, the log may begin after the state machine's applied index. This happens when the
+//! state machine's files were corrupt and were quarantined, and the entries that produced them have
+//! been purged. The node still has its term, vote and log, so it has broken no Raft guarantee. It
+//! votes, acknowledges entries and counts in every quorum as usual, but it cannot apply entries.
 //!
-//! It does not lead if anybody else can: others stand first, and it hands over to the first who
-//! could do better. But it must be able to stand, for its log may be the only one with all that
-//! is committed among the servers that are up. As long as it leads it takes no proposals.
+//! Each reply reports the minimum snapshot index that the node needs, and the leader sends a
+//! snapshot even though the logs match. The snapshot ends at or after the start of the log. The
+//! state machine installs it and then applies the remaining entries.
+//!
+//! Such a node avoids leadership: it campaigns later than its peers, and as the leader it transfers
+//! leadership to a follower that can serve requests. It must still be able to campaign, because it
+//! may be the only running node that has all committed entries. While it is the leader, it rejects
+//! proposals.
 
 use crate::{Index, NodeId, Recovered, RestoreError, node::Node, replicate::Leading};
 
-/// Checks that somebody can help. A damaged log may have lost the entries that made others members.
+/// Fails if the state machine needs a snapshot and no peer exists to supply one. A corrupt log may
+/// have lost the entries that added the peers, so `has_had_peers` takes precedence in that case.
 pub(crate) fn check_state(
     id: NodeId,
     recovered: &Recovered,
@@ -34,8 +37,8 @@ pub(crate) fn check_state(
 }
 
 impl Leading {
-    /// A follower has said with its reply that it cannot apply. It gets a snapshot beside the
-    /// entries, which it goes on to acknowledge.
+    /// Sends a snapshot to a follower that has reported needing one. Log replication to that
+    /// follower continues concurrently.
     pub(crate) fn supply(&mut self, node: &mut Node, to: NodeId) {
         let needed = self.progress.get(&to).and_then(|progress| progress.report.needs_snapshot);
         if let Some(needed) = needed {
@@ -45,7 +48,7 @@ impl Leading {
 }
 
 impl Node {
-    /// Where a snapshot must end at least, if the state machine cannot go on without one.
+    /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
     pub(crate) fn needs_snapshot(&self) -> Option<Index> {
         self.applying.is_bereft().then(|| self.log.start().index)
     }

@@ -1,13 +1,17 @@
-//! Changes of the membership, as they come into the log and as a leader sees them through (§6,
-//! thesis §4).
+//! Membership changes: how they enter the log and how the leader drives them (§6, thesis §4).
 //!
-//! One change is under way at a time, and none before the leader has committed in its own term
-//! (pitfall B1). A change of voters is decided like a linearizable read: after a round that began
-//! when it was asked for and that enough voters have answered. What was heard of them earlier says
-//! little, after an election nothing at all. Whatever else it takes, the leader does by itself, and any leader does it, so
-//! that a change of leader loses nothing (pitfall M1): it leaves a joint membership once that is
-//! committed, promotes learners that have caught up, writes down the data directories of its
-//! peers, and goes when it is not a voter any more.
+//! At most one change is in progress, and none starts before the leader has committed an entry in
+//! its term (pitfall B1). A change of voters is confirmed like a linearizable read: a quorum of the
+//! old voters and a quorum of the new voters must acknowledge a round that started after the
+//! request. Earlier acknowledgements may be stale, and a newly elected leader has none.
+//!
+//! Every leader performs the remaining steps automatically, so a leader change does not interrupt
+//! them (pitfall M1). The leader:
+//!
+//! - leaves a joint membership once it is committed,
+//! - promotes learners that have caught up,
+//! - records the store IDs of its peers, and
+//! - steps down when it is no longer a voter.
 
 use std::sync::Arc;
 
@@ -21,34 +25,34 @@ use crate::{
     replicate::Leading,
 };
 
-/// A change that a leader was asked for and has not decided about.
+/// A requested change that the leader has not yet accepted or rejected.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestedChange {
     requester: Requester,
     change: ChangeSet,
-    /// The newest round when it was asked for. Whoever answers a later one is there now.
+    /// The latest round at the time of the request. Acknowledging a later round proves liveness.
     after: Round,
     deadline: Timestamp,
 }
 
-/// Who waits for what becomes of a change.
+/// The recipient of a change's outcome.
 #[derive(Clone, Copy, Debug)]
 enum Requester {
     Here(ProposalId),
-    /// A follower, under its number for the change.
+    /// A follower that forwarded the change, and its ID for the request.
     Follower(NodeId, ProposalId),
 }
 
-/// Data directories that are known and not written down yet: a few more than there are members.
+/// The maximum number of store IDs waiting to be recorded. It exceeds any realistic member count.
 const PEER_STORES_MAX: usize = 64;
 
 impl RaftCore {
-    /// Somebody wants another membership, here or at the leader.
+    /// Handles a local membership change request. A follower forwards it to the leader.
     pub(crate) fn on_change_membership(&mut self, id: ProposalId, change: ChangeSet) {
         let node = &mut self.node;
         match &mut self.state {
             State::Leader(leading) => leading.request_change(node, Requester::Here(id), change),
-            // Its outcome comes from the leader.
+            // The leader reports the outcome.
             State::Follower(following) if following.reachable_leader().is_some() => {
                 node.forwarded.push_change(id, change, node.now);
             }
@@ -59,8 +63,8 @@ impl RaftCore {
         }
     }
 
-    /// The transport has met a peer. What it was first met with is written down, so that one
-    /// that comes back with an empty disk is known for it (pitfall M7).
+    /// Handles a peer's store ID from the transport. The first ID seen is recorded in the
+    /// membership, so that a peer that returns with a wiped disk is detected (pitfall M7).
     pub(crate) fn on_peer_store(&mut self, id: NodeId, store: StoreId) {
         self.lead(|leading, node| leading.remind_removed(node, id, false));
         let node = &mut self.node;
@@ -74,11 +78,11 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// Lets the leader's view follow the membership: who is new begins a session of its own, so
-    /// that no answer to an earlier one counts (pitfall M5). Who was removed is still sent to
-    /// for a while, to learn of it.
+    /// Updates the progress map after a membership change. A new member gets a new session, so that
+    /// replies from an earlier session are ignored (pitfall M5). Replication to a removed member
+    /// continues briefly, so that it learns of its removal.
     pub(crate) fn sync_progress(&mut self, node: &mut Node) {
-        // The entry that adds a server is the first that it is sent.
+        // Replication to a new member starts with the entry that adds it.
         let before = node.log.last().index.prev();
         let (id, now) = (node.config.id, node.now);
         let replicas = node.memberships.current().replicas();
@@ -93,11 +97,11 @@ impl Leading {
                 self.progress.insert(peer, Progress::new(session, before, Round::default()));
             }
         }
-        // Who counts has changed, so what waits for a quorum may have one (pitfall R4).
+        // The quorum has changed, so pending reads may now be confirmed (pitfall R4).
         self.confirm_reads(node);
     }
 
-    /// A follower passes on a change.
+    /// Handles a change forwarded by a follower, ignoring duplicates.
     pub(crate) fn on_forwarded_change(
         &mut self,
         node: &mut Node,
@@ -110,16 +114,16 @@ impl Leading {
         }
     }
 
-    /// Decides about a change at once if it leaves the voters as they are, and otherwise when
-    /// enough of them have answered a round that begins now.
+    /// Decides a change immediately if the voters are unchanged. Otherwise, starts a heartbeat
+    /// round and decides once enough voters have acknowledged it.
     fn request_change(&mut self, node: &mut Node, requester: Requester, change: ChangeSet) {
         let at = node.memberships.current_at();
         if self.requested_change.is_some() {
             node.answer_change(requester, Err(Rejection::MembershipInProgress { at }));
             return;
         }
-        // A follower that has passed it on waits for one election timeout, and has to hear of a
-        // refusal before.
+        // A forwarding follower waits for one election timeout, and must receive a rejection before
+        // then.
         let deadline = node.now + node.config.election_timeout / 2;
         let after = self.round;
         self.requested_change = Some(RequestedChange { requester, change, after, deadline });
@@ -129,7 +133,7 @@ impl Leading {
         }
     }
 
-    /// Appends the membership that was asked for, or refuses it, if that can be said by now.
+    /// Appends or rejects the requested change, unless it is still waiting for acknowledgements.
     fn decide_change(&mut self, node: &mut Node) {
         let Some(requested) = &self.requested_change else { return };
         let result = match self.plan_change(node, &requested.change) {
@@ -146,8 +150,8 @@ impl Leading {
         }
     }
 
-    /// This node leads no more. A change that was not decided is not in the log; a follower that
-    /// has passed one on notices by itself that the leader is gone.
+    /// Rejects the undecided change when the leader steps down. The change is not in the log. A
+    /// forwarding follower gets no reply, because it detects the leader change itself.
     pub(crate) fn reject_requested_change(&self, node: &mut Node, leader: Option<NodeId>) {
         if let Some(RequestedChange { requester: Requester::Here(id), .. }) = self.requested_change
         {
@@ -156,13 +160,13 @@ impl Leading {
         }
     }
 
-    /// The membership that a change would begin with, now.
+    /// Validates a change and returns the first membership to append for it.
     fn plan_change(&self, node: &Node, change: &ChangeSet) -> Result<Membership, Rejection> {
         if let Some(transfer) = &self.transfer {
             return Err(Rejection::Transferring { to: transfer.to });
         }
-        // Before that, another leader may have a change that we know nothing of, and both could
-        // be decided without each other (pitfall B1).
+        // Until the no-op entry commits, an earlier leader may have a pending change that this one
+        // lacks, and the two changes could commit with disjoint quorums (pitfall B1).
         if node.commit_index < self.blank {
             return Err(Rejection::NotReady);
         }
@@ -179,11 +183,13 @@ impl Leading {
         Ok(next)
     }
 
-    /// Whether the joint membership `next` could be left again: a quorum of the old voters and
-    /// one of the new have answered a round that began after `after`, have space for entries, and may
-    /// vote. Whose log is still being repaired does not: should this leader go, nobody could be elected.
-    /// If not, the change would begin and not end, and nothing could be decided meanwhile: a
-    /// server that is needed must not be removed while another one is down.
+    /// Returns whether the joint membership `next` could be completed. A quorum of the old voters
+    /// and a quorum of the new voters must have acknowledged a round later than `after`, have disk
+    /// space, and be able to vote. A follower that is still repairing its log does not count,
+    /// because it could not help to elect a replacement if this leader failed.
+    ///
+    /// Without this check, a change could start and never finish, blocking all commits. For
+    /// example, a voter that is needed for the quorum must not be removed while another is down.
     fn would_decide(&self, node: &Node, next: &Membership, after: Round) -> bool {
         next.has_quorum(|voter| match self.progress.get(&voter) {
             Some(progress) => {
@@ -194,7 +200,7 @@ impl Leading {
         })
     }
 
-    /// What a leader does about the membership by itself.
+    /// Performs the leader's automatic membership steps.
     pub(crate) fn maybe_reconfigure(&mut self, node: &mut Node) -> Next {
         self.forget_removed(node);
         self.decide_change(node);
@@ -207,7 +213,7 @@ impl Leading {
         }
     }
 
-    /// The membership to be appended next, if it is time for one.
+    /// Returns the next membership to append automatically, if one is due.
     fn next_membership(&self, node: &Node) -> Option<Membership> {
         let current = node.memberships.current();
         if !self.is_membership_settled(node) || self.transfer.is_some() {
@@ -222,15 +228,16 @@ impl Leading {
         self.due_promotion(node).or_else(|| node.with_peer_stores())
     }
 
-    /// Whether the membership in force is committed, and known to be by an entry of this term:
-    /// what was only recovered may still be replaced, and what one half alone holds is not
-    /// decided (pitfall M2).
+    /// Returns whether the current membership and an entry of this term are both committed. Until
+    /// then, a recovered membership may still be overwritten, and a joint membership may be stored
+    /// by only one of its voter sets (pitfall M2).
     fn is_membership_settled(&self, node: &Node) -> bool {
         self.blank.max(node.memberships.current_at().index) <= node.commit_index
     }
 
-    /// The membership with the first learner that is due as a voter. It has kept up for an
-    /// election timeout, so the cluster does not wait for it once it counts (thesis §4.2.1).
+    /// Returns the membership that promotes the first eligible learner. A learner is eligible after
+    /// staying caught up for an election timeout, so that it does not delay commits as a voter
+    /// (thesis §4.2.1).
     fn due_promotion(&self, node: &Node) -> Option<Membership> {
         let current = node.memberships.current();
         current.members.iter().find_map(|member| {
@@ -247,14 +254,14 @@ impl Leading {
                 return None;
             }
             let promote = ChangeSet::one(crate::Change::Promote(member.id));
-            // One that there is no room for stays a learner.
+            // The learner is not promoted if that would exceed the voter limit.
             reconfigure::change(current, &promote, |_| true).ok()
         })
     }
 
-    /// Whoever was down or cut off when it was removed takes itself for a member, and would for ever.
-    /// It is sent the log again, up to its removal. One that `is_unaware` for certain gets a snapshot,
-    /// too, if it needs one.
+    /// Resumes replication to a removed member. A node that was down or partitioned during its
+    /// removal would otherwise consider itself a member forever. If `is_unaware` is set, the node
+    /// is known to have missed its removal, and also receives a snapshot if it needs one.
     pub(crate) fn remind_removed(&mut self, node: &Node, id: NodeId, is_unaware: bool) {
         if !node.memberships.current().has_removed(id) {
             return;
@@ -267,7 +274,7 @@ impl Leading {
         progress.is_unaware |= is_unaware;
     }
 
-    /// A server that was removed has heard of it, or is not waited for any longer.
+    /// Drops the progress of removed members that have learned of their removal or have timed out.
     fn forget_removed(&mut self, node: &mut Node) {
         let (at, now) = (node.memberships.current_at().index, node.now);
         let is_to_go = |progress: &Progress| {
@@ -286,9 +293,10 @@ impl Leading {
         }
     }
 
-    /// A leader that is not a voter any more leads on, without counting itself, until the change
-    /// is committed and a quorum has heard so. Then it hands over: if it just went, the others
-    /// would have to find out by a timeout (thesis §4.2.2, pitfall B18).
+    /// Steps down a leader that is no longer a voter. It keeps leading, without counting itself,
+    /// until the change is committed and a quorum has received that commit index. It then transfers
+    /// leadership, so that its peers need not wait for an election timeout (thesis §4.2.2, pitfall
+    /// B18).
     fn maybe_retire(&mut self, node: &mut Node) -> Next {
         let is_voter = node.memberships.current().is_voter(node.config.id);
         if is_voter || !self.is_membership_settled(node) || self.transfer.is_some() {
@@ -313,8 +321,8 @@ impl Leading {
 }
 
 impl Node {
-    /// Adds an entry to the log. A membership is in force from here on, committed or not
-    /// (thesis §4.1).
+    /// Appends an entry to the log. A membership takes effect immediately, whether or not it is
+    /// committed (thesis §4.1).
     pub(crate) fn take_entry(&mut self, entry: Entry) {
         let id = entry.id;
         let membership = match &entry.payload {
@@ -328,16 +336,15 @@ impl Node {
         }
     }
 
-    /// Removes `from` and everything after it from the log. The membership that was in force
-    /// before is in force again.
+    /// Truncates the log at `from`, inclusive, and reverts any membership in the removed entries.
     pub(crate) fn cut_log(&mut self, from: Index) {
         self.log.truncate(from);
         self.memberships.truncate(from);
     }
 
-    /// Whether this node may have to lead: it is a voter, or the change that removes it is not
-    /// known to be committed. That one may stand in its log alone, and then nobody else can win
-    /// (thesis §4.2.2).
+    /// Returns whether this node may campaign: it is a voter, or the change that removes it is not
+    /// known to be committed. If only this node's log contains that change, no other node can win
+    /// an election (thesis §4.2.2).
     pub(crate) fn is_electable(&self) -> bool {
         let (id, at) = (self.config.id, self.memberships.current_at());
         let was_voter = self.memberships.previous().is_some_and(|former| former.is_voter(id));
@@ -356,15 +363,16 @@ impl Node {
         }
     }
 
-    /// Whether the membership has not changed since this entry, which this log holds. Whoever was
-    /// born from a snapshot knows an entry that its membership was in force at, and not the one
-    /// that it is from.
+    /// Returns whether `entry` is in the log and the membership has not changed since. A client of
+    /// a node that was restored from a snapshot knows only an entry at which the membership was in
+    /// effect, and not the entry that introduced it.
     fn is_in_force_since(&self, entry: EntryId) -> bool {
         let at = self.memberships.current_at();
         entry == at || (at.index < entry.index && self.log.id_at(entry.index) == Some(entry))
     }
 
-    /// The membership with the data directories that were met and are not written down.
+    /// Returns the current membership with any unrecorded store IDs added, or `None` if there are
+    /// none.
     fn with_peer_stores(&self) -> Option<Membership> {
         let current = self.memberships.current();
         let is_new = |id| self.peer_stores.contains_key(&id);
@@ -378,8 +386,8 @@ impl Node {
         Some(next)
     }
 
-    /// Forgets the peers whose data directories are written down for good, and those that are
-    /// removed. A peer may be met before the entry that makes it a member has come.
+    /// Drops the pending store IDs of peers that are recorded or removed in a committed membership.
+    /// Unknown peers are kept, because a peer may connect before the entry that adds it arrives.
     pub(crate) fn forget_peer_stores(&mut self) {
         let (at, current) = (self.memberships.current_at(), self.memberships.current());
         if at.index <= self.commit_index {
@@ -398,7 +406,7 @@ mod tests {
 
     const LEADER: NodeId = NodeId(1);
 
-    /// Lets time pass until there is nothing to wait for but heartbeats, on a disk that is quick.
+    /// Advances time until only heartbeats remain, completing every write immediately.
     fn run(core: &mut RaftCore, effects: &mut Effects) {
         for _ in 0..20 {
             let now = core.node.now + Duration::from_millis(100);
@@ -410,7 +418,7 @@ mod tests {
         }
     }
 
-    /// Members come and go for as long as a cluster lives.
+    /// The map must not grow as members are added and removed over the cluster's lifetime.
     #[test]
     fn the_data_directory_of_a_peer_is_forgotten_in_time() {
         let membership = Arc::new(Membership::of_voters([(LEADER, "a:1")]));
@@ -433,7 +441,7 @@ mod tests {
         let member = core.node.memberships.current().member(NodeId(2)).unwrap();
         assert_eq!((member.store, core.node.peer_stores.len()), (Some(StoreId(7)), 0));
 
-        // It connects once more while it is being removed.
+        // The peer reconnects while its removal is in progress.
         change(&mut core, Change::Remove(NodeId(2)));
         core.step(core.node.now, peer(NodeId(2)));
         assert_eq!(core.node.peer_stores.len(), 1);

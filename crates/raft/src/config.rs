@@ -51,7 +51,7 @@ pub struct Config {
     /// transfers leadership to an up-to-date follower with a higher priority. Priority never
     /// affects whether a vote is granted. Default: 0.
     pub priority: u8,
-    /// The size of the log suffix that is retained even after every voter has stored it, so that a
+    /// The size of the log suffix that is retained even after every member has stored it, so that a
     /// briefly unavailable node can catch up without a snapshot. Default: 16 MiB.
     pub log_keep_bytes: u64,
     /// The log size above which entries are purged even if a follower still needs them. That

@@ -1,12 +1,12 @@
-//! The core: one node's share of the protocol, and the control flow of it (Figure 2).
+//! The protocol state machine of one node, and its top-level control flow (Figure 2).
 //!
-//! [`RaftCore::step`] takes in one thing that happened, [`RaftCore::poll`] says what to do about
-//! all of them. What a role does is in the module of its section: `election` (§5.2, §5.4.1),
-//! `append` and `replicate` (§5.3, §5.4.2), `read` (thesis §6.4), `propose`, `transfer` (thesis
-//! §3.10). Here is only who is asked: the role is looked at when something comes in, and whoever
-//! has it acts on what all roles share, the `Node`.
+//! [`RaftCore::step`] processes one input, and [`RaftCore::poll`] returns the accumulated effects.
+//! This module only dispatches each input to the current role, which operates on the state that all
+//! roles share, the `Node`. The roles are implemented in `election` (§5.2, §5.4.1), `append` and
+//! `replicate` (§5.3, §5.4.2), `read` (thesis §6.4), `propose` and `transfer` (thesis §3.10).
 //!
-//! Nothing here reads a clock or a disk, draws chance from elsewhere than its seed, or fails.
+//! The core reads no clock, performs no I/O and derives all randomness from its seed. Once it is
+//! constructed, its operations are infallible.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -48,12 +48,12 @@ pub struct RaftCore {
     pub(crate) node: Node,
     pub(crate) state: State,
     told: Option<SoftState>,
-    /// The entry of the membership that the host was told last.
+    /// The entry of the membership last reported to the host.
     told_membership: Option<EntryId>,
 }
 
-/// What this node is, with what only that role needs. A role that ends takes all of its
-/// bookkeeping with it: no flag survives a step-down (pitfall B17).
+/// The current role and its role-specific state. A role change drops all of that state, so no flag
+/// survives a step-down (pitfall B17).
 #[derive(Clone, Debug)]
 pub(crate) enum State {
     Follower(Following),
@@ -64,23 +64,23 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// What this node knows as the leader, if it is.
+    /// Returns the leader state, if this node is the leader.
     pub(crate) fn leading(&self) -> Option<&Leading> {
         if let Self::Leader(leading) = self { Some(leading) } else { None }
     }
 }
 
-/// What becomes of a role after something has happened.
+/// A role transition to perform after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Next {
-    /// It stays.
+    /// Keep the current role.
     Same,
-    /// It ends: this node follows, nobody yet.
+    /// Become a follower with no known leader.
     Follower,
-    /// This node stands for election in that term.
+    /// Campaign in the given term.
     Candidate(VoteKind, Term),
-    /// This node has won, and leads.
+    /// Become the leader.
     Leader,
 }
 
@@ -120,13 +120,13 @@ impl RaftCore {
         let ends = (log_start.index, last.index);
         let sizes = Sizes::new(config.log_bytes_max, &recovered.log_sizes, ends);
         let mut rng = Rng::new(config.seed);
-        // What was applied or purged had been committed, whatever the hint says (pitfall D8). Of a
-        // damaged log that holds for the part before the damage. What follows is new since then, and
-        // may come from a leader that was deposed.
+        // Applied and purged entries were committed, even if the persisted commit index is lower
+        // (pitfall D8). In a corrupt log, this holds only before the corrupt range. Later entries
+        // were appended since then, and may come from a deposed leader.
         let damaged_from = recovered.damaged.as_ref().map(|damaged| damaged.start().prev());
         let certain = damaged_from.unwrap_or(last.index).min(last.index);
         let commit_index = hard_state.commit.max(applied).min(certain).max(log_start.index);
-        // An earlier life of this node may have promised its loyalty a moment ago (pitfall R9).
+        // Leader stickiness may have been in effect just before the restart (pitfall R9).
         let loyal_until = if owes_nobody { now } else { now + config.election_timeout };
         let mut node = Node {
             now,
@@ -312,19 +312,19 @@ impl RaftCore {
         }
     }
 
-    /// Whether this node follows `leader`.
+    /// Returns whether this node is a follower of `leader`.
     pub(crate) fn follows(&self, leader: NodeId) -> bool {
         matches!(&self.state, State::Follower(following) if following.leader == Some(leader))
     }
 
-    /// Lets the leader act, if this node leads.
+    /// Runs `act` if this node is the leader.
     pub(crate) fn lead(&mut self, act: impl FnOnce(&mut Leading, &mut Node)) {
         if let State::Leader(leading) = &mut self.state {
             act(leading, &mut self.node);
         }
     }
 
-    /// Settles which term counts, then hands the message to its section (§5.1).
+    /// Compares the message's term with the local term (§5.1), then dispatches the message.
     fn on_message(&mut self, from: NodeId, message: Message) {
         let Message { term, body } = message;
         let node = &self.node;
@@ -337,9 +337,9 @@ impl RaftCore {
         if let Body::RequestVote(request) = &body {
             self.lead(|leading, node| leading.remind_removed(node, from, true));
             if request.kind != VoteKind::Transfer && self.is_loyal() {
-                // While a leader is alive, whoever cannot hear it must not depose it, neither with
-                // a vote nor with a higher term (thesis §4.2.3).
-                // Deviation: §5.1 lets every higher term depose a leader.
+                // Leader stickiness: a node that cannot reach a live leader must not depose it,
+                // either by winning votes or by spreading a higher term (thesis §4.2.3). Deviation:
+                // in §5.1, any higher term deposes a leader.
                 self.node.reject_vote(from, *request);
                 return;
             }
@@ -378,16 +378,16 @@ impl RaftCore {
         }
     }
 
-    /// Whether this node must not help to depose the present leader: it has heard from one
-    /// within an election timeout, or is one that a quorum has followed within it.
+    /// Returns whether leader stickiness is in effect: within the last election timeout, this node
+    /// has heard from a leader or restarted, or, as the leader, has been acknowledged by a quorum.
     fn is_loyal(&self) -> bool {
         let leading = self.state.leading();
         let until = leading.map(|leading| leading.quorum_expires(&self.node));
         self.node.now < until.unwrap_or(self.node.loyal_until)
     }
 
-    /// Follows `leader`, or nobody yet, in `term`. All that the former role was about is gone;
-    /// what clients still wait for is answered (pitfall M19).
+    /// Becomes a follower of `leader`, if known, in `term`. Drops the state of the previous role
+    /// and resolves all pending client requests (pitfall M19).
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         let node = &mut self.node;
         assert!(node.term <= term, "terms do not go back: {} to {term}", node.term);
@@ -408,7 +408,7 @@ impl RaftCore {
         node.abandon_forwarded();
     }
 
-    /// Goes on in the role that follows from what has happened.
+    /// Performs a role transition.
     pub(crate) fn enter(&mut self, next: Next) {
         match next {
             Next::Same => {}
@@ -418,7 +418,7 @@ impl RaftCore {
         }
     }
 
-    /// Does what may have become possible, whatever has happened.
+    /// Performs any work that the last input has made possible. Runs after every input.
     fn settle(&mut self) {
         let next = match &mut self.state {
             State::Leader(leading) => leading.settle(&mut self.node),
@@ -465,8 +465,8 @@ impl RaftCore {
         self.maybe_win();
     }
 
-    /// What is on the disk is not known any more, so nothing may be promised or claimed from
-    /// here on. To write again would prove nothing (pitfall D4).
+    /// Stops the node. The state of the disk is unknown, so the node must not vote or acknowledge
+    /// anything, and a successful retry would not prove durability (pitfall D4).
     fn on_write_failed(&mut self, _ticket: &WriteTicket) {
         self.become_follower(self.node.term, None);
         self.state = State::Stopped;
@@ -486,12 +486,11 @@ impl RaftCore {
     }
 }
 
-/// No cluster counts this far. Terms and indexes from outside that do are not believed, so that
-/// our own never overflow.
+/// An upper bound on terms and indexes that no real cluster reaches. External values at or above it
+/// are rejected, so that incrementing a term or index never overflows.
 pub(crate) const NUMBER_MAX: u64 = u64::MAX / 2;
 
-/// Checks that what was recovered can be what a node left behind. Never panics on disk content
-/// (pitfall D8).
+/// Checks that the recovered state is consistent. Never panics on disk contents (pitfall D8).
 fn check(recovered: &Recovered) -> Result<(), RestoreError> {
     check_memberships(recovered)?;
     let Recovered { hard_state, log_start, term_runs, last, applied, .. } = recovered;
@@ -524,8 +523,8 @@ fn check(recovered: &Recovered) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Checks what will have to hold when the log is cut: every membership could decide something,
-/// they ascend, and the first is from before what may still be taken back.
+/// Checks the invariants that log truncation relies on: every membership is well-formed, their
+/// indexes ascend, and the first is committed, so that it cannot be truncated.
 fn check_memberships(recovered: &Recovered) -> Result<(), RestoreError> {
     let Recovered { hard_state, log_start, last, memberships, .. } = recovered;
     let settled = hard_state.commit.max(recovered.applied).max(log_start.index);

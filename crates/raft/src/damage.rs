@@ -1,26 +1,57 @@
-//! A log that was damaged, and how its node takes part again (§5.4.3).
+//! Corruption repair: how a node that lost acknowledged entries safely rejoins (§5.4.3).
 //!
-//! A disk may lose what was acknowledged. Whoever loses entries has gone back on his word: an
-//! entry may be committed with his copy, and he might now help to elect a leader without it. He
-//! may have lost his term and vote too. The damaged part is known, so nothing wrong is read;
-//! what must not be relied on is what this node promised.
+//! # The problem
 //!
-//! So it neither votes nor stands. It follows, takes entries and snapshots, and says that it is
-//! damaged under a number drawn at random in each life. Its leader starts anew with it, counts it
-//! for nothing, and stands again itself, for a term so far ahead that nobody can have voted in it.
+//! A node that loses acknowledged entries breaks Raft's assumptions. An entry may have been
+//! committed with this node's copy, and the node could now vote for a candidate that lacks it. The
+//! node may also have lost its term and vote, and could vote twice in one term. Corrupt data is
+//! never read, because the log is recovered only up to the corrupt range. The danger lies in the
+//! forgotten acknowledgements and votes.
+//!
+//! # Repair
+//!
+//! 1. The corrupt node neither votes nor campaigns. It still accepts entries and snapshots. Every
+//!    reply reports the corruption with a random incarnation ID that changes at each restart.
+//! 2. When the leader sees a new incarnation ID, it resets the follower's progress, starts a new
+//!    replication session, and excludes the follower from commit and read quorums.
+//! 3. Once the follower is replicating again and a quorum of intact voters has acknowledged a later
+//!    round, the leader campaigns again. It skips at least 2^20 terms, to pass any term in which
+//!    the corrupt node could have voted. This election overrides leader stickiness.
+//! 4. In the new term, the leader counts the follower's acknowledgements again. It sends a
+//!    [`Readmission`] with the incarnation ID and its last index when the follower first replied in
+//!    that term.
+//! 5. When the follower has durably stored the log up to that index, and up to its own applied
+//!    index, it clears the corruption marker. If it has not voted in the current term, it records a
+//!    vote for the leader. It is then an ordinary member again.
 //!
 //! ```text
-//!   term 2          n1 leads; n3 says that it is damaged. It may have voted in term 3 or 4.
-//!   term 2 + 2^20…  n1 leads, by the votes of a quorum without n3. What n3 has forgotten is past.
+//!   term 2          n1 leads; n3 reports corruption. It may have voted in term 3 or 4.
+//!   term 2 + 2^20…  n1 is reelected by a quorum without n3. Any vote that n3 lost is obsolete.
 //! ```
 //!
-//! The damaged node votes for nobody, so that quorum had none but whole logs, and one of them holds
-//! whatever was committed with the help of what was lost: the leader has it, too (Leader
-//! Completeness). Once the damaged node holds the log up to where it ended then, durably, it has
-//! lost nothing that counts. It spends its vote of the term on the leader, and is whole.
+//! # Safety
 //!
-//! A data directory that was set back to an older copy is as damaged, and does not know it. The
-//! leader to which it had acknowledged more finds out, and tells it (`Progress::note_refusal`).
+//! Corrupt nodes do not vote, so the quorum that reelects the leader has only intact logs. It
+//! intersects every quorum that committed an entry with the help of the lost copy, so the leader
+//! has all such entries (Leader Completeness). Once the follower has copied that log, it has every
+//! entry that its lost acknowledgements could have committed. Its lost votes belong to terms that
+//! are over. Repair requires a quorum of intact voters; without one, the node keeps waiting.
+//!
+//! # Loss detection
+//!
+//! The host detects most corruption through checksums and reports it in [`Recovered::damaged`]. A
+//! data directory that was rolled back to an older copy has also lost entries, but passes all local
+//! checks. Only a leader that received the lost acknowledgements can detect this:
+//!
+//! 1. The follower rejects an append in a way that contradicts its match index, in a round later
+//!    than the one in which the leader learned that index (`Progress::note_refusal`).
+//! 2. The leader excludes the follower from quorums, and sends [`Readmission::LOST`] with the match
+//!    index.
+//! 3. The follower confirms the loss against its own log, marks itself corrupt, and is repaired as
+//!    above. The host persists the marker (see [`RaftCore::take_lost`]).
+//!
+//! A newly elected leader has no match indexes, so it cannot detect an earlier rollback. For the
+//! detection of lost *messages*, see `link`.
 
 use std::ops::RangeInclusive;
 
@@ -33,37 +64,38 @@ use crate::{
     replicate::Leading,
 };
 
-/// A leader skips at least so many terms, and as many more at random at most, before it lets a
-/// damaged node vote again. Who has forgotten a term was at most a few elections ahead of the
-/// leader; or it had taken part in such a skip, which another one does not repeat but by chance.
+/// The minimum number of terms that a leader skips before it readmits a corrupt node. A random
+/// amount of up to the same size is added. A lost term is either at most a few elections ahead of
+/// the leader's, or comes from an earlier skip, which the random part is unlikely to repeat.
 const TERMS_SKIPPED_MIN: u64 = 1 << 20;
 
-/// What is wrong with the log of this node.
+/// The corruption state of this node's log.
 #[derive(Clone, Debug)]
 pub(crate) struct Damage {
     range: RangeInclusive<Index>,
-    /// Of this life, at random: what was said to an earlier one is not for this.
+    /// A random incarnation ID. A readmission addressed to an earlier incarnation is ignored.
     pub(crate) life: u64,
-    /// The state machine holds so much, though the log may end before.
+    /// The state machine's applied index at startup, which may be beyond the end of the log.
     pub(crate) applied: Index,
-    /// What the leader of this term asks for.
+    /// The term of the latest readmission, and the index that it requires.
     asked: Option<(Term, Index)>,
-    /// The log does not know of it yet.
+    /// Whether the host has yet to be notified, so that it can persist the corruption marker.
     is_news: bool,
 }
 
-/// What a leader knows of the damage of a follower.
+/// The leader's record of a follower with a corrupt log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ailing {
     life: u64,
-    /// The newest round when this leader heard of it.
+    /// The latest round when this leader received the corruption report.
     heard_at: Round,
-    /// Where the log ended then, if this term began after the damage was known.
+    /// The leader's last index at that time. Set only if terms were skipped since the first report.
     upto: Option<Index>,
 }
 
 impl Ailing {
-    /// Whether its answers may be counted, and its readmission is only a matter of copying.
+    /// Returns whether the term skip is complete. The follower then counts towards quorums, and
+    /// only needs to catch up to be readmitted.
     pub(crate) fn is_proven(self) -> bool {
         self.upto.is_some()
     }
@@ -73,8 +105,9 @@ impl Ailing {
     }
 }
 
-/// Checks that somebody can help. The entries that made others members may be among those that are
-/// damaged: who has met any waits for them, whatever is left of the log says.
+/// Fails if the log is corrupt and no peer exists to repair it. The corrupt range may include the
+/// entries that added the peers, so a node that has ever had one waits for a leader, regardless of
+/// the recovered membership.
 pub(crate) fn check_damage(
     id: NodeId,
     recovered: &Recovered,
@@ -92,7 +125,7 @@ pub(crate) fn check_damage(
 }
 
 impl Damage {
-    /// `chance` tells this life from others.
+    /// Creates the corruption state, deriving the incarnation ID from a random value.
     pub(crate) fn new(range: RangeInclusive<Index>, chance: u64, applied: Index) -> Self {
         let life = chance.max(Readmission::LOST + 1);
         Self { range, life, applied, asked: None, is_news: false }
@@ -117,8 +150,8 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// A follower says how it is. If it is damaged and this leader did not know, nothing is
-    /// known of it any more. Says whether the rest of what it says may be believed.
+    /// Records a follower's status report. A new corruption report resets the follower's progress.
+    /// Returns whether the rest of the reply should be processed.
     pub(crate) fn note_report(&mut self, node: &mut Node, from: NodeId, report: Report) -> bool {
         let last = node.log.last().index;
         let Some(progress) = self.progress.get_mut(&from) else { return false };
@@ -146,8 +179,8 @@ impl Leading {
         false
     }
 
-    /// Stands again, far ahead, if a damaged node waits for that and a quorum without the damaged
-    /// is there to vote. It takes a round trip, in which nothing is committed.
+    /// Campaigns in a much higher term if a corrupt follower is waiting for that and a quorum of
+    /// intact voters is responsive. Commits pause for the round trip of the election.
     pub(crate) fn maybe_skip_terms(&self, node: &mut Node) -> Next {
         if self.progress.values().all(|progress| progress.ailing.is_none()) {
             return Next::Same;
@@ -159,7 +192,8 @@ impl Leading {
             None if voter == id => Round(u64::MAX),
             Some(_) | None => Round::default(),
         });
-        // One that needs a snapshot gets it first: an election would cancel it.
+        // A follower that needs a snapshot receives it first, because an election would cancel the
+        // transfer.
         let is_waited_for = self.progress.values().any(|progress| {
             progress.state() == ProgressState::Replicate
                 && progress.ailing.is_some_and(|it| it.upto.is_none() && it.heard_at < answered)
@@ -175,15 +209,16 @@ impl Leading {
 }
 
 impl Following {
-    /// Takes part again, if this node holds what it must, durably. Its vote in this term is
-    /// spent on the leader. In earlier terms nobody asks any more.
+    /// Completes the repair once the required entries are durable. The node records a vote for the
+    /// leader, so that it cannot vote for another candidate in this term. Requests from earlier
+    /// terms are rejected anyway.
     ///
-    /// Deviation: by thesis §3.8 whoever has lost its state comes back as another server.
+    /// Deviation: thesis §3.8 requires a server that has lost its state to rejoin under a new ID.
     pub(crate) fn maybe_recover(&self, node: &mut Node) {
         let Some(damage) = &node.damage else { return };
         let (Some(leader), Some((term, upto))) = (self.leader, damage.asked) else { return };
         let matched = self.received().min(node.writes.durable_index());
-        // What the state machine holds had been committed; an honest leader asks for it too.
+        // Applied entries were committed, so a correct leader's `upto` already covers them.
         if term != node.term || matched < upto.max(damage.applied) {
             return;
         }
@@ -196,7 +231,7 @@ impl Following {
 }
 
 impl Node {
-    /// The leader tells what this node must hold to take part again.
+    /// Records the index that the leader requires for readmission, if it is for this incarnation.
     pub(crate) fn note_readmission(&mut self, readmission: Option<Readmission>) {
         let term = self.term;
         if let (Some(damage), Some(Readmission { life, upto })) = (&mut self.damage, readmission)
@@ -206,9 +241,9 @@ impl Node {
         }
     }
 
-    /// The leader says that this node had acknowledged entries up to `upto`. If they are not here the
-    /// log was set back to an older copy: one that ends before them, or one with other entries in
-    /// their place, so that `prev` is refused.
+    /// Handles the leader's notice that this node had acknowledged entries up to `upto`. If they
+    /// are missing, the log was rolled back and is marked corrupt. The older copy either ends
+    /// before `upto`, or contains different entries and fails the consistency check at `prev`.
     pub(crate) fn note_lost(&mut self, readmission: Option<Readmission>, prev: EntryId) {
         let Some(Readmission { life: Readmission::LOST, upto }) = readmission else { return };
         let (last, committed) = (self.log.last().index, self.commit_index);

@@ -169,7 +169,7 @@ pub struct WriteBatch {
 pub struct WriteTicket {
     pub(crate) node: NodeId,
     pub(crate) sequence: u64,
-    /// It proves nothing about entries.
+    /// Whether the ticket covers only the term and vote, and no entries.
     pub(crate) is_hard_state_only: bool,
 }
 

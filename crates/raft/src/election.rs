@@ -1,11 +1,29 @@
-//! Elections (§5.2, §5.4.1), asked for before they are held (thesis §9.6).
+//! Leader election (§5.2, §5.4.1), with pre-vote (thesis §9.6) and leader stickiness (thesis
+//! §4.2.3).
 //!
-//! A node that hears from no leader for a random time first asks whether it would win. Only if
-//! a quorum says so does it enter a new term, vote for itself and ask for real. So a node that
-//! was cut off cannot depose a leader when it returns, and terms grow only when they must.
+//! When its randomized election timeout expires, a node first runs a pre-vote. Only if a quorum
+//! grants it does the node increment its term, vote for itself and request real votes. A
+//! partitioned node therefore cannot depose the leader when it reconnects, and terms increase only
+//! when needed.
 //!
-//! A vote is durable before it is sent, the candidate's own included (thesis §3.8): it counts
-//! for itself only once its ballot is on disk.
+//! A vote is durable before it is sent (thesis §3.8). The same applies to a candidate's own vote,
+//! which counts only once it is durable.
+//!
+//! # Leader stickiness
+//!
+//! For one election timeout after receiving an append or heartbeat from its leader, a node rejects
+//! vote and pre-vote requests without adopting their term, and does not campaign. A leader rejects
+//! them in the same way until one election timeout after the latest round that a quorum
+//! acknowledged, and then steps down (check-quorum). This keeps a node that cannot reach a live
+//! leader from deposing it. Lease reads depend on it for safety (see `read`).
+//!
+//! - Stickiness is not persisted, so a restarted node observes it for one election timeout. The
+//!   wait is skipped only if no leader can be relying on it: on a new node, or on a node that was
+//!   already the only voter.
+//! - A [`VoteKind::Transfer`] election overrides stickiness, because the leader itself initiates
+//!   it: to transfer leadership (see `transfer`), or to skip terms for corruption repair.
+//! - A high priority or a broken connection to the leader shortens the election delay, but never to
+//!   less than the stickiness period.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,15 +33,15 @@ use crate::{
     node::Node,
 };
 
-/// An election that this node stands in, or asks about.
+/// The state of an election or pre-vote in which this node is the candidate.
 #[derive(Clone, Debug)]
 pub(crate) struct Election {
     kind: VoteKind,
-    /// The term it is about.
+    /// The term that the votes are for.
     for_term: Term,
-    /// The answers so far. An answer that comes twice counts once.
+    /// The responses so far, keyed by voter so that duplicates count once.
     votes: BTreeMap<NodeId, bool>,
-    /// When to ask those that have not answered again, and how long to wait after that.
+    /// When to resend the request to voters that have not responded. The next field is the backoff.
     ask_again_at: Timestamp,
     pause: Duration,
 }
@@ -34,17 +52,22 @@ impl Election {
     }
 }
 
-/// Whether no leader can count on a promise that an earlier life of this node gave (pitfall R9).
+/// Returns whether a restarted node may skip the leader stickiness period, because no leader can be
+/// relying on its previous incarnation (pitfall R9).
 ///
-/// To be the only voter is not enough. A leader that has removed itself leads until its last
-/// change is known (pitfall B18), and rests on the promises of the one voter that it has left
-/// behind. But if we were the only voter before the present term began, nobody leads in it
-/// without our vote, for whoever had a newer membership still needed us to leave the old one. We
-/// gave the vote to ourselves, so there is no other leader in this term; and before we did, what
-/// we had promised in earlier terms had ended. Of later terms we have said nothing: what is said
-/// in a term is said when the term is durable.
+/// Being the only voter is not sufficient. A leader that has removed itself keeps leading until its
+/// last change is known to be committed (pitfall B18), and relies on the stickiness of the one
+/// remaining voter. The node must also have been the only voter before the current term, and have
+/// voted for itself in it. Then:
 ///
-/// A damaged log may have lost a membership, a term or a vote, so it proves none of this.
+/// - No other node leads the current term. It would have needed this node's vote, because even a
+///   newer membership requires this node to leave the old one.
+/// - Stickiness from earlier terms had ended before this node voted for itself.
+/// - This node has sent nothing in a later term, because messages are withheld until their term is
+///   durable.
+///
+/// A corrupt log may have lost a membership, a term or a vote, so the argument does not hold for
+/// it.
 pub(crate) fn owes_nobody(id: NodeId, recovered: &Recovered) -> bool {
     let Recovered { hard_state, memberships, damaged, is_pristine, .. } = recovered;
     let is_alone = memberships.last().is_some_and(|(_, newest)| newest.is_lone_voter(id));
@@ -55,7 +78,7 @@ pub(crate) fn owes_nobody(id: NodeId, recovered: &Recovered) -> bool {
 }
 
 impl RaftCore {
-    /// An answer to the question that this node has asked, if it still stands.
+    /// Handles a vote response, if this node is still a candidate or pre-candidate.
     pub(crate) fn on_request_vote_reply(&mut self, from: NodeId, reply: RequestVoteReply) {
         if let State::PreCandidate(election) | State::Candidate(election) = &mut self.state {
             let next = election.on_request_vote_reply(&mut self.node, from, reply);
@@ -63,7 +86,8 @@ impl RaftCore {
         }
     }
 
-    /// This node's own ballot may have been what an election waited for.
+    /// Re-evaluates the election, which may have been waiting for this node's own vote to be
+    /// durable.
     pub(crate) fn maybe_win(&mut self) {
         if let State::PreCandidate(election) | State::Candidate(election) = &self.state {
             let next = election.result(&self.node);
@@ -72,15 +96,14 @@ impl RaftCore {
     }
 
     pub(crate) fn on_election_timeout(&mut self) {
-        // The clock is restarted before anything else: whatever becomes of this election, there
-        // will be another.
+        // Reset the timer first, so that another election follows if this one fails.
         self.node.arm_election();
         if self.node.can_campaign() {
             self.become_pre_candidate();
         }
     }
 
-    /// The operator wants an election. It is held as any other.
+    /// Handles an explicit campaign request. Pre-vote and leader stickiness still apply.
     pub(crate) fn on_campaign(&mut self) {
         let is_leader = matches!(self.state, State::Leader(_));
         if !is_leader && self.node.loyal_until <= self.node.now {
@@ -116,12 +139,12 @@ impl RaftCore {
         self.maybe_win();
     }
 
-    /// Gives the vote, at most one a term, and only to a log that is up to date (§5.2, §5.4.1).
-    /// Whether this node believes that it may vote does not matter: the candidate may know a
-    /// newer membership (pitfall B16).
+    /// Grants at most one vote per term, and only to a candidate with an up-to-date log (§5.2,
+    /// §5.4.1). A node responds even if it does not consider itself a voter, because the candidate
+    /// may have a newer membership (pitfall B16).
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
         let is_up_to_date = request.last.is_up_to_date_with(self.node.log.last());
-        // Who has lost part of its log may have lost a vote, too.
+        // A node with a corrupt log may also have lost a vote, so it grants none.
         let is_up_to_date = is_up_to_date && self.node.damage.is_none();
         let granted = match request.kind {
             VoteKind::PreVote => self.node.term < request.for_term && is_up_to_date,
@@ -145,23 +168,24 @@ impl RaftCore {
 }
 
 impl Election {
-    /// A refusal often means that the voter is loyal for some milliseconds more, or stood at
-    /// the same moment. Asking again changes nothing until it is won, so there is no reason to
-    /// wait for a whole timeout; it is random, so that two who collided do not again.
+    /// Shortens the election timer after a rejection. A rejection often means that the voter's
+    /// leader stickiness lasts a few more milliseconds, or that it campaigned at the same time. A
+    /// pre-vote changes no state until it succeeds, so there is no reason to wait for a full
+    /// timeout. The delay is random, so that two candidates do not collide again.
     ///
-    /// Deviation: §5.2 waits for a whole timeout after an election that nobody won.
+    /// Deviation: §5.2 waits for a full timeout after a failed election.
     fn retry_election_soon(&self, node: &mut Node) {
         let timeout = node.config.election_timeout;
-        // A real election is not cut short while the votes of far away may be on their way.
+        // A real election waits longer, because votes from distant nodes may be in flight.
         let is_pre_vote = self.kind == VoteKind::PreVote;
-        // To ask costs nothing; to stand again gives up the votes that are still on their way.
+        // Repeating a pre-vote is free, but a new election discards those votes.
         let (at_least, at_random) =
             if is_pre_vote { (timeout / 16, timeout / 4) } else { (timeout / 2, timeout / 2) };
         let deadline = node.now + at_least + node.random_delay(at_random);
         node.election_deadline = node.election_deadline.min(deadline);
     }
 
-    /// Asks those for their vote that have not answered.
+    /// Sends the vote request to every voter that has not responded.
     fn ask_voters(&self, node: &mut Node) {
         let Self { kind, for_term, .. } = *self;
         let mut silent = node.other_voters();
@@ -172,22 +196,22 @@ impl Election {
         }
     }
 
-    /// A request or its answer may be lost: it is repeated (§5.1), less and less often, for those
-    /// that do not answer may be down.
+    /// Resends the vote request, because it or its response may have been lost (§5.1). Uses
+    /// exponential backoff, because unresponsive voters may be down.
     pub(crate) fn maybe_ask_again(&mut self, node: &mut Node) {
         if node.now < self.ask_again_at {
             return;
         }
         self.pause *= 2;
         self.ask_again_at = node.now + self.pause;
-        // Before our own vote is durable nobody has been asked.
+        // No request is sent until this node's own vote is durable.
         if node.writes.is_hard_state_durable() {
             self.ask_voters(node);
         }
     }
 
-    /// Counts an answer, if it is one to the question that is open. Answers of an earlier
-    /// election say which they are of (pitfall B11).
+    /// Counts a vote response. Responses to an earlier election are identified by their kind and
+    /// term, and are ignored (pitfall B11).
     fn on_request_vote_reply(
         &mut self,
         node: &mut Node,
@@ -200,7 +224,7 @@ impl Election {
         if self.kind != reply.kind || self.for_term != reply.for_term {
             return Next::Same;
         }
-        // A vote that was given stays given, whatever comes late.
+        // A delayed rejection must not overwrite a granted vote.
         *self.votes.entry(from).or_insert(reply.granted) |= reply.granted;
         if !reply.granted {
             self.retry_election_soon(node);
@@ -208,12 +232,11 @@ impl Election {
         self.result(node)
     }
 
-    /// Goes on the moment a quorum has agreed, without waiting for the rest. A quorum that has
-    /// refused ends it: the next try comes with the next timeout.
+    /// Returns the transition that the votes so far justify. The election succeeds as soon as a
+    /// quorum grants it. It fails when a quorum rejects it, and is retried at the next timeout.
     fn result(&self, node: &Node) -> Next {
         let (id, is_pre_vote) = (node.config.id, self.kind == VoteKind::PreVote);
-        // Our own ballot counts like any other: once it is durable. Without it nobody wins, not
-        // even who has no vote to give itself any more.
+        // A candidate cannot win until its own vote is durable, even if it is no longer a voter.
         let is_ours_cast = is_pre_vote || node.writes.is_hard_state_durable();
         let membership = node.memberships.current();
         let has_won = is_ours_cast
@@ -232,21 +255,21 @@ impl Election {
 }
 
 impl Node {
-    /// A new random time until an election, in `(t, 2t]`: strictly longer than the loyalty that
-    /// voters owe, so that an election is not refused for a leader that is gone (pitfall B12),
-    /// and different for each node, so that votes are rarely split (§5.2).
+    /// Resets the election timer to a random delay in `(t, 2t]`, plus any extra delay for an unfit
+    /// node. The delay strictly exceeds the stickiness period, so that voters do not reject the
+    /// election on behalf of a failed leader (pitfall B12). Randomization makes split votes rare
+    /// (§5.2).
     pub(crate) fn arm_election(&mut self) {
         let timeout = self.config.election_timeout;
         self.election_deadline =
             self.now + timeout + self.deference() + self.random_delay(self.patience(timeout));
     }
 
-    /// The time until the first election after a start. In a new cluster there is no leader to
-    /// be loyal to and nothing to wait out; after a restart the loyalty of the former life ends
-    /// after one election timeout, and a leader that still lives is heard of well before. A lone
-    /// voter collides with nobody, so it does not wait any longer than it has to.
+    /// Sets the election timer at startup. A new cluster has no leader, so there is no stickiness
+    /// period. After a restart, stickiness lasts one election timeout, which gives a live leader
+    /// time to make contact. A lone voter cannot split the vote, so it needs no random delay.
     ///
-    /// Deviation: in Figure 2 a node that restarts may vote at once (pitfall R9).
+    /// Deviation: in Figure 2, a restarted node may vote immediately (pitfall R9).
     pub(crate) fn arm_first_election(&mut self) {
         let earliest = self.loyal_until.max(self.now) + self.deference();
         let is_alone = self.memberships.current().is_lone_voter(self.config.id);
@@ -255,11 +278,11 @@ impl Node {
         self.election_deadline = earliest + spread;
     }
 
-    /// The leader's process seems to be gone. No vote can be had before the loyalty to it ends,
-    /// but there is no need to wait long after that. If it lives, its next heartbeat restarts
-    /// the clock.
+    /// Shortens the election timer when the leader's process appears to have exited. No election
+    /// can succeed before leader stickiness ends, but there is no need to wait much longer. If the
+    /// leader is alive, its next heartbeat resets the timer.
     ///
-    /// Deviation: §5.2 waits for the timeout, whatever else is known of the leader.
+    /// Deviation: §5.2 always waits for the full election timeout.
     pub(crate) fn hurry_election(&mut self) {
         let soon = self.config.election_timeout / 8;
         let deadline = self.loyal_until.max(self.now) + self.deference() + self.random_delay(soon);
@@ -280,8 +303,8 @@ impl Node {
         self.election_deadline = self.election_deadline.max(soon);
     }
 
-    /// How much longer a node waits that could lead, but not take a proposal: because its disk
-    /// is full, or its state machine waits for a snapshot, or what it sends does not arrive.
+    /// Returns the extra election delay of a node that would be a poor leader: its disk is full,
+    /// its state machine needs a snapshot, or its entries do not reach its peers.
     fn deference(&self) -> Duration {
         let unable = if self.could_serve() { Duration::ZERO } else { self.config.election_timeout };
         unable + self.stuck_deference()
@@ -292,12 +315,12 @@ impl Node {
         Duration::from_nanos(self.rng.up_to(nanos))
     }
 
-    /// A node whose disk is stuck could not lead.
+    /// Returns whether this node may campaign. A node with a stalled disk or a corrupt log may not.
     pub(crate) fn can_campaign(&self) -> bool {
         self.is_electable() && !self.is_storage_stalled() && self.damage.is_none()
     }
 
-    /// Refuses without a look at the log.
+    /// Rejects a vote request without comparing logs.
     pub(crate) fn reject_vote(&mut self, from: NodeId, request: RequestVote) {
         self.reply_vote(from, request, false);
     }
@@ -307,8 +330,7 @@ impl Node {
         self.send(to, Body::RequestVoteReply(RequestVoteReply { kind, for_term, granted }));
     }
 
-    /// Owes the leader loyalty for one election timeout from `at` on, and waits for longer than
-    /// that before it stands itself.
+    /// Extends leader stickiness to one election timeout after `at`, and resets the election timer.
     pub(crate) fn pledge_loyalty(&mut self, at: Timestamp) {
         self.loyal_until = self.loyal_until.max(at + self.config.election_timeout);
         self.arm_election();

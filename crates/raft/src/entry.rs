@@ -46,8 +46,8 @@ impl Entry {
     }
 }
 
-/// What an entry costs beside its command, on the wire and on disk. About the size of the
-/// record header; its exact value matters to nothing but the meaning of the byte bounds.
+/// The per-entry overhead on the wire and on disk, roughly the size of a record header. The exact
+/// value affects only the interpretation of the byte limits.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 impl fmt::Display for Entry {

@@ -88,7 +88,7 @@ impl Index {
 }
 
 impl Session {
-    /// Gives out this session, and counts on to one that was never used.
+    /// Returns this session ID and advances to the next unused one.
     pub(crate) const fn take_next(&mut self) -> Self {
         let session = *self;
         self.0 += 1;
@@ -97,16 +97,16 @@ impl Session {
 }
 
 impl Round {
-    /// The round of an append that the follower need not answer. An older version does, which does
-    /// no harm: it names the newest round that it has seen.
+    /// Marks an append that needs no reply. An older version replies anyway, which is harmless
+    /// because its reply echoes the latest round that it has seen.
     pub(crate) const UNANSWERED: Self = Self(0);
 
-    /// The least that a round after this one can be.
+    /// Returns the smallest possible later round.
     pub(crate) const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// Goes on to a round that is newer than all others, and not earlier than `now`.
+    /// Advances to a new round that is later than all previous rounds and no earlier than `now`.
     pub(crate) fn advance(&mut self, now: Timestamp) -> Self {
         self.0 = now.0.max(self.0 + 1);
         *self

@@ -1,13 +1,13 @@
-//! What must hold after every step, checked in release builds too (§5, Figure 3).
+//! Invariants that are checked after every step, including in release builds (§5, Figure 3).
 //!
-//! A broken rule here is a bug of ours, and the node that has it might lie: it stops. Nothing
-//! that a peer, a client or a disk says can break these (pitfall D15); what comes from outside
-//! is checked where it comes in.
+//! A violation is a bug in the core. The node panics, because it could otherwise send incorrect
+//! messages. No input from a peer, a client or the disk can cause a violation (pitfall D15),
+//! because external data is validated on entry.
 
 use crate::{Index, RaftCore, Term, core::State};
 
 impl RaftCore {
-    /// Terms and the commit index never go back (§5.1, §5.3).
+    /// Asserts that the term and the commit index never decrease (§5.1, §5.3).
     pub(crate) fn assert_progressed(&self, before: (Term, Index)) {
         let (term, commit_index) = before;
         assert!(term <= self.node.term, "the term does not go back: {term} to {}", self.node.term);
@@ -22,9 +22,9 @@ impl RaftCore {
         let (start, last) = (self.node.log.start().index, self.node.log.last().index);
         let durable = self.node.writes.durable_index();
         let handed_out = self.node.applying.handed_out();
-        // A damaged log may end before what the state machine holds.
+        // A corrupt log may end before the applied index.
         let known = self.node.damage.as_ref().map_or(Index::ZERO, |damage| damage.applied);
-        // Or a snapshot that is about to be installed stands for it, or is waited for.
+        // Purged entries were dispatched, or are covered by a pending or awaited snapshot.
         let is_covered = start <= handed_out
             || self.node.applying.installs().is_some_and(|last| start <= last.index)
             || self.node.applying.is_bereft();

@@ -1,58 +1,59 @@
-//! When a leader takes what it has sent to a follower for lost.
+//! Message loss detection: when a leader retransmits entries to a follower.
 //!
-//! Two kinds of evidence come without a clock: the transport tells of a broken connection, and a
-//! follower that gets entries without those before them refuses them. What is left is the last
-//! message before a pause, on a transport that loses messages in silence. There only the
-//! heartbeats tell, and on TCP they overtake what is large:
+//! Two loss signals need no timer: the transport reports a broken connection, or the follower
+//! rejects entries because earlier ones are missing. Neither covers tail loss, where the transport
+//! silently drops the last message before an idle period. Only heartbeat replies reveal that case,
+//! and they are ambiguous, because heartbeats overtake large messages:
 //!
 //! ```text
 //!   leader                                      follower
-//!     │  1 MiB of entries ══════════▷              │   still on its way
+//!     │  1 MiB of entries ══════════▷              │   still in flight
 //!     │  heartbeat, 100 ms later ─────────────────►│
-//!     │◄───────────────────── "I hold nothing new" │   lost, or slow?
+//!     │◄───────────────────────── "no new entries" │   lost, or slow?
 //! ```
 //!
-//! So the wait grows with the size of what is missing and with the time that entries have taken
-//! lately, starts anew whenever something arrives, is never shorter than the retransmission timeout
-//! of TCP (RFC 6298), and doubles each time that it has ended for nothing.
+//! The leader therefore declares entries lost only if they are still missing in the reply to a
+//! round that was sent a timeout later. The timeout is based on TCP's retransmission timeout (RFC
+//! 6298), and grows with the size of the message and with recent delivery times. It restarts
+//! whenever entries arrive, doubles after each retransmission, and is capped at [`WAIT_MAX`].
 //!
-//! And what follows is cheap if it was wrong: of all that is on its way only the newest entry is sent
-//! again (a tail loss probe, RFC 8985). If those before it are lost, the follower refuses it, and
-//! that is certain.
+//! A spurious timeout is cheap: if several messages are in flight, only the newest entry is resent
+//! (a tail loss probe, RFC 8985). If earlier entries were lost, the follower rejects the probe,
+//! which confirms the loss. For the detection of lost *acknowledged* entries, see `damage`.
 
 use std::time::Duration;
 
 use crate::{Index, Round, Timestamp};
 
-/// No link is taken to be slower than so many bytes a millisecond, 8 Mbit/s, until it shows.
+/// The assumed minimum bandwidth, 8 Mbit/s, until the link proves to be slower.
 const BYTES_PER_MILLI: usize = 1 << 10;
 
-/// A link that carries nothing for longer than this has lost something, as far as we remember.
+/// The upper bound on the remembered delivery time.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// The wait doubles so many times at most: 64 times as long as at first.
+/// The maximum number of timeout doublings, which gives 64 times the initial timeout.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// After this everything that has not arrived is sent again, however slow the link seems: a follower
-/// that answers must not lag behind for minutes.
+/// The upper bound on the timeout, however slow the link appears. A responsive follower must not
+/// lag for minutes.
 const WAIT_MAX: Duration = Duration::from_secs(16);
 
-/// What the answers of a follower tell of the link to it.
+/// Link estimates derived from a follower's replies.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Link {
-    /// How long answers take, smoothed. Known from the first answer to this leader on.
+    /// The smoothed round-trip time. `None` until the first reply to this leader.
     round_trip: Option<Duration>,
-    /// By how much they differ from that, smoothed.
+    /// The smoothed round-trip time variation.
     variation: Duration,
-    /// How far the follower's log reached when that last changed, and the round that told.
+    /// The follower's last received index, and the round in which it last changed.
     arrived: (Index, Round),
-    /// How often something was taken for lost since everything had arrived.
+    /// The number of timeouts since the link was last idle.
     doublings: u32,
-    /// When something was last taken for lost.
+    /// The round of the last timeout.
     tried: Round,
-    /// How long it took lately until entries arrived.
+    /// The recent delivery time of entries, as a decaying maximum.
     pause: Duration,
-    /// While something is on its way: when the first of it was sent, or something last arrived.
+    /// While entries are in flight, the time of the first send or of the latest delivery.
     busy_since: Option<Timestamp>,
 }
 
@@ -61,12 +62,12 @@ impl Link {
         self.round_trip
     }
 
-    /// How far the follower's log reached by its newest answer.
+    /// Returns the last received index that the follower reported.
     pub(crate) fn arrived(&self) -> Index {
         self.arrived.0
     }
 
-    /// An answer has come that took so long (RFC 6298, section 2).
+    /// Updates the round-trip estimate with a new sample (RFC 6298, section 2).
     pub(crate) fn on_answer(&mut self, took: Duration) {
         (self.round_trip, self.variation) = match self.round_trip {
             None => (Some(took), took / 2),
@@ -77,45 +78,45 @@ impl Link {
         };
     }
 
-    /// When the follower got `round`, its log reached up to `received`.
+    /// Records that the follower had received entries up to `received` as of `round`.
     pub(crate) fn on_received(&mut self, received: Index, round: Round) {
         if self.arrived.1 <= round && self.arrived.0 != received {
             self.arrived = (received, round);
         }
     }
 
-    /// Entries are sent.
+    /// Records that entries were sent.
     pub(crate) fn on_sent(&mut self, now: Timestamp) {
         self.busy_since.get_or_insert(now);
     }
 
-    /// More entries have arrived.
+    /// Records that more entries were delivered.
     pub(crate) fn on_carried(&mut self, now: Timestamp) {
         if let Some(since) = self.busy_since.replace(now) {
             self.pause = (now - since).max(self.pause * 3 / 4).min(PAUSE_MAX);
         }
     }
 
-    /// Everything that was sent has arrived.
+    /// Resets the backoff after all entries were delivered.
     pub(crate) fn on_idle(&mut self) {
         self.doublings = 0;
         self.on_given_up();
     }
 
-    /// Nothing is waited for any more.
+    /// Stops timing the entries in flight.
     pub(crate) fn on_given_up(&mut self) {
         self.busy_since = None;
     }
 
-    /// Something was taken for lost because of the answer to this round. If that was wrong, the
-    /// next wait is longer.
+    /// Records a timeout detected in the reply to `round`. Doubles the next timeout, in case this
+    /// one was spurious.
     pub(crate) fn on_lost(&mut self, round: Round) {
         self.tried = round;
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
     }
 
-    /// Whether `bytes` sent in the round `sent` are lost, if the follower had not got them when it
-    /// got `answered`. It waits for `wait_min` at least.
+    /// Returns whether `bytes` sent in round `sent` count as lost, given that they were still
+    /// missing in round `answered`. `wait_min` is the minimum base timeout.
     pub(crate) fn is_lost(
         &self,
         (sent, bytes): (Round, usize),

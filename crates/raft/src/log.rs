@@ -1,4 +1,4 @@
-//! What the core knows of its log: the term of every entry, and the recent entries (§5.3).
+//! The core's in-memory view of the log: the term of every entry, and the recent entries (§5.3).
 //!
 //! ```text
 //!   start.index ──────── cache_start ──────────── last.index
@@ -6,18 +6,18 @@
 //!        │ reads them from disk │                   │
 //! ```
 //!
-//! The terms of the whole log are a few bytes, one [`EntryId`] for the first entry of each
-//! term, so every question about a term is answered without storage. Entries that are not yet
-//! durable, or not yet committed, always stay in memory.
+//! Terms are run-length encoded as one [`EntryId`] for the first entry of each term, so term
+//! lookups never access storage. Entries that are uncommitted or not yet durable always stay in
+//! memory.
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 
 use crate::{Entry, EntryId, Index, Membership, RaftCore, Term, size::Sizes};
 
-/// The log as the core sees it.
+/// The core's in-memory view of the log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogView {
-    /// The entry before the first.
+    /// The entry that precedes the first entry of the log.
     start: EntryId,
     /// The first entry of each term in the log, ascending in both index and term. The first
     /// run may begin at or before `start`, when part of its term is purged.
@@ -31,7 +31,7 @@ pub(crate) struct LogView {
 }
 
 impl LogView {
-    /// The log that the host recovered. Terms must ascend; the caller has checked.
+    /// Creates the view of a recovered log. The caller must have checked that the terms ascend.
     pub(crate) fn new(start: EntryId, runs: &[EntryId], last: EntryId, sizes: Sizes) -> Self {
         let runs = runs.iter().copied().collect();
         Self { start, runs, last, cache: VecDeque::new(), cache_bytes: 0, sizes }
@@ -45,7 +45,6 @@ impl LogView {
         self.cache.shrink_to_fit();
     }
 
-    /// How large it is.
     pub(crate) fn sizes(&self) -> &Sizes {
         &self.sizes
     }
@@ -58,7 +57,7 @@ impl LogView {
         self.last
     }
 
-    /// The term of the entry at `index`, if the log has it or starts right after it.
+    /// Returns the term of the entry at `index`, if it is in the log or is the last purged entry.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.start.index {
             return Some(self.start.term);
@@ -70,13 +69,13 @@ impl LogView {
         Some(self.runs[run].term)
     }
 
-    /// The id of the entry at `index`.
+    /// Returns the ID of the entry at `index`, under the same condition.
     pub(crate) fn id_at(&self, index: Index) -> Option<EntryId> {
         self.term_at(index).map(|term| EntryId { index, term })
     }
 
-    /// The last entry that may agree with a log that holds `id`: the largest index not above
-    /// `id.index` whose term is not above `id.term`. Both sides of a conflict use it, so that
+    /// Returns the last entry that may match a log containing `id`: the highest index not above
+    /// `id.index` whose term is not above `id.term`. Both sides of a conflict use this, so that
     /// each round trip skips a whole term of either log (§5.3).
     pub(crate) fn last_not_after(&self, id: EntryId) -> EntryId {
         let mut index = self.last.index.min(id.index);
@@ -91,11 +90,11 @@ impl LogView {
         self.start
     }
 
-    /// Adds an entry at the end.
+    /// Appends an entry.
     ///
     /// # Panics
     ///
-    /// When it does not follow the last one: the callers checked what came from outside.
+    /// Panics if the entry does not follow the last one. Callers must validate external input.
     pub(crate) fn append(&mut self, entry: Entry) {
         assert!(
             entry.id.index == self.last.index.next() && self.last.term <= entry.id.term,
@@ -132,13 +131,13 @@ impl LogView {
         assert!(self.last.index == index, "what is left of the log has terms: {index}");
     }
 
-    /// The first index that is in memory, one past the end if none is.
+    /// Returns the first cached index, or one past the end of the log if the cache is empty.
     pub(crate) fn cache_start(&self) -> Index {
         self.cache.front().map_or(self.last.index.next(), |entry| entry.id.index)
     }
 
-    /// The entries of `range` that are in memory from its start on, as many as fit
-    /// `bytes_max` but at least one. Empty when the start is not in memory.
+    /// Returns the cached prefix of `range` that fits in `bytes_max`, and at least one entry. The
+    /// result is empty if the start of the range is not cached.
     pub(crate) fn cached(&self, range: RangeInclusive<Index>, bytes_max: usize) -> Vec<Entry> {
         let (first, last) = (*range.start(), *range.end());
         let Some(skip) = first.get().checked_sub(self.cache_start().get()) else {
@@ -161,7 +160,7 @@ impl LogView {
         entries
     }
 
-    /// Forgets the oldest entries beyond `bytes_max`, none after `keep_after`.
+    /// Evicts the oldest entries until the cache fits in `bytes_max`, but none after `keep_after`.
     pub(crate) fn evict(&mut self, bytes_max: usize, keep_after: Index) {
         while bytes_max < self.cache_bytes
             && self.cache.front().is_some_and(|entry| entry.id.index <= keep_after)
@@ -172,7 +171,7 @@ impl LogView {
         }
     }
 
-    /// Drops everything: the log starts again after `last`, which a snapshot stands for (§7).
+    /// Discards the log and restarts it after `last`, the last entry of a snapshot (§7).
     pub(crate) fn reset(&mut self, last: EntryId) {
         *self = Self::new(last, &[], last, self.sizes.emptied());
     }

@@ -71,7 +71,8 @@ pub enum Promotion {
     Replacing(NodeId),
 }
 
-/// The largest cluster that is supported. More voters make a cluster slower and not safer.
+/// The maximum supported number of voters. More voters add latency for little extra fault
+/// tolerance.
 pub(crate) const VOTERS_MAX: usize = 7;
 
 impl Membership {
@@ -99,9 +100,9 @@ impl Membership {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// Whether it is one that a change could have led to: what comes from a peer or a disk has
-    /// to be. It has voters, not too many, each member once and in order, and ids left to give;
-    /// and whoever leaves is known.
+    /// Validates a membership from a peer or from disk. It must have between one and seven voters,
+    /// sorted and unique members, unused IDs left to assign, and a member record for every outgoing
+    /// voter.
     pub(crate) fn is_sound(&self) -> bool {
         let is_in_order = self.members.is_sorted_by(|a, b| a.id < b.id)
             && self.outgoing.is_sorted_by(|a, b| a < b)
@@ -133,7 +134,7 @@ impl Membership {
     /// removed: it must keep voting until the final membership is committed.
     #[must_use]
     pub fn has_removed(&self, id: NodeId) -> bool {
-        // Ids only grow: an older membership has not known a later one yet.
+        // IDs only increase, so an ID at or above `next_id` belongs to a future member.
         let was_known = id.get() != 0 && id < self.next_id;
         was_known && self.member(id).is_none() && !self.outgoing.contains(&id)
     }
@@ -160,7 +161,7 @@ impl Membership {
         self.members.iter().map(|m| m.id).chain(self.outgoing.iter().copied())
     }
 
-    /// The voters of each half: one set, or two when joint.
+    /// Returns the voter sets: one, or two in a joint membership.
     fn halves(&self) -> impl Iterator<Item = Vec<NodeId>> {
         let incoming: Vec<NodeId> = self.voters().collect();
         let outgoing = (!self.outgoing.is_empty()).then(|| self.outgoing.clone());
@@ -187,8 +188,8 @@ impl Membership {
         self.halves()
             .map(|voters| {
                 let mut values: Vec<T> = voters.iter().map(|&voter| value(voter)).collect();
-                // Sorted anew each time: order kept from earlier steps has cost another
-                // library its safety (pitfall B3).
+                // Sort on every call. Reusing the order from an earlier step caused a safety bug in
+                // another library (pitfall B3).
                 values.sort_unstable();
                 // Of n values in ascending order, the one at (n - 1) / 2 and all after it
                 // are a majority.

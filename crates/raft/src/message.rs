@@ -156,7 +156,8 @@ pub struct AppendEntries {
     pub prev: EntryId,
     /// The leader's commit index. It may exceed the last entry sent so far.
     pub commit: Index,
-    /// The highest index that every voter has persisted. No voter will need these entries again.
+    /// The highest committed index that every member has persisted. No current member will need
+    /// these entries again.
     pub held_by_all: Index,
     /// Permission for a follower with a corrupted log to resume voting, or a notice that it has
     /// lost acknowledged entries (see [`Readmission::LOST`]).
@@ -183,15 +184,15 @@ pub struct AppendEntriesReply {
 
 /// Allows a follower with a corrupted log to resume voting once its log reaches `upto`.
 ///
-/// The leader sends this after it has learned of the corruption and a quorum that *excludes* the
-/// follower has confirmed its leadership. Any committed entry that the follower lost is then at or
-/// below `upto` (Leader Completeness, §5.4.3).
+/// The leader sends this after it has learned of the corruption and has been reelected by a quorum
+/// that *excludes* the follower. Any committed entry that the follower lost is then at or below
+/// `upto` (Leader Completeness, §5.4.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readmission {
     /// The follower's incarnation ID from [`Report::damaged`], or [`LOST`](Self::LOST).
     #[doc(alias = "incarnation")]
     pub life: u64,
-    /// The leader's last index when the quorum responded.
+    /// The leader's last index when the follower first replied after the reelection.
     pub upto: Index,
 }
 

@@ -1,5 +1,5 @@
-//! What a node knows and does whatever its role: its term and vote, its log, what is on its disk,
-//! and what it is about to say.
+//! The state that all roles share: the term and vote, the log, pending writes and outgoing
+//! messages.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::{
     read::ForwardedReads, rng::Rng, storage::Storage, write::Writes,
 };
 
-/// A node without its role. What only a leader knows is [`Leading`](crate::replicate::Leading), and
-/// so on.
+/// The role-independent state of a node. Role-specific state is in types such as
+/// [`Leading`](crate::replicate::Leading).
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) config: Config,
@@ -20,23 +20,24 @@ pub(crate) struct Node {
     pub(crate) now: Timestamp,
     pub(crate) term: Term,
     pub(crate) voted_for: Option<NodeId>,
-    /// Committed up to here. Never falls, not even over a restart below what was applied.
+    /// The commit index. It never decreases, and a restart with an intact log restores it to at
+    /// least the applied index.
     pub(crate) commit_index: Index,
     pub(crate) log: LogView,
     pub(crate) memberships: Memberships,
-    /// Data directories of peers as they were first met, to be written down by a leader.
+    /// The first store ID seen for each peer, until a leader records it in the membership.
     pub(crate) peer_stores: BTreeMap<NodeId, StoreId>,
-    /// Followers that this node as a leader has heard to be damaged: the number of the life that
-    /// said so, and the term in which it was heard first.
+    /// Followers that reported corruption to this node as the leader: the incarnation ID, and the
+    /// term of the first report.
     pub(crate) damaged_peers: BTreeMap<NodeId, (u64, Term)>,
     pub(crate) writes: Writes,
     pub(crate) applying: Applying,
     pub(crate) forwarded: Forwarded,
     pub(crate) forwarded_reads: ForwardedReads,
-    /// Until then this node owes loyalty to a leader that it has heard from: no vote and no
-    /// campaign (thesis §4.2.3, §6.4.1).
+    /// The end of leader stickiness. Until then, this node neither votes nor campaigns, except in a
+    /// transfer election (thesis §4.2.3, §6.4.1).
     pub(crate) loyal_until: Timestamp,
-    /// When to stand for election, unless a leader is heard from.
+    /// When to campaign, unless a leader makes contact first.
     pub(crate) election_deadline: Timestamp,
     /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
     pub(crate) is_throttled: bool,
@@ -46,17 +47,17 @@ pub(crate) struct Node {
     pub(crate) evicts_eagerly: bool,
     /// Set while the timers are suspended: the time of the latest evidence of the leader.
     pub(crate) quiescent: Option<Timestamp>,
-    /// Every voter holds the log durably up to here, as far as this node knows.
+    /// The highest committed index known to be durable on every member.
     pub(crate) held_by_all: Index,
-    /// Messages that may leave.
+    /// Messages that are ready to send.
     pub(crate) ready: Vec<Outbound>,
-    /// Messages that speak for a term or vote that is not durable yet, each with the number of
-    /// the write that it waits for (thesis §3.8).
+    /// Messages withheld until their term or vote is durable, each with the sequence number of the
+    /// write that it depends on (thesis §3.8).
     pub(crate) waiting: Vec<(u64, Envelope)>,
     pub(crate) proposal_outcomes: Vec<ProposalOutcome>,
     pub(crate) read_outcomes: Vec<ReadOutcome>,
     pub(crate) snapshot_effects: Vec<SnapshotEffect>,
-    /// The log lost what it had, and is not whole yet.
+    /// Set while the log is corrupt and not yet resynchronized.
     pub(crate) damage: Option<Damage>,
     pub(crate) storage: Storage,
     pub(crate) tenures: Tenures,
@@ -67,9 +68,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Whether to listen to this. A new member follows a leader and votes for a candidate that
-    /// its log does not name yet, and a server that was removed may still lead (thesis §4.1,
-    /// pitfall B18). To ask something of a leader is for members.
+    /// Returns whether to accept this message from `from`. Forwarded requests are accepted only
+    /// from members. Other messages are accepted from any node: a new member must follow a leader
+    /// and vote for a candidate that its log does not list yet, and a removed node may still be the
+    /// leader (thesis §4.1, pitfall B18).
     pub(crate) fn may_say(&self, from: NodeId, body: &Body) -> bool {
         match body.purpose() {
             Purpose::Lead | Purpose::Answer => true,
@@ -77,7 +79,7 @@ impl Node {
         }
     }
 
-    /// What this node tells its leader of itself.
+    /// Returns the status that this node includes in replies to the leader.
     pub(crate) fn report(&self) -> Report {
         Report {
             priority: self.config.priority,
@@ -87,8 +89,9 @@ impl Node {
         }
     }
 
-    /// The sender lives in an earlier term. To hear ours makes a deposed leader or a late
-    /// candidate step down instead of trying for ever (pitfall B9). Nothing else is answered.
+    /// Rejects a vote or append request from an earlier term. The reply carries the current term,
+    /// so that a deposed leader or stale candidate steps down instead of retrying forever (pitfall
+    /// B9). Other stale messages are ignored.
     pub(crate) fn answer_the_past(&mut self, from: NodeId, body: &Body) {
         if let Body::RequestVote(request) = body {
             self.reject_vote(from, *request);
@@ -109,7 +112,8 @@ impl Node {
         self.memberships.purge(upto.index);
     }
 
-    /// A stopped node takes nothing in, and says so to whoever waits for an answer.
+    /// Handles an input on a stopped node. Requests are rejected, and most other inputs are
+    /// ignored.
     pub(crate) fn refuse(&mut self, input: Input) {
         match input {
             Input::Propose(proposals) => {
@@ -142,8 +146,8 @@ impl Node {
         }
     }
 
-    /// Sends a message as soon as the present term and vote are durable: whatever it says, it
-    /// says in this term (thesis §3.8).
+    /// Queues a message. It carries the current term, so it is withheld until the term and vote are
+    /// durable (thesis §3.8).
     pub(crate) fn send(&mut self, to: NodeId, body: Body) {
         let envelope = Envelope { to, message: Message { term: self.term, body } };
         if self.writes.is_hard_state_durable() {
@@ -153,7 +157,7 @@ impl Node {
         }
     }
 
-    /// Everyone else that takes part in elections.
+    /// Returns all voters except this node.
     pub(crate) fn other_voters(&self) -> Vec<NodeId> {
         let id = self.config.id;
         let membership = self.memberships.current();
@@ -173,8 +177,8 @@ impl Node {
         });
     }
 
-    /// Everything that is new since the last write, in one: entries, and the term and vote that
-    /// they came under (pitfall B5).
+    /// Emits one write with all changes since the previous one: the new entries, together with the
+    /// term and vote under which they were accepted (pitfall B5).
     pub(crate) fn hand_out_write(&mut self) -> Option<LogWrite> {
         let last = self.log.last().index;
         let first = self.writes.unwritten_from();

@@ -1,32 +1,32 @@
-//! Who should lead if all else is equal.
+//! Election priorities.
 //!
-//! A priority shortens the random part of the wait before an election, and lets a leader hand
-//! over to a follower that has a higher one and keeps up. It has no part in who may be voted
-//! for: a priority that could refuse a vote could leave a cluster without a leader.
+//! A higher priority shortens the random part of the election delay. A leader also transfers
+//! leadership to a caught-up follower with a higher priority. Priority never affects whether a vote
+//! is granted, because that could leave the cluster without a leader.
 //!
-//! A server whose network or disk fails again and again must not take the cluster along each
-//! time. So every node remembers who has lost the leadership: from then on that server has to have
-//! kept up for longer before it is given back, twice as long with each loss.
+//! A node with a flapping network or disk must not disrupt the cluster each time it recovers. Every
+//! node therefore tracks which nodes have lost leadership. Such a node must stay caught up for a
+//! probation period before leadership is transferred back, and the period doubles with each loss.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{NodeId, Timestamp, node::Node, replicate::Leading};
 
-/// The random part of the election timeout is divided by one more than the priority, at most by
-/// this. Lower and nodes with the same high priority would stand at the same moment.
+/// The random part of the election delay is divided by the priority plus one, up to this limit.
+/// With less jitter, nodes with the same high priority would campaign simultaneously.
 const PATIENCE_DIVISOR_MAX: u32 = 8;
 
-/// For so many election timeouts a server has to have kept up after its first loss.
+/// The probation period after the first loss of leadership, in election timeouts.
 const PROBATION_TIMEOUTS: u32 = 10;
 
-/// The time does not grow beyond so many times the first: a server that is mended leads again
-/// some day.
+/// The maximum probation period, as a multiple of the first, so that a repaired node eventually
+/// leads again.
 const PROBATION_GROWTH_MAX: u32 = 64;
 
-/// A leader that stays for so many times its probation has earned a new start.
+/// The probation period is reset after a node has led for this many times its length.
 const PROBATIONS_SERVED: u32 = 10;
 
-/// Who leads, and who has lost the leadership.
+/// The current leader's start time, and the probation periods of former leaders.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tenures {
     leader: Option<(NodeId, Timestamp)>,
@@ -36,13 +36,13 @@ pub(crate) struct Tenures {
 #[derive(Clone, Copy, Debug)]
 struct Probation {
     since: Timestamp,
-    /// For so long it has to keep up.
+    /// How long the node must stay caught up.
     time: Duration,
 }
 
 impl Leading {
-    /// Hands over to the voter with the highest priority above our own, if one has kept up for
-    /// long enough and nothing keeps it from leading.
+    /// Transfers leadership to the voter with the highest priority above this node's, if one has
+    /// been caught up for long enough and is able to lead.
     pub(crate) fn maybe_yield(&mut self, node: &mut Node) {
         let preferred = self.successor(node, |id, progress| {
             let since = progress.caught_up_since;
@@ -56,14 +56,14 @@ impl Leading {
 }
 
 impl Node {
-    /// The longest random wait on top of what loyalty asks for. With the default priority it is
-    /// the whole `timeout`; it is never nothing, so that an election always comes after the
-    /// loyalty that voters owe (pitfall B12).
+    /// Returns the maximum random delay added to the stickiness period. At the default priority, it
+    /// is the full `timeout`. It is never zero, so an election always starts after the voters'
+    /// stickiness has ended (pitfall B12).
     pub(crate) fn patience(&self, timeout: Duration) -> Duration {
         timeout / (1 + u32::from(self.config.priority)).min(PATIENCE_DIVISOR_MAX)
     }
 
-    /// Whether a server that has kept up since then may be given the leadership.
+    /// Returns whether a node that has been caught up since `since` may be given leadership.
     fn is_trusted(&self, id: NodeId, since: Timestamp) -> bool {
         match self.tenures.probations.get(&id) {
             None => since + self.config.election_timeout <= self.now,
@@ -71,7 +71,7 @@ impl Node {
         }
     }
 
-    /// Somebody leads now. Whoever did before has lost the leadership.
+    /// Records the current leader, and puts the previous leader on probation.
     pub(crate) fn note_leader(&mut self, leader: NodeId) {
         match self.tenures.leader {
             Some((former, _)) if former == leader => return,
@@ -81,7 +81,8 @@ impl Node {
         self.tenures.leader = Some((leader, self.now));
     }
 
-    /// This server has led for so long, or has not taken over when it was asked to.
+    /// Starts a probation period for a node that lost leadership after `led_for`, or that failed to
+    /// complete a leadership transfer.
     pub(crate) fn note_lost_leadership(&mut self, id: NodeId, led_for: Duration) {
         let first = self.config.election_timeout * PROBATION_TIMEOUTS;
         let replicas = self.memberships.current().replicas();

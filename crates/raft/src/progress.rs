@@ -1,4 +1,4 @@
-//! What the leader knows about the log of one follower (§5.3).
+//! The leader's replication state for one follower (§5.3).
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,74 +7,77 @@ use crate::{
     damage::Ailing, link::Link, snapshot::Sending,
 };
 
-/// What the leader knows about the log of one follower.
+/// The leader's view of one follower's log.
 ///
 /// ```text
 ///    1 ─────── match_index ─────── next_index ─────── last_index
-///    │   surely there   │   sent, not yet heard of  │   not sent  │
+///    │   acknowledged   │        in flight        │   not sent  │
 /// ```
 ///
-/// Knowledge is one-sided: the follower may well hold more than `match_index`, never less. A
-/// new leader knows nothing and starts from zero; the commit index does not fall back with it.
+/// `match_index` is a lower bound: the follower may have more entries. A new leader starts it at
+/// zero, which does not lower the commit index.
 ///
 /// # Invariants
 ///
 /// - `match_index < next_index <= last_index + 1`.
-/// - `match_index` never falls while this leader leads, unless the log is damaged. A wiped disk
-///   comes under another store id. One that was set back to an older copy does not, and refuses
-///   what it had acknowledged.
-/// - The bytes in flight are the sum of the window (pitfall D12).
+/// - `match_index` never decreases within a term, unless the follower reports corruption. A wiped
+///   disk is detected by its new store ID. A rolled-back disk keeps its store ID, and is detected
+///   when it rejects entries that it had acknowledged.
+/// - `window_bytes` is the total size of the messages in the window (pitfall D12).
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) session: Session,
     match_index: Index,
-    /// The newest round when `match_index` became known.
+    /// The latest round when `match_index` last advanced.
     matched_at: Round,
-    /// It has refused what it had acknowledged, and does not say yet that it is damaged.
+    /// Whether the follower rejected entries that it had acknowledged, and has not reported
+    /// corruption yet.
     has_lost: bool,
     next_index: Index,
     state: ProgressState,
     window: VecDeque<InFlight>,
     window_bytes: usize,
-    /// The newest entry is sent again to find out whether those before it are lost, be there room or
-    /// not: while all that is in the window is lost there will never be any.
+    /// Whether a tail loss probe is due. It is sent even if the window is full, because a window of
+    /// lost messages would never drain.
     must_probe: bool,
-    /// Nothing more is sent until this has come, or is taken for lost.
+    /// Pauses replication until this event occurs or times out.
     awaits: Option<Awaited>,
-    /// That message had no entries: any answer about the place will do.
+    /// Whether the awaited message had no entries, so that any reply that matches there completes
+    /// it.
     is_asking: bool,
-    /// The newest round that the follower has answered.
+    /// The latest round that the follower has acknowledged.
     pub(crate) acked_round: Round,
-    /// How fast the way to it is.
+    /// Round-trip and delivery time estimates.
     link: Link,
-    /// The commit index that it was told last, and the round when that was new.
+    /// The last commit index sent, and the first round that carried it.
     told_commit: (Index, Round),
-    /// What the follower last said of itself.
+    /// The follower's latest status report.
     pub(crate) report: Report,
-    /// Since when everything that it misses has been on its way to it.
+    /// The time since which all entries that the follower lacks have been in flight.
     pub(crate) caught_up_since: Option<Timestamp>,
-    /// It was removed: until then it is still sent to, so that it learns of it.
+    /// For a removed member, the time until which replication continues so that it learns of its
+    /// removal.
     pub(crate) leaves_at: Option<Timestamp>,
-    /// It was removed, and asks for votes: it has not heard of it.
+    /// Whether a removed member has requested votes, which shows that it missed its removal.
     pub(crate) is_unaware: bool,
-    /// The snapshot on its way to it.
+    /// The state of the snapshot transfer to the follower.
     pub(crate) sending: Sending,
-    /// It says that its log is damaged.
+    /// Set while the follower reports a corrupt log.
     pub(crate) ailing: Option<Ailing>,
 }
 
-/// What a leader waits for before it sends more.
+/// The event that paused replication is waiting for.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
-    /// The answer to a message of this round and size decides how to go on.
+    /// The reply to the message with this round and size.
     Answer(Round, usize),
-    /// Nothing is on the way. The answer to a round some time after this one shows that it is
-    /// worth while to send again.
+    /// A reply to a sufficiently later round, which shows that resending is worthwhile. Nothing is
+    /// in flight.
     SignOfLife(Round),
 }
 
-/// Entries that the host reads are waited for as if they were so many bytes: a message full, and
-/// the time that it takes to read them.
+/// The assumed size of entries that the host reads from disk, for the loss timeout. It allows for a
+/// full message plus the time to read it.
 const STORED_BYTES: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -85,8 +88,8 @@ struct InFlight {
 }
 
 impl Progress {
-    /// A follower of whom nothing is known. `since` is when this leader began: until then a
-    /// quorum followed it, for it was elected.
+    /// Creates the progress of a follower whose log is unknown. A new leader passes its start time
+    /// as `since`, because its election shows that a quorum supported it then.
     pub(crate) fn new(session: Session, last_index: Index, since: Round) -> Self {
         Self {
             session,
@@ -116,7 +119,8 @@ impl Progress {
         self.match_index
     }
 
-    /// What counts towards a quorum: nothing of one that may have forgotten what it promised.
+    /// Returns the match index and round that count towards quorums. Both are zero for a follower
+    /// that has lost data, until the leader has skipped terms.
     pub(crate) fn counted(&self) -> (Index, Round) {
         if !self.has_lost && self.ailing.is_none_or(Ailing::is_proven) {
             (self.match_index, self.acked_round)
@@ -125,13 +129,13 @@ impl Progress {
         }
     }
 
-    /// What it has to be told about damage of its log.
+    /// Returns the readmission or loss notice to send to the follower, if any.
     pub(crate) fn readmission(&self) -> Option<Readmission> {
         let lost = Readmission { life: Readmission::LOST, upto: self.match_index };
         self.ailing.and_then(Ailing::readmission).or(self.has_lost.then_some(lost))
     }
 
-    /// Forgets what it was known to hold, and returns what was on its way to it.
+    /// Resets the replication state, and returns the previous snapshot transfer state.
     pub(crate) fn start_anew(&mut self, session: Session, last_index: Index) -> Sending {
         let sending = std::mem::take(&mut self.sending);
         let Self { acked_round, link, leaves_at, is_unaware, report, .. } = *self;
@@ -140,24 +144,24 @@ impl Progress {
         sending
     }
 
-    /// Its log reaches up to here, durable or not, as it said last.
+    /// Returns the last index that the follower reported as received, whether or not it is durable.
     pub(crate) fn arrived(&self) -> Index {
         self.link.arrived().max(self.match_index)
     }
 
-    /// The commit index that it was told last.
+    /// Returns the last commit index sent.
     pub(crate) fn told_commit(&self) -> Index {
         self.told_commit.0
     }
 
-    /// It is being told this commit index.
+    /// Records that `commit` is being sent in `round`.
     pub(crate) fn tell_commit(&mut self, commit: Index, round: Round) {
         if self.told_commit.0 < commit {
             self.told_commit = (commit, round);
         }
     }
 
-    /// Whether it holds the entry at `index` and has heard that it is committed.
+    /// Returns whether the follower has the entry at `index` and knows that it is committed.
     pub(crate) fn knows_committed(&self, index: Index) -> bool {
         let (told, since) = self.told_commit;
         index <= self.match_index && index <= told && since <= self.acked_round
@@ -171,13 +175,13 @@ impl Progress {
         self.state
     }
 
-    /// Whether anything is known that would keep it from leading.
+    /// Returns whether the follower's latest report shows that it is able to lead.
     pub(crate) fn could_lead(&self) -> bool {
         let Report { is_full, damaged, needs_snapshot, .. } = self.report;
         !is_full && damaged.is_none() && needs_snapshot.is_none()
     }
 
-    /// Whether everything that was sent has been answered.
+    /// Returns whether all sent entries have been acknowledged.
     pub(crate) fn is_idle(&self) -> bool {
         self.window.is_empty() && self.awaits.is_none()
     }
@@ -209,22 +213,22 @@ impl Progress {
         }
     }
 
-    /// The host was asked to read entries from the log and send them. How many it will be is
-    /// not known, so wait for the answer.
+    /// Records that the host was asked to read entries from the log and send them. Their number is
+    /// unknown, so replication pauses until the reply.
     pub(crate) fn on_stored_sent(&mut self, round: Round) {
         self.link.on_sent(Timestamp(round.get()));
         self.must_probe = false;
         self.awaits = Some(Awaited::Answer(round, STORED_BYTES));
     }
 
-    /// Those entries could not be read.
+    /// Records that the host could not read the requested entries.
     pub(crate) fn on_not_sent(&mut self, round: Round) {
         if self.awaits.is_some() {
             self.awaits = Some(Awaited::SignOfLife(round));
         }
     }
 
-    /// Whether it was asked whether the logs agree at a place so long ago, and has not answered.
+    /// Returns whether a probe has been unanswered for at least the given time.
     pub(crate) fn is_overdue(&self, now: Timestamp, patience: Duration) -> bool {
         let asked = match self.awaits {
             Some(Awaited::Answer(round, _)) => Timestamp(round.get()),
@@ -233,26 +237,26 @@ impl Progress {
         self.state == ProgressState::Probe && asked + patience <= now
     }
 
-    /// Whether it has to be asked where it stands though there are no entries to send: the log
-    /// may be purged up to its very end (pitfall M12).
+    /// Returns whether a probe is needed even if there are no entries to send. The log may have
+    /// been purged up to its last entry (pitfall M12).
     pub(crate) fn must_ask(&self, last_index: Index) -> bool {
         self.state == ProgressState::Probe && self.match_index < last_index
     }
 
-    /// Asks whether the logs agree at `index`.
+    /// Starts probing whether the logs match at `index`.
     pub(crate) fn probe_after(&mut self, index: Index) {
         self.state = ProgressState::Probe;
         self.clear_window();
         self.next_index = index.max(self.match_index).next();
     }
 
-    /// The follower needs what is purged.
+    /// Enters the snapshot state, because the follower needs purged entries.
     pub(crate) fn strand(&mut self) {
         self.state = ProgressState::Snapshot;
         self.clear_window();
     }
 
-    /// An answer says that its log reaches up to `received`.
+    /// Updates the delivery time estimate if `received` covers newly delivered entries.
     pub(crate) fn note_carried(&mut self, now: Timestamp, received: Index) {
         let is_news = |last: Index| self.link.arrived() < last && last <= received;
         let was_awaited = self.awaits.is_some() && self.next_index <= received;
@@ -261,8 +265,9 @@ impl Progress {
         }
     }
 
-    /// Its log agrees up to `received`, durably up to `matched`. Neither is beyond the end of
-    /// the leader's log, which starts after `log_start`. `newest` is the newest round given out.
+    /// Handles a reply that matches up to `received`, and durably up to `matched`. Neither is
+    /// beyond the end of the leader's log, which starts after `log_start`. `newest` is the latest
+    /// round sent.
     pub(crate) fn on_match(
         &mut self,
         (matched, received): (Index, Index),
@@ -281,8 +286,8 @@ impl Progress {
         if self.next_index <= received {
             self.awaits = None; // what was awaited has arrived
         }
-        // A heartbeat also matches, at what is known already. It proves nothing about the
-        // place that is being probed.
+        // A heartbeat reply also matches, at the known match index. That does not confirm the index
+        // being probed.
         let is_found = self.next_index <= received.next();
         if is_found && self.is_asking {
             self.awaits = None;
@@ -295,21 +300,22 @@ impl Progress {
         self.next_index = self.next_index.max(received.next());
     }
 
-    /// It does not hold the entry at `refused`, and when it had got `round` its log agreed at `hint`
-    /// at best. Whoever holds the entry at `match_index` refuses nothing up to there, and hints at no
-    /// place before it. A refusal from before the match was known proves nothing: it may be late.
+    /// Detects data loss from a rejection. In `round`, the follower lacked the entry at `refused`,
+    /// and its log matched at most up to `hint`. A follower that has the entry at `match_index`
+    /// never rejects an index up to it, and never hints at an earlier one. A rejection from a round
+    /// before the match was learned may be stale, and is ignored.
     ///
     /// ```text
     ///   leader    1 2 3 4 5      match_index 5, learned in round 7
-    ///   follower  1 2            refuses 5 in round 8: it was set back to an older copy
+    ///   follower  1 2            rejects 5 in round 8: it was rolled back to an older copy
     /// ```
     pub(crate) fn note_refusal(&mut self, refused: Index, hint: Index, round: Round) {
         let is_held = self.match_index < refused && self.match_index <= hint;
         self.has_lost |= !is_held && self.matched_at < round && self.match_index != Index::ZERO;
     }
 
-    /// It does not hold the entry at `refused`; the logs may agree at `hint`, as seen from the
-    /// leader's log. Says whether that is news.
+    /// Handles a rejection at `refused`. `hint` is the last index in the leader's log that may
+    /// match. Returns `false` if the rejection is stale.
     pub(crate) fn on_conflict(&mut self, refused: Index, hint: Index) -> bool {
         let is_stale = refused <= self.match_index
             || self.state == ProgressState::Snapshot // it has been understood
@@ -324,8 +330,8 @@ impl Progress {
         true
     }
 
-    /// An answer to `round` has come. A round is the moment when it was sent; an answer that is
-    /// not the first to its round says nothing about how long one takes.
+    /// Records a reply to `round`. A round is its send time, so the first reply to each round
+    /// yields a round-trip sample. Later replies to the same round do not.
     pub(crate) fn on_answer(&mut self, now: Timestamp, round: Round) {
         if self.acked_round < round {
             self.acked_round = round;
@@ -333,8 +339,9 @@ impl Progress {
         }
     }
 
-    /// The follower had `received` so much when it got `round`. Sends again what is lost: it is
-    /// missing although it was sent at least `wait_min` before that round.
+    /// Schedules the retransmission of lost entries, given that the follower had entries up to
+    /// `received` in `round`. Entries count as lost only if they were sent at least `wait_min`
+    /// before that round.
     pub(crate) fn maybe_resend(
         &mut self,
         received: Index,
@@ -366,8 +373,8 @@ impl Progress {
         let missing = self.window.iter().find(|sent| received < sent.last);
         let is_missing_lost = missing
             .is_some_and(|sent| self.link.is_lost((sent.round, sent.bytes), round, wait_min));
-        // A follower that had received something may lose it in a crash, before it was durable.
-        // Then its newest answer falls back, while nothing is on the way to it.
+        // A follower can lose received entries in a crash, before they are durable. Its latest
+        // reply then reports a lower index, although nothing is in flight.
         let has_fallen_back = self.state == ProgressState::Replicate
             && self.is_idle()
             && round == self.acked_round
@@ -384,8 +391,8 @@ impl Progress {
         }
     }
 
-    /// Sends the newest entry again, or all if they were one message: it is refused if those
-    /// between it and `known` are lost.
+    /// Rewinds to resend the newest entry, or all entries if they were in one message. The follower
+    /// rejects this probe if any entry between `known` and the probe was lost.
     fn take_back_newest(&mut self, known: Index) {
         let newest = self.window.pop_back();
         let before = self.window.back().map_or(known, |sent| sent.last);
@@ -400,9 +407,9 @@ impl Progress {
         }
     }
 
-    /// What is on its way may be lost. Starts again from what is known, once the follower is
-    /// heard of: a peer that cannot be reached is not sent to in a loop. Not to know a match is
-    /// no proof that the follower has nothing: it is not asked for what is purged.
+    /// Handles a broken connection, which may have lost the messages in flight. Probing resumes
+    /// only after the follower replies, to avoid a busy loop against an unreachable peer. It starts
+    /// no earlier than `log_start`, because an unknown match index does not imply an empty log.
     pub(crate) fn on_unreachable(&mut self, round: Round, log_start: Index) {
         if self.state == ProgressState::Snapshot {
             return; // the end of the transfer will be told

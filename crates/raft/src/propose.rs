@@ -1,9 +1,9 @@
-//! Proposals: into the log of the leader, or on to it (§8, thesis §6.2).
+//! Proposals: appending on the leader, and forwarding from followers (§8, thesis §6.2).
 //!
-//! Each has exactly one outcome, and *certainly not appended* is never mixed up with *unknown*:
-//! a client may try again after the first and not, blindly, after the second. That is why a
-//! node that is not the leader does not answer what was forwarded to it: it may have been the
-//! leader a moment ago and have appended an earlier copy of the very message.
+//! Each proposal has exactly one outcome, and *rejected* is never confused with *unknown*: a client
+//! can safely retry only the former. For this reason, a node that is not the leader does not reply
+//! to forwarded proposals. It may have been the leader a moment ago, and have appended an earlier
+//! copy of the same message.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,16 +12,16 @@ use crate::{
     Rejection, Timestamp, append::Following, core::State, node::Node, replicate::Leading,
 };
 
-/// Proposals of this node's clients that are with another leader.
+/// Local proposals that are being forwarded to the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Forwarded {
-    /// The number under which the next one is sent. Starts at random in each life, so that an
-    /// answer to an earlier life is not taken for one to this.
+    /// The next wire ID. It starts at a random value in each incarnation, so that replies to an
+    /// earlier incarnation do not match.
     next_number: u64,
-    /// To be sent with the next poll.
+    /// Proposals to send at the next poll.
     unsent: Vec<Proposal>,
     unsent_changes: Vec<(ProposalId, ChangeSet)>,
-    /// Number on the wire to what it stands for.
+    /// Proposals that await an outcome, keyed by wire ID.
     open: BTreeMap<u64, Open>,
     open_bytes: usize,
 }
@@ -50,13 +50,14 @@ impl Forwarded {
         self.unsent.push(Proposal { id: number, ..proposal });
     }
 
-    /// Changes are few and short: nobody floods a cluster with them.
+    /// Queues a membership change. Changes are rare and small, so they do not count towards the
+    /// byte limit.
     pub(crate) fn push_change(&mut self, id: ProposalId, change: ChangeSet, now: Timestamp) {
         let number = self.open(id, 0, now);
         self.unsent_changes.push((number, change));
     }
 
-    /// Gives the number under which it is sent.
+    /// Registers a pending proposal and returns its wire ID.
     fn open(&mut self, id: ProposalId, bytes: usize, now: Timestamp) -> ProposalId {
         let number = self.next_number;
         self.next_number += 1;
@@ -72,9 +73,9 @@ impl Forwarded {
     }
 }
 
-/// The forwarded proposals that a leader has taken from one follower, so that a message that
-/// the network repeats is not carried out twice. Bounded: a copy that comes after thousands of
-/// others has not been seen on any network.
+/// The IDs of the proposals recently forwarded by one follower, so that a duplicated message is not
+/// appended twice. The set is bounded, on the assumption that no network delivers a duplicate after
+/// thousands of later proposals.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     numbers: BTreeSet<ProposalId>,
@@ -84,7 +85,7 @@ pub(crate) struct Seen {
 const SEEN_MAX: usize = 16_384;
 
 impl Seen {
-    /// Whether it is seen for the first time.
+    /// Records an ID, and returns whether it is new.
     pub(crate) fn insert(&mut self, number: ProposalId) -> bool {
         if !self.numbers.insert(number) {
             return false;
@@ -100,8 +101,8 @@ impl Seen {
 }
 
 impl RaftCore {
-    /// Deviation: §8 redirects clients to the leader. Here any node takes a command, passes it
-    /// on, and reports where the leader put it.
+    /// Deviation: §8 redirects clients to the leader. Here, a follower forwards the command and
+    /// reports the entry ID that the leader assigned.
     pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>) {
         let node = &mut self.node;
         for proposal in proposals {
@@ -152,7 +153,7 @@ impl Leading {
         Ok(self.append(node, payload(proposal.command)))
     }
 
-    /// A follower passes on what its clients proposed.
+    /// Handles proposals forwarded by a follower, ignoring duplicates.
     pub(crate) fn on_forwarded_proposals(
         &mut self,
         node: &mut Node,
@@ -173,8 +174,8 @@ impl Leading {
 }
 
 impl Following {
-    /// The leader, if what is passed on to it has a chance to arrive. While it has none, a
-    /// refusal is worth more to a client than an outcome that nobody knows.
+    /// Returns the leader, unless the connection to it is broken. In that case, a rejection is more
+    /// useful to the client than forwarding with an unknown outcome.
     pub(crate) fn reachable_leader(&self) -> Option<NodeId> {
         self.leader.filter(|_| !self.is_leader_unreachable)
     }
@@ -196,7 +197,7 @@ impl Node {
         if bytes_max < bytes { Err(Rejection::TooLarge { bytes_max }) } else { Ok(()) }
     }
 
-    /// The leader tells what has become of what was passed on to it.
+    /// Handles the leader's results for forwarded proposals.
     pub(crate) fn on_propose_reply(
         &mut self,
         results: Vec<(ProposalId, Result<EntryId, Rejection>)>,
@@ -211,7 +212,8 @@ impl Node {
         }
     }
 
-    /// Sends proposals and reads on to the leader, all that wait in one message each.
+    /// Forwards the queued requests to the leader, batching proposals and reads into one message
+    /// each.
     pub(crate) fn flush_forwarded(&mut self, leader: NodeId) {
         if !self.forwarded.unsent.is_empty() {
             let proposals = std::mem::take(&mut self.forwarded.unsent);
@@ -223,8 +225,8 @@ impl Node {
         self.flush_forwarded_reads(leader);
     }
 
-    /// The leader that was asked is not the leader any more, as far as this node knows. What
-    /// was not sent was certainly not appended; of the rest nothing is known.
+    /// Resolves all forwarded requests after a leader change. Unsent proposals are rejected,
+    /// because they cannot have been appended. The outcome of sent proposals is unknown.
     pub(crate) fn abandon_forwarded(&mut self) {
         let changes = std::mem::take(&mut self.forwarded.unsent_changes).into_iter();
         let proposals = std::mem::take(&mut self.forwarded.unsent).into_iter();
@@ -242,8 +244,8 @@ impl Node {
         self.abandon_forwarded_reads();
     }
 
-    /// What was passed on has not left this node, so it was certainly not appended, and may be
-    /// tried again.
+    /// Rejects forwarded proposals that the transport never sent. They cannot have been appended,
+    /// so they are safe to retry.
     pub(crate) fn on_not_sent(&mut self, body: &Body) {
         let numbers: Vec<ProposalId> = if let Body::Propose(proposals) = body {
             proposals.iter().map(|proposal| proposal.id).collect()
@@ -260,11 +262,11 @@ impl Node {
         }
     }
 
-    /// An answer that takes longer than an election is not waited for.
+    /// Times out forwarded requests after one election timeout.
     pub(crate) fn expire_forwarded(&mut self, leader: Option<NodeId>) {
         let now = self.now;
         let timeout = self.config.election_timeout;
-        // Numbers ascend with time, so the oldest come first.
+        // IDs increase over time, so the oldest proposal is first.
         while let Some((&number, open)) = self.forwarded.open.first_key_value()
             && open.since + timeout <= now
         {

@@ -75,7 +75,7 @@ impl RaftCore {
 }
 
 impl Input {
-    /// Whether this input asks something of the node, as opposed to reporting a result.
+    /// Returns whether this input is a request, as opposed to a response or completion.
     pub(crate) fn ends_quiescence(&self) -> bool {
         match self {
             Self::Message { message, .. } => message.body.purpose() != Purpose::Answer,

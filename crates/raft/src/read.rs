@@ -1,13 +1,13 @@
-//! Linearizable reads without the log (thesis §6.4).
+//! Linearizable reads that bypass the log: ReadIndex and leases (thesis §6.4).
 //!
-//! A read may be served at an index that was committed when it was asked for, once it is sure
-//! that the node that named the index was still the leader *after* that. The proof is a round
-//! of heartbeats that started later: all reads that wait share it. A round that was on its way
-//! already proves nothing (pitfall R3), nor does any before the leader has committed in its own
-//! term (pitfall R1).
+//! The leader records its commit index when a read arrives, and then confirms that it was still the
+//! leader *after* that. The confirmation is a quorum's acknowledgement of a later heartbeat round,
+//! which all pending reads share. A round that was already in flight does not count (pitfall R3),
+//! and no read is confirmed before the leader has committed an entry in its term (pitfall R1). A
+//! lease read skips the round while the leader stickiness of a quorum rules out another leader.
 //!
-//! A follower collects its reads into a batch, asks the leader for an index under a number that
-//! is never used twice (pitfalls R2, R5), and serves them from its own state.
+//! A follower batches its reads, requests a read index from the leader under a batch ID that is
+//! never reused (pitfalls R2, R5), and serves the reads from its own state machine.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,18 +19,18 @@ use crate::{
     core::State, node::Node, replicate::Leading,
 };
 
-/// Reads that wait for a round, at the leader.
+/// Reads that are waiting for leadership confirmation on the leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reads {
-    /// In the order of `after`.
+    /// Sorted by `after`.
     waiting: VecDeque<Waiting>,
-    /// A round started for reads and not yet answered by a quorum: the newest before it.
+    /// While a round for reads awaits a quorum, the latest round before it.
     open: Option<Round>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
-    /// The newest round when the read arrived. Only a later one counts.
+    /// The latest round when the read arrived. Only a later round confirms it.
     after: Round,
     index: Index,
     origin: Origin,
@@ -51,13 +51,13 @@ impl Reads {
         self.waiting.shrink_to_fit();
     }
 
-    /// Whether a round should be started for the reads that wait. One at a time: those that
-    /// come while it is under way share the next.
+    /// Returns whether to start a round for the pending reads. At most one is in flight, and reads
+    /// that arrive in the meantime share the next.
     pub(crate) fn wants_round(&self, newest: Round) -> bool {
         self.open.is_none() && self.waiting.back().is_some_and(|read| read.after <= newest)
     }
 
-    /// A round is about to start; `newest` is the last one before it.
+    /// Records the start of a heartbeat round. `newest` is the latest round before it.
     pub(crate) fn on_round(&mut self, newest: Round) {
         if !self.waiting.is_empty() && self.open.is_none() {
             self.open = Some(newest);
@@ -65,10 +65,10 @@ impl Reads {
     }
 }
 
-/// Reads of this node's clients, at a follower.
+/// Local reads for which a follower needs a read index from the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct ForwardedReads {
-    /// Starts at random in each life, so that no number is used twice.
+    /// Starts at a random value in each incarnation, so that batch IDs are not reused.
     next_batch: u64,
     collecting: Vec<ReadId>,
     open: BTreeMap<u64, Batch>,
@@ -77,13 +77,13 @@ pub(crate) struct ForwardedReads {
 #[derive(Clone, Debug)]
 struct Batch {
     ids: Vec<ReadId>,
-    /// When it was asked for first, and last.
+    /// The times of the first and the latest request.
     since: Timestamp,
     sent_at: Timestamp,
 }
 
-/// Batches on their way at once. While both are, reads gather for the next: under load that is
-/// what makes batches.
+/// The maximum number of batches in flight. At the limit, new reads accumulate in the next batch,
+/// which makes batches grow under load.
 const OPEN_BATCHES_MAX: usize = 2;
 
 impl ForwardedReads {
@@ -121,21 +121,22 @@ impl Leading {
     fn on_read(&mut self, node: &mut Node, id: ReadId, mode: ReadMode) -> Result<(), Rejection> {
         let has_lease = self.lease_until(node).is_some_and(|until| node.now < until);
         if mode == ReadMode::Lease && has_lease {
-            // Everything that was acknowledged is committed: in this term by us, and what came
-            // before with our first entry (pitfall R1).
+            // The commit index covers every acknowledged write: this leader committed those of its
+            // own term, and its no-op entry committed the earlier ones (pitfall R1).
             node.read_outcomes.push(ReadOutcome::Ready { id, index: node.commit_index });
             return Ok(());
         }
         self.enqueue_read(node, Origin::Here(id))
     }
 
-    /// Until when this leader is sure of being the only one, without asking (thesis §6.4.1).
+    /// Returns the expiry of the leader's lease, before which no other leader can exist (thesis
+    /// §6.4.1).
     ///
-    /// A quorum has promised not to let anybody else lead for an election timeout, counted from
-    /// later than the round that it answered was sent (pitfall R7). Their clocks may run fast
-    /// and ours slow, each by the drift that is allowed for. Not while the leadership is handed
-    /// over, for the promise does not hold against that, and after a transfer that failed only
-    /// when an entry is committed that its target lacks (pitfall R8).
+    /// Each member of the quorum observes leader stickiness for an election timeout, starting after
+    /// the acknowledged round was sent (pitfall R7). The lease is shortened because their clocks
+    /// may run fast and the leader's slow, each by the configured drift. A leadership transfer
+    /// overrides stickiness, so there is no lease during one. After a failed transfer, the lease
+    /// resumes only once an entry that the target lacked is committed (pitfall R8).
     pub(crate) fn lease_until(&self, node: &Node) -> Option<Timestamp> {
         const MILLION: u128 = 1_000_000;
         let drift = u128::from(node.config.clock_drift_ppm_max);
@@ -149,20 +150,20 @@ impl Leading {
         Some(Timestamp(self.quorum_round(node).0) + promised)
     }
 
-    /// Lets a read wait for a round, if there is room.
+    /// Queues a read for leadership confirmation, unless too many are pending.
     fn enqueue_read(&mut self, node: &mut Node, origin: Origin) -> Result<(), Rejection> {
         if node.config.pending_reads_max <= self.reads.waiting.len() {
             return Err(Rejection::Busy);
         }
-        // Until our first entry is committed, the commit index may be behind what an earlier
-        // leader has acknowledged (pitfall R1).
+        // Until the no-op entry is committed, the commit index may not cover all writes that an
+        // earlier leader acknowledged (pitfall R1).
         let index = node.commit_index.max(self.blank);
         self.reads.waiting.push_back(Waiting { after: self.round, index, origin });
         self.confirm_reads(node);
         Ok(())
     }
 
-    /// Answers the reads for which a quorum has followed a round that started after them.
+    /// Completes the reads for which a quorum has acknowledged a later round.
     pub(crate) fn confirm_reads(&mut self, node: &mut Node) {
         if node.commit_index < self.blank {
             return;
@@ -186,10 +187,10 @@ impl Leading {
         }
     }
 
-    /// This node leads no more: whoever waits here has to ask again.
+    /// Rejects the pending reads when the leader steps down, so that callers retry.
     pub(crate) fn reject_reads(self, node: &mut Node, leader: Option<NodeId>) {
         for read in self.reads.waiting {
-            // Followers notice by themselves that the leader is gone.
+            // Followers detect the leader change themselves.
             if let Origin::Here(id) = read.origin {
                 let why = Rejection::NotLeader { leader };
                 node.read_outcomes.push(ReadOutcome::Rejected { id, why });
@@ -197,7 +198,7 @@ impl Leading {
         }
     }
 
-    /// A follower asks for an index for a batch of reads.
+    /// Handles a follower's request for a read index.
     pub(crate) fn on_read_index(&mut self, node: &mut Node, from: NodeId, batch: u64) {
         if let Err(why) = self.enqueue_read(node, Origin::There { from, batch }) {
             node.send(from, Body::ReadIndexReply { batch, result: Err(why) });
@@ -206,7 +207,7 @@ impl Leading {
 }
 
 impl Node {
-    /// Collects a read for the next batch, if there is room.
+    /// Adds a read to the next batch, unless too many are pending.
     fn try_collect_read(&mut self, id: ReadId) -> Result<(), Rejection> {
         if self.config.pending_reads_max <= self.forwarded_reads.collecting.len() {
             return Err(Rejection::Busy);
@@ -244,10 +245,10 @@ impl Node {
         );
     }
 
-    /// Asks again for what was not answered in time. A read changes nothing, so asking twice
-    /// does no harm; and all reads of a batch came before it was first asked for, so the answer
-    /// to either question is true for all of them. That is what must not change: nothing joins
-    /// a batch that has been sent (pitfall R2).
+    /// Resends unanswered read index requests, and rejects expired batches. Resending is safe,
+    /// because reads have no side effects and every read in a batch arrived before the first
+    /// request, so any reply is valid for all of them. This requires that no read joins a batch
+    /// after it is sent (pitfall R2).
     pub(crate) fn expire_forwarded_reads(&mut self, leader: Option<NodeId>) {
         let (now, retry) = (self.now, self.config.heartbeat_interval * 2);
         let mut questions = Vec::new();

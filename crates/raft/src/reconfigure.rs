@@ -1,8 +1,8 @@
-//! Which membership follows another: a change as a pure function (§6, thesis §4.3).
+//! Computes the membership that results from a change, as a pure function (§6, thesis §4.3).
 //!
-//! A change that leaves the voters as they are is in force at once. Any other goes through a
-//! joint membership, in which the old voters and the new must both agree, so that there is no
-//! moment at which two sets of servers could decide without each other.
+//! A change that does not affect the voters takes a single step. Any other change goes through a
+//! joint membership, which requires a majority of both the old and the new voters. Two disjoint
+//! sets of nodes can therefore never both form a quorum.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::{
     membership::VOTERS_MAX,
 };
 
-/// What `change` makes of the simple membership `current`: the first membership to be appended,
-/// joint when voters change.
+/// Applies `change` to the non-joint membership `current`. Returns the first membership to append,
+/// which is joint if the voters change.
 pub(crate) fn change(
     current: &Membership,
     change: &ChangeSet,
@@ -35,13 +35,14 @@ pub(crate) fn change(
     }
 }
 
-/// The way from one simple membership to another: at once, or by both.
+/// Returns `target` if the voters are unchanged, and otherwise the joint membership that leads to
+/// it.
 fn enter(current: &Membership, mut target: Membership) -> Membership {
     let outgoing: Vec<NodeId> = current.voters().collect();
     if target.voters().eq(outgoing.iter().copied()) {
         return target;
     }
-    // Who is about to go decides along until it has: it must be reached, and so be named.
+    // A removed voter counts until the joint membership ends, so its address must stay listed.
     let gone: Vec<Member> = current
         .members
         .iter()
@@ -54,7 +55,7 @@ fn enter(current: &Membership, mut target: Membership) -> Membership {
     target
 }
 
-/// The simple membership that a joint one leads to.
+/// Returns the final membership that follows a joint one.
 pub(crate) fn leave(joint: &Membership) -> Membership {
     let mut members = joint.members.clone();
     members.retain(|member| member.role != MemberRole::Leaving);
@@ -62,7 +63,7 @@ pub(crate) fn leave(joint: &Membership) -> Membership {
 }
 
 impl Membership {
-    /// Carries out one step. The members need not be sorted afterwards.
+    /// Applies one change. The members may be unsorted afterwards.
     fn change(
         &mut self,
         change: &Change,
@@ -104,7 +105,7 @@ impl Membership {
         address: &Arc<str>,
         context: &Bytes,
     ) -> Result<(), ChangeError> {
-        // A server that was wiped comes back at its old address, under a new id.
+        // A wiped node may rejoin at its old address, under a new ID.
         let replaced = match promotion {
             Promotion::Replacing(old) => Some(old),
             Promotion::ByHand | Promotion::WhenCaughtUp => None,
@@ -122,7 +123,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Makes a learner a voter, in the place of whom it replaces.
+    /// Promotes a learner, and removes the member that it replaces, if any.
     fn promote(&mut self, id: NodeId, is_caught_up: bool) -> Result<(), ChangeError> {
         let member = self.member_mut(id)?;
         let MemberRole::Learner { promotion } = member.role else {
@@ -136,7 +137,7 @@ impl Membership {
             let old_role = self.member(old).map(|old| old.role);
             self.remove(old)?;
             if old_role != Some(MemberRole::Voter) {
-                // It takes the place of a learner, which had no vote to give.
+                // The replacement of a learner remains a learner.
                 self.member_mut(id)?.role = MemberRole::Learner { promotion: Promotion::ByHand };
             }
         }
@@ -146,8 +147,7 @@ impl Membership {
     fn remove(&mut self, id: NodeId) -> Result<(), ChangeError> {
         self.member_mut(id)?;
         self.members.retain(|member| member.id != id);
-        // Whoever was to replace it has nobody to replace any more: what becomes of it is for
-        // a person to say.
+        // A learner that was to replace the removed member now requires manual promotion.
         for member in &mut self.members {
             if member.role == (MemberRole::Learner { promotion: Promotion::Replacing(id) }) {
                 member.role = MemberRole::Learner { promotion: Promotion::ByHand };
@@ -179,7 +179,7 @@ mod tests {
         ChangeSet::one(Change::Replace { old: NodeId(old), address, context })
     }
 
-    /// A server that lost its disk comes back where it was, and nobody else may.
+    /// A replacement may reuse the address of the member that it replaces, but no other member's.
     #[test]
     fn a_replacement_may_have_the_address_of_whom_it_replaces() {
         let members = Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:1")]);

@@ -1,10 +1,11 @@
-//! A leader brings its log to the others and commits (§5.3, §5.4.2).
+//! Log replication and commit on the leader (§5.3, §5.4.2).
 //!
-//! Entries go out the moment they are proposed, beside the leader's own disk write (thesis
-//! §10.2.1), pipelined within a window of messages and bytes. Every message carries a round,
-//! which the answer echoes; the newest round that a quorum has answered is the moment up to
-//! which this node was surely the leader, and everything time-like hangs on it: stepping down
-//! (thesis §6.2), reads (thesis §6.4).
+//! Entries are sent as soon as they are proposed, concurrently with the leader's own disk write
+//! (thesis §10.2.1). They are pipelined within a window that is limited in messages and bytes.
+//!
+//! Append requests carry a *round*, their send time, which the reply echoes. The latest round that
+//! a quorum has acknowledged is the latest time at which this node is known to have been the
+//! leader. Check-quorum (thesis §6.2), ReadIndex and leases (thesis §6.4) all depend on it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,37 +22,36 @@ use crate::{
     transfer::Transfer,
 };
 
-/// What a leader knows, for as long as it leads.
+/// The leader's state, which is dropped when it steps down.
 #[derive(Clone, Debug)]
 pub(crate) struct Leading {
-    /// Every other replica, and for a while those that were removed.
+    /// The progress of every other replica, including recently removed members.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
-    /// The number of the next session: with a follower, or of a snapshot sent to one.
+    /// The next unused ID for a replication session or snapshot transfer.
     pub(crate) next_session: Session,
-    /// The first entry of this term. Until it is committed nothing is known to be (§8).
+    /// The index of this term's no-op entry. The commit index may be stale until it commits (§8).
     pub(crate) blank: Index,
-    /// The newest round given out.
+    /// The latest round sent.
     pub(crate) round: Round,
     heartbeat_due: Timestamp,
     /// When quiescence last ended. No follower was asked for a response while it lasted.
     woken_at: Timestamp,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
-    /// At most one at a time.
+    /// The undecided membership change. There is at most one.
     pub(crate) requested_change: Option<RequestedChange>,
-    /// Appended in this term and not committed: index and bytes.
+    /// The index and size of each uncommitted entry of this term.
     uncommitted: VecDeque<(Index, usize)>,
     pub(crate) uncommitted_bytes: usize,
-    /// Forwarded proposals that were taken.
+    /// The IDs of recently forwarded proposals, for deduplication.
     pub(crate) seen: BTreeMap<NodeId, Seen>,
-    /// The first entry that only this leader can have committed since its last transfer failed.
-    /// Until it is committed the target of that transfer might still take over without notice,
-    /// whatever the voters have promised.
+    /// The no-op entry appended after the last failed transfer. Until it is committed, the transfer
+    /// target could still win an election despite leader stickiness, so the lease is invalid.
     pub(crate) lease_blocked_until: Option<Index>,
-    /// The newest round when this leader first knew that it was committed that it is not a voter
-    /// any more.
+    /// The latest round when this leader learned that its removal from the voters was committed.
     pub(crate) retiring_since: Option<Round>,
-    /// When something last committed, or came nearer to it, or there was nothing to commit.
+    /// The last time that an entry committed, replication made progress towards a commit, or there
+    /// was nothing to commit.
     pub(crate) progressed_at: Timestamp,
 }
 
@@ -60,7 +60,7 @@ impl Leading {
         !self.uncommitted.is_empty()
     }
 
-    /// Whether the log of `id` was within one window of ours when we last looked.
+    /// Returns whether follower `id` was within one window of the leader's log at the last poll.
     pub(crate) fn is_caught_up(&self, id: NodeId) -> bool {
         self.progress.get(&id).is_some_and(|progress| progress.caught_up_since.is_some())
     }
@@ -71,8 +71,8 @@ impl Leading {
 }
 
 impl RaftCore {
-    /// Leads the present term. The first entry is blank: with it everything that earlier
-    /// leaders left commits (§5.4.2, §8).
+    /// Becomes the leader and appends a no-op entry. Committing it also commits the entries of
+    /// earlier terms (§5.4.2, §8).
     pub(crate) fn become_leader(&mut self) {
         let node = &mut self.node;
         assert!(
@@ -84,8 +84,8 @@ impl RaftCore {
         self.state = State::Leader(leading);
     }
 
-    /// What is on its way to this peer may be lost. If it is our leader, an election may be
-    /// near.
+    /// Handles a broken connection. A leader assumes that messages in flight may be lost. A
+    /// follower that has lost its leader shortens its election timer.
     pub(crate) fn on_unreachable(&mut self, id: NodeId) {
         match &mut self.state {
             State::Leader(leading) => {
@@ -104,7 +104,7 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// Knows nothing of the others yet.
+    /// Creates the leader state, with every follower in the probe state.
     fn new(node: &Node) -> Self {
         let last = node.log.last().index;
         let since = Round(node.now.0);
@@ -136,21 +136,21 @@ impl Leading {
         }
     }
 
-    /// Does what may have become possible, whatever has happened.
+    /// Performs any work that the last input has made possible.
     pub(crate) fn settle(&mut self, node: &mut Node) -> Next {
         self.maybe_commit(node);
         let next = self.maybe_skip_terms(node);
         if next == Next::Same { self.maybe_reconfigure(node) } else { next }
     }
 
-    /// This node leads no more. Whoever waits for something here is told.
+    /// Cancels snapshot transfers and rejects pending requests when the leader steps down.
     pub(crate) fn resign(self, node: &mut Node, leader: Option<NodeId>) {
         self.cancel_snapshots(node);
         self.reject_requested_change(node, leader);
         self.reject_reads(node, leader);
     }
 
-    /// Writes an entry of this term.
+    /// Appends an entry in the current term.
     pub(crate) fn append(&mut self, node: &mut Node, payload: Payload) -> EntryId {
         let id = EntryId { index: node.log.last().index.next(), term: node.term };
         let is_membership = matches!(payload, Payload::Membership(_));
@@ -167,8 +167,8 @@ impl Leading {
         id
     }
 
-    /// Sends what each follower can take: entries, or word of the commit index at once when
-    /// there is nothing else to carry it.
+    /// Sends entries to each follower, up to its window. An idle follower gets a commit index
+    /// update instead, if one is due.
     pub(crate) fn replicate(&mut self, node: &mut Node) {
         let ids: Vec<NodeId> = self.progress.keys().copied().collect();
         for &id in &ids {
@@ -180,8 +180,8 @@ impl Leading {
         }
     }
 
-    /// Sends one message with entries, if there are any and there is room. Says whether another
-    /// might follow.
+    /// Sends one append request, if there are entries to send and the window allows it. Returns
+    /// whether to try sending another.
     fn send_entries(&mut self, node: &mut Node, to: NodeId) -> bool {
         let Some(progress) = self.progress.get_mut(&to) else { return false };
         let (first, last) = (progress.next_index(), node.log.last().index);
@@ -193,14 +193,15 @@ impl Leading {
             return false;
         }
         let Some(prev) = node.log.id_at(first.prev()) else {
-            // What would be next is purged. It may have it: it is asked (pitfall M12).
+            // The next entry is purged. Probe first, because the follower may have it (pitfall
+            // M12).
             progress.probe_after(node.log.start().index);
             return true;
         };
         let session = progress.session;
         let round = self.round.advance(node.now);
         let entries = node.log.cached(first..=last, config.append_bytes_max);
-        // Without entries at all it asks whether the logs agree at their end.
+        // With no entries to send, the request probes whether the logs match at the last entry.
         let at_end = (last < first).then_some(last);
         let cached = entries.last().map(|entry| entry.id.index).or(at_end);
         match cached {
@@ -221,14 +222,13 @@ impl Leading {
         cached.is_some()
     }
 
-    /// A follower that has everything and knows less than we do about what is committed hears
-    /// of it at once: clients and readers there wait for it. One that still has entries coming
-    /// will hear with the next of them.
+    /// Sends a commit index update to a follower with no entries in flight, because its clients may
+    /// be waiting for it. Other followers learn the commit index from the next append.
     ///
-    /// Should the word be lost, the next heartbeat brings it.
+    /// If the update is lost, the next heartbeat carries the commit index.
     ///
-    /// Deviation: in Figure 2 each append is answered. The answers to this one would cost as many
-    /// messages as those to the entries.
+    /// Deviation: in Figure 2, every append gets a reply. This one gets none, because that would
+    /// double the number of replies.
     fn maybe_tell_commit(&mut self, node: &mut Node, to: NodeId) {
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let is_due = progress.state() == ProgressState::Replicate
@@ -236,19 +236,19 @@ impl Leading {
             && progress.told_commit() < node.commit_index;
         if is_due {
             let place = progress.match_index();
-            // Every later round carries it, too: who answers one has heard of it.
+            // Every later round also carries this commit index, so a reply to one confirms receipt.
             progress.tell_commit(node.commit_index, self.round.next());
             self.send_empty_append(node, to, Round::UNANSWERED, place);
         }
     }
 
-    /// An append without entries at the place where the follower surely agrees: it cannot be
-    /// refused, and it shows the leader at once if a follower has lost its log (pitfall M6).
+    /// Sends an empty append at the follower's match index. An intact follower cannot reject it, so
+    /// a rejection immediately reveals data loss (pitfall M6).
     ///
-    /// While that place is looked for it names the one that was asked for last: the question or its
-    /// answer may be lost, and to wait for that takes much longer than the next heartbeat.
+    /// While a probe is overdue, the heartbeat repeats the probed index instead. The probe or its
+    /// reply may have been lost, and the loss timeout is much longer than the heartbeat interval.
     ///
-    /// Deviation: in Figure 2 it names the entry before `nextIndex`, as any other append.
+    /// Deviation: in Figure 2, a heartbeat refers to the entry before `nextIndex`, like any append.
     fn send_heartbeat(&mut self, node: &mut Node, to: NodeId) {
         let round = self.round.advance(node.now);
         let Some(progress) = self.progress.get_mut(&to) else { return };
@@ -306,7 +306,7 @@ impl Leading {
         let next_to_commit = self.next_to_commit(node);
         let Some(progress) = self.progress.get_mut(&from) else { return };
         let AppendEntriesReply { session, round, received, result, report } = reply;
-        // Of an earlier session, or nothing that we could have caused (pitfalls M5, D15).
+        // Ignore replies from an earlier session, and impossible values (pitfalls M5, D15).
         if session != progress.session || self.round < round || last < received {
             return;
         }
@@ -330,11 +330,11 @@ impl Leading {
             }
         }
         progress.on_answer(node.now, round);
-        // Less than a whole interval, so that the first heartbeat after the loss shows it.
+        // Less than a full interval, so that the first heartbeat after a loss detects it.
         let grace = node.config.heartbeat_interval * 3 / 4;
         progress.maybe_resend(received, round, (grace, start));
-        // A slow link is not stuck. What comes after the next to commit brings that no nearer, nor
-        // does what a removed server gets.
+        // A slow link that still delivers entries is not stuck. Entries beyond the next one to
+        // commit do not count as progress, and neither do deliveries to a removed member.
         if progress.leaves_at.is_none() && arrived_before < next_to_commit.min(progress.arrived()) {
             self.progressed_at = node.now;
         }
@@ -347,11 +347,12 @@ impl Leading {
         self.maybe_send_timeout_now(node);
     }
 
-    /// Commits the newest entry that a quorum holds durably, this node counted like any other.
+    /// Commits the highest index that is durable on a quorum. The leader counts like any other
+    /// voter.
     ///
-    /// Only an entry of our own term may be counted (§5.4.2). One of an earlier term can be on
-    /// a majority and still be overwritten by a leader that never saw it; it commits for
-    /// certain along with the first of ours (Figure 8).
+    /// Only an entry of the current term is committed by counting replicas (§5.4.2). An entry of an
+    /// earlier term can be on a majority and still be overwritten by a leader that lacks it. It
+    /// commits together with the first entry of the current term (Figure 8).
     pub(crate) fn maybe_commit(&mut self, node: &mut Node) {
         let durable = node.writes.durable_index();
         let id = node.config.id;
@@ -375,8 +376,8 @@ impl Leading {
         self.confirm_reads(node);
     }
 
-    /// The newest round that a quorum has answered. This node is always among them: a leader
-    /// follows itself.
+    /// Returns the latest round that a quorum has acknowledged. The leader implicitly acknowledges
+    /// every round.
     pub(crate) fn quorum_round(&self, node: &Node) -> Round {
         let id = node.config.id;
         node.memberships.current().quorum_value(|voter| match self.progress.get(&voter) {
@@ -386,7 +387,8 @@ impl Leading {
         })
     }
 
-    /// When this node stops being the leader, unless a quorum answers before (thesis §6.2).
+    /// Returns the check-quorum deadline, at which the leader steps down unless a quorum has
+    /// acknowledged a later round (thesis §6.2).
     pub(crate) fn quorum_expires(&self, node: &Node) -> Timestamp {
         Timestamp(self.quorum_round(node).0).max(self.woken_at) + node.config.election_timeout
     }
@@ -412,7 +414,7 @@ impl Leading {
             .fold(self.heartbeat_due, Timestamp::min)
     }
 
-    /// Steps down if it cannot lead any more, or shows that it leads.
+    /// Steps down if this node can no longer lead. Otherwise, sends heartbeats if they are due.
     pub(crate) fn on_leader_timeout(&mut self, node: &mut Node) -> Next {
         let is_deposed = self.quorum_expires(node) <= node.now;
         if !is_deposed && self.is_stuck(node) && self.is_replaceable(node) {
@@ -437,7 +439,8 @@ impl Leading {
         Next::Same
     }
 
-    /// Notes whose log is within one window of ours: everything that it misses is on its way.
+    /// Updates which followers are caught up: responsive, intact, and with all missing entries in
+    /// flight.
     pub(crate) fn note_caught_up(&mut self, node: &Node) {
         let (now, last) = (node.now, node.log.last().index);
         let patience = node.config.election_timeout;
@@ -452,7 +455,7 @@ impl Leading {
         }
     }
 
-    /// Every member holds the log durably up to here, and it is committed.
+    /// Updates the highest committed index that is durable on every member.
     pub(crate) fn update_held_by_all(&self, node: &mut Node) {
         let durable = node.writes.durable_index();
         let held = node
@@ -466,13 +469,13 @@ impl Leading {
 }
 
 impl Node {
-    /// Whether a write has been under way for longer than a healthy disk takes.
+    /// Returns whether a write has been pending for longer than `storage_stall_timeout`.
     pub(crate) fn is_storage_stalled(&self) -> bool {
         self.stall_deadline().is_some_and(|deadline| deadline <= self.now)
     }
 
     fn stall_deadline(&self) -> Option<Timestamp> {
-        // A full disk is another trouble, which everybody knows of.
+        // A full disk is not a stall. It is reported and handled separately.
         let oldest = self.writes.oldest().filter(|_| !self.storage.is_full)?;
         Some(oldest.max(self.storage.space_since) + self.config.storage_stall_timeout)
     }

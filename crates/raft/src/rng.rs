@@ -1,9 +1,9 @@
-//! The only source of chance: a small generator from a seed (election timeouts, §5.2).
+//! The core's only source of randomness: a seeded PRNG, mainly for election timeouts (§5.2).
 //!
-//! SplitMix64 by Steele, Lea and Flood: one addition and a few shifts, passes the usual tests,
-//! and gives the same numbers on every machine. Nothing here has to be unpredictable.
+//! This is SplitMix64 by Steele, Lea and Flood. It is small, passes the usual statistical tests and
+//! gives the same sequence on every platform. It need not be cryptographically secure.
 
-/// A stream of numbers that its seed decides.
+/// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -20,8 +20,8 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number in `1..=max`, or 1 when `max` is 0. The bias of the remainder is below one in
-    /// a billion for the durations that this is used for.
+    /// Returns a number in `1..=max`, or 1 if `max` is 0. The modulo bias is below one in a billion
+    /// for the durations used here.
     pub(crate) fn up_to(&mut self, max: u64) -> u64 {
         1 + self.next_u64() % max.max(1)
     }

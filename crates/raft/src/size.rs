@@ -1,8 +1,8 @@
-//! How large the log is, about: what its compaction goes by (§7).
+//! Approximate log size accounting, which drives log compaction (§7).
 //!
-//! The bytes of the entries are summed up in buckets, so that a log of any length takes little
-//! memory, and the place from which on it holds so many bytes is found quickly. It is about the
-//! right size, no more: nothing but the moment of a purge depends on it.
+//! Entry sizes are summed in buckets. This uses little memory for a log of any length, and quickly
+//! finds the suffix of a given size. An estimate is sufficient, because only the timing of purges
+//! depends on it.
 //!
 //! ```text
 //!   start ─── bucket ───┬─── bucket ───┬─── bucket ─── last
@@ -13,24 +13,25 @@ use std::collections::VecDeque;
 
 use crate::Index;
 
-/// The sizes of the parts of a log.
+/// The size of a log, in buckets of consecutive entries.
 #[derive(Clone, Debug)]
 pub(crate) struct Sizes {
-    /// The first index of each bucket and the bytes from there to the next, ascending.
+    /// The first index and total size of each bucket, in ascending order.
     buckets: VecDeque<(Index, u64)>,
     total: u64,
-    /// A bucket is full when it holds so many.
+    /// The size at which a bucket is full.
     bucket_bytes: u64,
 }
 
-/// Buckets of a log of the largest size that is allowed: a thousandth is exact enough.
+/// The number of buckets in a log of the maximum size, which gives a precision of about 0.1%.
 const BUCKETS: u64 = 1024;
 
-/// No bucket is larger, however large the log may become.
+/// The upper bound on the bucket size, regardless of the log size limit.
 const BUCKET_BYTES_MAX: u64 = 1 << 20;
 
 impl Sizes {
-    /// A log after `start` up to `last`, with what the disk says of it, which need not be so.
+    /// Creates the accounting for the log in `(start, last]` from recovered sizes, which are
+    /// untrusted.
     pub(crate) fn new(
         log_bytes_max: u64,
         recovered: &[(Index, u64)],
@@ -51,8 +52,8 @@ impl Sizes {
         sizes
     }
 
-    /// Splits buckets that hold too much: the disk tells of many entries at once what was
-    /// written at once, and to keep all of them for the newest would be to keep too much.
+    /// Splits oversized buckets. A recovered size can cover many entries, and retaining all of them
+    /// for the sake of the newest would keep too much of the log.
     fn split(&mut self, last: Index) {
         let nexts = self.buckets.iter().skip(1).map(|&(first, _)| first).chain([last.next()]);
         let mut split = VecDeque::with_capacity(self.buckets.len());
@@ -73,7 +74,7 @@ impl Sizes {
         self.total = self.buckets.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes));
     }
 
-    /// The same for a log that is empty.
+    /// Returns an empty accounting with the same bucket size.
     pub(crate) fn emptied(&self) -> Self {
         Self { buckets: VecDeque::new(), total: 0, bucket_bytes: self.bucket_bytes }
     }
@@ -82,8 +83,8 @@ impl Sizes {
         self.total
     }
 
-    /// The last index before the newest entries that have at least so many bytes, in steps of
-    /// buckets. Zero if there are not as many.
+    /// Returns the index before the shortest suffix of at least `bytes`, rounded to a bucket
+    /// boundary. Returns zero if the log is smaller than that.
     pub(crate) fn before_newest(&self, bytes: u64, last: Index) -> Index {
         let mut sum: u64 = 0;
         let mut before = last;
@@ -97,7 +98,7 @@ impl Sizes {
         if bytes <= sum { before } else { Index::ZERO }
     }
 
-    /// An entry was added at the end.
+    /// Records an appended entry.
     pub(crate) fn push(&mut self, index: Index, bytes: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         self.total = self.total.saturating_add(bytes);
@@ -109,7 +110,7 @@ impl Sizes {
         }
     }
 
-    /// The log ends before `from` from here on; until now it ended at `last`.
+    /// Records a truncation at `from`. `last` is the last index before the truncation.
     pub(crate) fn truncate(&mut self, from: Index, last: Index) {
         let mut next = last.next();
         while let Some((first, bytes)) = self.buckets.pop_back() {
@@ -124,7 +125,7 @@ impl Sizes {
         }
     }
 
-    /// The log starts after `upto` from here on, and ends at `last`.
+    /// Records a purge up to `upto`. `last` is the last index of the log.
     pub(crate) fn purge(&mut self, upto: Index, last: Index) {
         while let Some((first, bytes)) = self.buckets.pop_front() {
             let next = self.buckets.front().map_or(last.next(), |&(next, _)| next);
@@ -143,7 +144,7 @@ impl Sizes {
     }
 }
 
-/// The part of `bytes` that falls to `part` of `whole` entries, as if all were of one size.
+/// Returns the share of `bytes` for `part` of `whole` entries, assuming equal sizes.
 fn share(bytes: u64, part: u64, whole: u64) -> u64 {
     let share = u128::from(bytes) * u128::from(part) / u128::from(whole.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)
@@ -153,7 +154,7 @@ fn share(bytes: u64, part: u64, whole: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// A log of which entry `index` has `index` bytes.
+    /// Returns a log in which the size of each entry equals its index.
     fn log(last: u64) -> Sizes {
         let mut sizes = Sizes::new(0, &[], (Index::ZERO, Index::ZERO));
         for index in 1..=last {
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(sizes.total(), 10);
     }
 
-    /// Pitfall D8. The sizes come from a disk.
+    /// Recovered sizes are untrusted (pitfall D8).
     #[test]
     fn nonsense_from_a_disk_does_no_harm() {
         let nonsense =
@@ -209,7 +210,7 @@ mod tests {
         assert_eq!(sizes.before_newest(u64::MAX, Index(3)), Index::ZERO);
     }
 
-    /// A gigabyte of entries of a byte each does not take a gigabyte of buckets.
+    /// The number of buckets must not grow with the number of tiny entries.
     #[test]
     fn buckets_are_few() {
         let mut sizes = Sizes::new(1 << 20, &[], (Index::ZERO, Index::ZERO));
@@ -219,7 +220,7 @@ mod tests {
         assert!(sizes.buckets.len() < 2_048, "{}", sizes.buckets.len());
     }
 
-    /// What a record of many entries takes is spread over them, or the newest would keep all.
+    /// The size of a multi-entry record is spread over its entries, so that a prefix can be purged.
     #[test]
     fn what_was_written_at_once_need_not_be_kept_at_once() {
         let log = Sizes::new(0, &[(Index(1), 10), (Index(2), 100)], (Index::ZERO, Index(11)));

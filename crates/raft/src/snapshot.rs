@@ -1,13 +1,12 @@
-//! Snapshots stand in for the entries that are purged (§7).
+//! Snapshot transfer and installation, for followers that need purged entries (§7).
 //!
-//! The core never sees a snapshot, only what it stands for. The leader notices that a follower
-//! needs what is purged, asks its host to send the newest snapshot, and goes on with heartbeats.
-//! Whatever the transfer reports, only the follower's own reply moves its match index
-//! (pitfall M11).
+//! The core handles only snapshot metadata. When a follower needs purged entries, the leader asks
+//! its host to send the latest snapshot, and continues to send heartbeats. Only the follower's own
+//! reply advances its match index, regardless of the transfer's result (pitfall M11).
 //!
-//! The follower's host brings a whole, verified, durable file. The log is then reset in one
-//! write; until that is durable the old log and the old state count, afterwards the new ones
-//! (pitfall M10). There is no moment at which a crash would leave half of each.
+//! The follower's host reports a snapshot once it is complete, verified and durable. The core then
+//! resets the log in one atomic write. A crash before that write is durable leaves the old log and
+//! state, and a crash afterwards leaves the new ones, never a mixture (pitfall M10).
 
 use crate::{
     EntryId, Index, NodeId, ProgressState, RaftCore, Session, SnapshotEffect, SnapshotMeta,
@@ -18,37 +17,39 @@ use crate::{
     replicate::Leading,
 };
 
-/// How a follower is being given a snapshot.
+/// The state of snapshot transfers to one follower.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sending {
-    /// The transfer that is under way. Each attempt has its own number, so that a late word of
-    /// an earlier one is not taken for one of this.
+    /// The transfer in progress. Each attempt has its own ID, so that a late result from an earlier
+    /// attempt is ignored.
     under_way: Option<Session>,
-    /// No other transfer begins before this.
+    /// The earliest start time of the next transfer.
     again_at: Timestamp,
-    /// Attempts since the follower was last within reach.
+    /// The number of attempts since the follower last replicated from the log.
     attempts: u32,
 }
 
-/// The pause after an attempt doubles with each, from two heartbeats up to this many times as
-/// much. A guess: long against a hiccup, short against the patience of an operator.
+/// The backoff between attempts starts at two heartbeat intervals and doubles up to this many
+/// times. The limit is an estimate: long enough to outlast a transient fault, and short enough for
+/// an operator to wait for.
 const PAUSE_DOUBLINGS_MAX: u32 = 5;
 
 impl Sending {
-    /// Whether a transfer has begun and not ended.
+    /// Returns whether a transfer is in progress.
     pub(crate) fn is_under_way(self) -> bool {
         self.under_way.is_some()
     }
 
-    /// What to say when the follower does not need it any more.
+    /// Returns the effect that cancels the transfer in progress, if any.
     pub(crate) fn cancel(self, to: NodeId) -> Option<SnapshotEffect> {
         self.under_way.map(|session| SnapshotEffect::Cancel { to, session })
     }
 }
 
 impl RaftCore {
-    /// A snapshot lies on our disk, whole. It stands for committed entries, whoever sent it;
-    /// what it says was checked by nobody but its sender (pitfall D15).
+    /// Handles a snapshot that is complete and durable on this node. It covers only committed
+    /// entries, regardless of its sender. Its metadata is untrusted and is validated here (pitfall
+    /// D15).
     pub(crate) fn on_snapshot_received(&mut self, from: NodeId, meta: SnapshotMeta) {
         let last = meta.last;
         if NUMBER_MAX <= last.index.get()
@@ -60,14 +61,14 @@ impl RaftCore {
         if self.node.term < last.term {
             self.become_follower(last.term, None); // that term has had a leader (§5.1)
         }
-        // A leader has all that is committed, and says itself what is (§5.4.3). A stopped node
-        // takes nothing in.
+        // A leader already has all committed entries and determines the commit index itself
+        // (§5.4.3). A stopped node accepts nothing.
         if matches!(self.state, State::Leader(_) | State::Stopped) {
             return;
         }
         let node = &mut self.node;
         if node.log.id_at(last.index) == Some(last) {
-            // The log holds all of it, so all after it may be right too (pitfall M9).
+            // The log contains the snapshot's last entry, so keep the later entries (pitfall M9).
             node.commit_index = node.commit_index.max(last.index);
             if node.applying.is_bereft() {
                 node.applying.install(&meta);
@@ -78,7 +79,7 @@ impl RaftCore {
             }
             match &mut self.state {
                 State::Follower(following) => following.forget_received(node.commit_index.next()),
-                // Who stands for election has told the others how its log ends: that is over.
+                // The vote requests advertised a log that is being replaced, so abort the election.
                 State::PreCandidate(_) | State::Candidate(_) => {
                     self.become_follower(self.node.term, None);
                 }
@@ -93,9 +94,9 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// The follower needs what is purged. One transfer at a time, and not again at once: one
-    /// that has just arrived may not be installed yet, and one that has just failed would fail
-    /// again (pitfall M16).
+    /// Starts sending a snapshot to a follower that needs purged entries. Transfers run one at a
+    /// time, with backoff: a delivered snapshot may not be installed yet, and a failed transfer
+    /// would probably fail again (pitfall M16).
     pub(crate) fn strand(&mut self, node: &mut Node, to: NodeId) {
         let at_least = node.log.start().index;
         let Some(progress) = self.progress.get_mut(&to) else { return };
@@ -103,13 +104,12 @@ impl Leading {
         self.begin_snapshot(node, to, at_least);
     }
 
-    /// Asks the host to send a snapshot, unless it is too early for one.
+    /// Asks the host to send a snapshot, unless a transfer is in progress or backing off.
     pub(crate) fn begin_snapshot(&mut self, node: &mut Node, to: NodeId, at_least: Index) {
         let Self { progress, next_session, .. } = self;
         let Some(progress) = progress.get_mut(&to) else { return };
         let sending = progress.sending;
-        // Who was removed is sent to for a while, but no snapshot, unless there is no other way to
-        // tell it.
+        // A removed member gets a snapshot only if it is known to have missed its removal.
         let is_enough = progress.leaves_at.is_some() && !progress.is_unaware;
         if is_enough || sending.under_way.is_some() || node.now < sending.again_at {
             return;
@@ -119,7 +119,8 @@ impl Leading {
         node.snapshot_effects.push(SnapshotEffect::Send { to, session, at_least });
     }
 
-    /// A transfer has ended, well or not. It proves nothing: the follower is asked.
+    /// Handles the end of a transfer. Success does not prove installation, so the leader probes the
+    /// follower.
     pub(crate) fn on_snapshot_sent(
         &mut self,
         node: &Node,
@@ -145,8 +146,8 @@ impl Leading {
         }
     }
 
-    /// When the pause after a transfer is over, the follower is asked again where it stands: it
-    /// may have come within reach by itself, and one that does not answer gets no snapshot.
+    /// Probes followers whose snapshot backoff has expired. A follower may no longer need a
+    /// snapshot, and an unresponsive one should not be sent another.
     pub(crate) fn retry_stranded(&mut self, node: &Node) {
         let (now, start) = (node.now, node.log.start().index);
         for progress in self.progress.values_mut() {
@@ -158,7 +159,8 @@ impl Leading {
         }
     }
 
-    /// The follower has answered. If it is within reach, no snapshot is needed any more.
+    /// Cancels the transfer to a follower that can replicate from the log again and has not
+    /// requested a snapshot.
     pub(crate) fn maybe_cancel_snapshot(&mut self, node: &mut Node, to: NodeId) {
         let Some(progress) = self.progress.get_mut(&to) else { return };
         if progress.state() != ProgressState::Replicate || progress.report.needs_snapshot.is_some()
@@ -169,7 +171,7 @@ impl Leading {
         node.snapshot_effects.extend(sending.cancel(to));
     }
 
-    /// This node leads no more: the next leader will see who needs what.
+    /// Cancels all transfers when the leader steps down. The next leader starts its own.
     pub(crate) fn cancel_snapshots(&self, node: &mut Node) {
         let progress = self.progress.iter();
         node.snapshot_effects.extend(progress.filter_map(|(&to, p)| p.sending.cancel(to)));
@@ -177,8 +179,8 @@ impl Leading {
 }
 
 impl Following {
-    /// Our leader's own snapshot agrees with our leader's log. Of another one, it will find out.
-    /// Either way it is waiting to hear of us.
+    /// Schedules a reply after a snapshot. A snapshot from the current leader matches its log, so
+    /// it advances the match index. For any other sender, the leader finds the match by probing.
     fn note_snapshot(&mut self, node: &Node, from: NodeId, upto: Index) {
         if self.leader == Some(from) && upto <= node.commit_index {
             self.note_received(upto);
@@ -188,13 +190,13 @@ impl Following {
 }
 
 impl Node {
-    /// Drops the whole log, and starts it again after the snapshot. Whatever it held at or after
-    /// the last entry of the snapshot contradicts what is committed, or is missing.
+    /// Discards the log and restarts it after the snapshot. The log either ends before the
+    /// snapshot's last entry, or conflicts with that committed entry.
     fn reset_log(&mut self, meta: SnapshotMeta) {
         let committed = self.commit_index;
         self.log.reset(meta.last);
         self.commit_index = meta.last.index;
-        // No entry after it remains, so none can say otherwise (pitfall M4).
+        // The log is now empty, so the snapshot's membership is the current one (pitfall M4).
         self.memberships.reset_to(&meta);
         self.applying.install(&meta);
         self.writes.note_reset(committed, meta);

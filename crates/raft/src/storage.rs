@@ -1,25 +1,25 @@
-//! What a leader does about a disk that is full, or that does not give back what it holds (§5.3).
+//! The leader's handling of a full disk or unreadable log entries (§5.3).
 //!
-//! Neither is a reason to stop: a node with a full disk answers reads and counts in elections,
-//! and one that cannot read an old entry has all the others. But another could lead better, so
-//! the leadership is handed over if it can be, and not again and again if it cannot.
+//! Neither stops the node. With a full disk, it still serves reads and votes, and one unreadable
+//! old entry does not affect the rest of the log. Another node would be a better leader, however,
+//! so the leader attempts a leadership transfer. These attempts are rate-limited.
 
 use crate::{Bytes, Proposal, RaftCore, Timestamp, node::Node, replicate::Leading};
 
-/// What this node knows of the disk under its log.
+/// The state of the disk that holds the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Storage {
     pub(crate) is_full: bool,
-    /// Tells commands that are taken all the same.
+    /// Identifies commands that are accepted even when disks are full.
     needs_no_space: Option<fn(&Bytes) -> bool>,
-    /// Writes that wait were held up by the full disk until then, not by a stall.
+    /// When space last became available. The time before that does not count as a write stall.
     pub(crate) space_since: Timestamp,
-    /// When this node last handed over because of its disk.
+    /// When this node last started a leadership transfer because of its disk.
     handed_over: Option<Timestamp>,
 }
 
-/// A leader hands over because of its disk at most once in so many election timeouts: if the
-/// others cannot lead either, a cluster that changes its leader all the time serves nobody.
+/// The minimum interval between these transfers, in election timeouts. If no node is fit to lead,
+/// constant leader changes would make the cluster unavailable.
 const HAND_OVER_TIMEOUTS: u32 = 10;
 
 impl RaftCore {
@@ -42,29 +42,30 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// Whether this leader may append a command. While too few voters have space for more, it would
-    /// wait there, and what room is left be gone.
+    /// Returns whether there is disk space for a proposal on the leader and on a quorum. Without a
+    /// quorum, the entry could not commit and would use up the remaining space.
     pub(crate) fn has_space_for(&self, node: &Node, proposal: &Proposal) -> bool {
         let id = node.config.id;
         let has_space = |voter| match self.progress.get(&voter) {
             Some(progress) => !progress.report.is_full,
             None => voter == id,
         };
-        // How a client session wraps its commands is not for the state machine to know.
+        // The predicate belongs to the state machine, which does not know the session encoding.
         let needs_no_space = node.storage.needs_no_space.filter(|_| !proposal.is_session);
         (!node.storage.is_full && node.memberships.current().has_quorum(has_space))
             || needs_no_space.is_some_and(|needs_no_space| needs_no_space(&proposal.command))
     }
 
-    /// A leader with a full disk takes no proposals, nor does one without its state. Somebody
-    /// else might.
+    /// Attempts a leadership transfer if this leader cannot accept proposals, because its disk is
+    /// full or its state machine needs a snapshot.
     pub(crate) fn maybe_relieve(&mut self, node: &mut Node) {
         if !node.could_serve() {
             self.hand_over(node);
         }
     }
 
-    /// Hands over to a follower that has kept up and could lead better.
+    /// Transfers leadership to a caught-up follower that is able to lead, subject to the rate
+    /// limit.
     pub(crate) fn hand_over(&mut self, node: &mut Node) {
         let pause = node.config.election_timeout * HAND_OVER_TIMEOUTS;
         let is_early = node.storage.handed_over.is_some_and(|last| node.now < last + pause);
@@ -80,7 +81,7 @@ impl Leading {
 }
 
 impl Node {
-    /// Whether this node could take proposals if it led.
+    /// Returns whether this node could accept proposals as the leader.
     pub(crate) fn could_serve(&self) -> bool {
         !self.storage.is_full && !self.applying.is_bereft()
     }

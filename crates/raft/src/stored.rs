@@ -1,10 +1,10 @@
-//! Entries that left the memory and that a follower needs: the host reads them (§5.3).
+//! Failed reads of uncached entries, which the host reads from the log for a follower (§5.3).
 
 use crate::{NodeId, Session, Unavailable, node::Node, replicate::Leading};
 
 impl Leading {
-    /// They could not be read, so nothing was sent. They are asked for again when the follower has
-    /// answered a later heartbeat: at once would be a loop.
+    /// Handles a failed read of entries for a follower. The read is retried after the follower
+    /// acknowledges a later heartbeat, to avoid a busy loop.
     pub(crate) fn on_entries_unavailable(
         &mut self,
         node: &mut Node,

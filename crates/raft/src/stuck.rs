@@ -1,16 +1,17 @@
-//! A leader whose entries do not arrive, though its heartbeats do.
+//! Detection of a leader whose heartbeats are delivered but whose entries are not.
 //!
-//! Some networks lose only what is large, when a tunnel on the way takes smaller packets than the
-//! machines believe. Heartbeats are small, and would keep such a leader for ever:
+//! Some networks drop only large packets, for example when a tunnel has a smaller MTU than the
+//! endpoints assume. Heartbeats are small, so they would keep such a leader in place forever:
 //!
 //! ```text
 //!   leader                                      follower
 //!     │  20 kB of entries ═══════════╳             │
 //!     │  heartbeat ───────────────────────────────►│
-//!     │◄───────────────────── "I hold nothing new" │
+//!     │◄───────────────────────── "no new entries" │
 //! ```
 //!
-//! The way between the others may be sound, so it lets one of them lead.
+//! The links between the peers may be healthy. If the peers can form a quorum, the leader therefore
+//! steps down and delays its next campaign.
 
 use std::time::Duration;
 
@@ -19,15 +20,17 @@ use crate::{
     replicate::Leading,
 };
 
-/// So many election timeouts have to pass without any progress, and `PATIENCE_MIN`. If every
-/// server is as stuck, the leader changes no more often than that.
+/// The number of election timeouts without progress after which a leader is stuck. If every node
+/// has the same fault, this also limits the rate of leader changes.
 const PATIENCE_TIMEOUTS: u32 = 10;
 
-/// Short election timeouts make a slow link no faster.
+/// The lower bound on that period, because a short election timeout does not make a slow link
+/// faster.
 const PATIENCE_MIN: Duration = Duration::from_secs(5);
 
-/// The others have so many election timeouts to elect one of them. The entries that did not arrive
-/// make the log of the former leader the newest, so it would win any election that it stands in.
+/// The number of election timeouts that a stuck leader gives its peers to elect a replacement. Its
+/// undelivered entries make its log the most up-to-date, so it would win any election that it
+/// entered.
 const DEFERENCE_TIMEOUTS: u32 = 3;
 
 impl RaftCore {
@@ -51,7 +54,7 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// The entry that has to arrive at a quorum before anything can commit (§5.4.2).
+    /// Returns the index that must reach a quorum before the commit index can advance (§5.4.2).
     pub(crate) fn next_to_commit(&self, node: &Node) -> Index {
         node.commit_index.next().max(self.blank)
     }
@@ -65,7 +68,7 @@ impl Leading {
         }
         let (id, next) = (node.config.id, self.next_to_commit(node));
         let has_it = |progress: &Progress| next <= progress.arrived();
-        // A full disk, or a snapshot on its way, is another reason to have nothing new.
+        // A full disk or a snapshot transfer also explains a lack of progress.
         let could_have_it = |progress: &Progress| {
             node.answers(progress)
                 && !progress.report.is_full
@@ -80,8 +83,8 @@ impl Leading {
         !has_quorum(&has_it) && has_quorum(&|progress| has_it(progress) || could_have_it(progress))
     }
 
-    /// Whether the others can elect one of them. They cannot without a quorum of their own, for this
-    /// log is newer than theirs.
+    /// Returns whether the responsive peers form a quorum without this node. It would not vote for
+    /// any of them, because its log is more up-to-date.
     pub(crate) fn is_replaceable(&self, node: &Node) -> bool {
         let answers = |voter| self.progress.get(&voter).is_some_and(|it| node.answers(it));
         node.memberships.current().has_quorum(answers)
@@ -89,7 +92,8 @@ impl Leading {
 }
 
 impl Node {
-    /// How much longer this node waits before it stands: until somebody has begun a new term.
+    /// Returns the extra election delay after stepping down as stuck. It applies until the term
+    /// changes.
     pub(crate) fn stuck_deference(&self) -> Duration {
         let is_stuck = self.stuck_in == Some(self.term);
         if is_stuck { self.config.election_timeout * DEFERENCE_TIMEOUTS } else { Duration::ZERO }

@@ -1,8 +1,9 @@
-//! Handing the leadership over (thesis §3.10).
+//! Leadership transfer (thesis §3.10).
 //!
-//! The leader stops taking proposals, brings one follower up to its own end, and tells it to
-//! stand at once. A transfer belongs to the leader state and dies with it, and it ends by itself
-//! after one election timeout: no write is refused for longer (pitfall B17).
+//! The leader stops accepting proposals, replicates its whole log to the target, and sends it
+//! `TimeoutNow`. The transfer is part of the leader state, so it ends when the leader steps down.
+//! It also expires after one election timeout, which bounds how long writes are rejected (pitfall
+//! B17).
 
 use std::time::Duration;
 
@@ -11,19 +12,19 @@ use crate::{
     node::Node, progress::Progress, replicate::Leading,
 };
 
-/// A transfer under way.
+/// A leadership transfer in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
     pub(crate) deadline: Timestamp,
-    /// The newest round when the target was told to stand last.
+    /// The latest round when `TimeoutNow` was last sent.
     asked_at: Option<Round>,
 }
 
 impl RaftCore {
-    /// The leader wants this node to take over. An order that is late, or that speaks of another
-    /// log than ours, is none: a leader appends nothing while it hands over, so an entry behind
-    /// the one it speaks of says that it has given up.
+    /// Campaigns immediately at the leader's request. The request is stale unless `last` is the
+    /// last entry of this node's log: a leader appends nothing during a transfer, so a later entry
+    /// shows that the transfer was aborted.
     pub(crate) fn on_timeout_now(&mut self, from: NodeId, last: EntryId) {
         let node = &self.node;
         if self.follows(from) && node.log.last() == last && node.can_campaign() {
@@ -33,10 +34,10 @@ impl RaftCore {
 }
 
 impl Leading {
-    /// Who leads next if this leader goes: a voter that is `fit`, and of which nothing is known
-    /// that would keep it from leading. First those that have caught up, then those with the
-    /// highest priority, then those that hold most. None while a transfer is under way, for
-    /// another one would make clients wait for longer than an election timeout.
+    /// Chooses a transfer target among the voters that satisfy `is_fit` and are able to lead.
+    /// Prefers caught-up followers, then the highest priority, then the highest match index.
+    /// Returns `None` during a transfer, because a second one could block writes for longer than an
+    /// election timeout.
     pub(crate) fn successor(
         &self,
         node: &Node,
@@ -57,8 +58,8 @@ impl Leading {
         best.map(|(&id, _)| id)
     }
 
-    /// Begins to hand over, to `to` or to the best successor. Does nothing when there is nobody to
-    /// hand over to. The caller sees what comes of it in the status.
+    /// Starts a transfer to `to`, or to the best successor. Does nothing if there is no eligible
+    /// target. The caller observes the result in the status.
     pub(crate) fn on_transfer_leadership(&mut self, node: &mut Node, to: Option<NodeId>) {
         let Some(to) = self.successor(node, |id, _| to.is_none_or(|to| to == id)) else { return };
         let deadline = node.now + node.config.election_timeout;
@@ -66,8 +67,8 @@ impl Leading {
         self.maybe_send_timeout_now(node);
     }
 
-    /// Tells the target to stand, once it holds the whole log. If it answers what was sent after
-    /// that, it goes on following: the order was lost, and is repeated.
+    /// Sends `TimeoutNow` once the target has the whole log. If the target acknowledges a later
+    /// round, it is still a follower, so the message is presumed lost and is resent.
     pub(crate) fn maybe_send_timeout_now(&mut self, node: &mut Node) {
         let last = node.log.last();
         let Some(transfer) = &mut self.transfer else { return };
@@ -81,15 +82,15 @@ impl Leading {
         node.send(to, Body::TimeoutNow { last });
     }
 
-    /// To whom the leadership is being handed.
+    /// Returns the target of the transfer in progress.
     pub(crate) fn transfer_to(&self) -> Option<NodeId> {
         self.transfer.as_ref().map(|transfer| transfer.to)
     }
 
-    /// Gives up when the target has not taken over in time. The order to stand may still be on
-    /// its way, and the voters' promises do not bind them against it: a blank entry does, once
-    /// it is committed. A target that does not hold it cannot win (§5.4.1), and to one that does
-    /// the order is of a log that it has no more.
+    /// Aborts a transfer that has timed out. `TimeoutNow` may still be in flight, and it overrides
+    /// leader stickiness, so the leader appends a no-op entry and suspends its lease until that
+    /// entry commits. After that, a target without the entry cannot win (§5.4.1), and a target with
+    /// the entry ignores the stale `TimeoutNow`.
     pub(crate) fn expire_transfer(&mut self, node: &mut Node) -> Next {
         let now = node.now;
         let is_voter = node.memberships.current().is_voter(node.config.id);

@@ -1,51 +1,52 @@
-//! Which writes are under way, and what is durable because of it (thesis §3.8, §10.2.1).
+//! Tracking of log writes in flight, and of the resulting durable index (thesis §3.8, §10.2.1).
 //!
-//! Writes are numbered. An index is durable when no write that touches it is still under way,
-//! and the *last* write that touched it counts: comparing terms or indexes alone would take the
-//! completion of an overwritten entry for that of its successor (pitfall B7).
+//! Each write has a sequence number. An index is durable when no pending or in-flight write affects
+//! it, so only the *last* write to that index counts. Comparing terms or indexes alone would
+//! mistake the completion of an overwritten entry for that of its replacement (pitfall B7).
 //!
 //! ```text
-//!   ── durable ──┬── in flight: handed out, no ticket back ──┬── pending: not handed out ──
+//!   ── durable ──┬── in flight: emitted, ticket not returned ──┬── pending: not emitted ──
 //! ```
 //!
-//! A reset drops the whole log and starts it again after a snapshot (§7). Until it is durable a
-//! crash leaves the log of before, so what counts as durable is what both have in common: what
-//! was committed and durable before.
+//! A reset discards the log and restarts it after a snapshot (§7). Until the reset is durable, a
+//! crash restores the old log. Only the prefix that both have in common therefore counts as
+//! durable: the entries that were already committed and durable.
 
 use std::collections::VecDeque;
 
 use crate::{Index, SnapshotMeta, Timestamp};
 
-/// The ledger of writes.
+/// The pending and in-flight log writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
-    /// Number of the next write to be handed out.
+    /// The sequence number of the next write.
     next_sequence: u64,
-    /// The terms and votes of all up to this number are durable. Their entries may wait for space.
+    /// The last write whose term and vote are durable. Its entries may still be waiting for space.
     hard_state_persisted: u64,
     in_flight: VecDeque<InFlight>,
-    /// Entries from here on are not handed out.
+    /// The first index that has not been emitted in a write.
     unwritten_from: Index,
-    /// A reset that is not handed out, and the lowest index that it touches.
+    /// A pending reset, and the lowest index that it affects.
     reset: Option<(SnapshotMeta, Index)>,
-    /// Term or vote changed and is not handed out.
+    /// Whether the term or vote has changed since the last write.
     hard_state_pending: bool,
-    /// What was damaged is whole, and that is not handed out.
+    /// Whether the next write must clear the corruption marker.
     repair_pending: bool,
-    /// Number of the newest write that carries a changed term or vote.
+    /// The sequence number of the latest write that changed the term or vote.
     hard_state_sequence: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     sequence: u64,
-    /// The lowest index that it touches; one past the end if it has no entries.
+    /// The lowest index that the write affects, or one past the end of the log if it has no
+    /// entries.
     first: Index,
     handed_out: Timestamp,
 }
 
 impl Writes {
-    /// Everything up to `last` was read from the disk.
+    /// Creates the tracker for a recovered log that is durable up to `last`.
     pub(crate) fn new(last: Index) -> Self {
         Self {
             next_sequence: 1,
@@ -59,17 +60,17 @@ impl Writes {
         }
     }
 
-    /// Term or vote have changed.
+    /// Records a change of the term or vote.
     pub(crate) fn note_hard_state(&mut self) {
         self.hard_state_pending = true;
     }
 
-    /// Entries from `first` on are new, perhaps in the place of others.
+    /// Records new entries from `first` on, which may overwrite existing ones.
     pub(crate) fn note_entries(&mut self, first: Index) {
         self.unwritten_from = self.unwritten_from.min(first);
     }
 
-    /// The whole log is replaced by a snapshot. Up to `committed` it was right before.
+    /// Records that a snapshot replaces the log. The old log was valid up to `committed`.
     pub(crate) fn note_reset(&mut self, committed: Index, meta: SnapshotMeta) {
         let mut first = self.unwritten_from.min(committed.next());
         if let Some((_, earlier)) = &self.reset {
@@ -79,7 +80,7 @@ impl Writes {
         self.reset = Some((meta, first));
     }
 
-    /// The log may forget that it was damaged, together with a changed term or vote.
+    /// Records that the next write clears the corruption marker, atomically with the term and vote.
     pub(crate) fn note_repair(&mut self) {
         self.repair_pending = true;
     }
@@ -88,7 +89,7 @@ impl Writes {
         self.reset.is_some()
     }
 
-    /// The first index that is not handed out.
+    /// Returns the first index that has not been emitted in a write.
     pub(crate) fn unwritten_from(&self) -> Index {
         self.unwritten_from
     }
@@ -97,8 +98,8 @@ impl Writes {
         self.hard_state_pending
     }
 
-    /// Hands out a write of everything that waits, up to `last`: its number, the snapshot that
-    /// it resets the log to, if it does, and whether it ends a damage.
+    /// Starts a write of all pending changes up to `last`. Returns its sequence number, the
+    /// snapshot that it resets the log to, if any, and whether it clears the corruption marker.
     pub(crate) fn hand_out(
         &mut self,
         last: Index,
@@ -117,15 +118,15 @@ impl Writes {
         (sequence, reset_to, std::mem::take(&mut self.repair_pending))
     }
 
-    /// The lowest index that the next write will touch.
+    /// Returns the lowest index that the next write will affect.
     fn first_pending(&self) -> Index {
         self.reset
             .as_ref()
             .map_or(self.unwritten_from, |&(_, first)| first.min(self.unwritten_from))
     }
 
-    /// The write `sequence` and all before it are durable. Reports may come out of order: a
-    /// later one covers the earlier (pitfall D11).
+    /// Records that write `sequence` and all earlier writes are durable. Completions may arrive out
+    /// of order, because a later one covers the earlier ones (pitfall D11).
     pub(crate) fn persisted(&mut self, sequence: u64) {
         self.hard_state_persisted(sequence);
         while self.in_flight.front().is_some_and(|write| write.sequence <= sequence) {
@@ -133,24 +134,24 @@ impl Writes {
         }
     }
 
-    /// The term and vote of the write `sequence` are durable, and nothing else of it has to be: on
-    /// a full disk a vote needs no room, and entries do.
+    /// Records that only the term and vote of write `sequence` are durable. They can be persisted
+    /// on a full disk, unlike entries.
     pub(crate) fn hard_state_persisted(&mut self, sequence: u64) {
         assert!(sequence < self.next_sequence, "only what was handed out becomes durable");
         self.hard_state_persisted = self.hard_state_persisted.max(sequence);
     }
 
-    /// The log is durable up to here.
+    /// Returns the last durable index.
     pub(crate) fn durable_index(&self) -> Index {
         self.in_flight.iter().map(|write| write.first).fold(self.first_pending(), Index::min).prev()
     }
 
-    /// The write after which the present term and vote are durable.
+    /// Returns the sequence number of the write that persists the current term and vote.
     pub(crate) fn hard_state_sequence(&self) -> u64 {
         if self.hard_state_pending { self.next_sequence } else { self.hard_state_sequence }
     }
 
-    /// Whether the present term and vote are durable.
+    /// Returns whether the current term and vote are durable.
     pub(crate) fn is_hard_state_durable(&self) -> bool {
         self.has_durable_hard_state(self.hard_state_sequence())
     }
@@ -160,7 +161,7 @@ impl Writes {
         sequence <= self.hard_state_persisted
     }
 
-    /// When the oldest write that is still under way was handed out.
+    /// Returns when the oldest write in flight was emitted.
     pub(crate) fn oldest(&self) -> Option<Timestamp> {
         self.in_flight.front().map(|write| write.handed_out)
     }
