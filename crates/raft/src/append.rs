@@ -120,7 +120,7 @@ impl Following {
         node.pledge_loyalty(node.now);
         self.is_leader_unreachable = false;
         if append.session < self.session {
-            return; // sent before the leader started anew with us
+            return; // from an earlier replication session
         }
         if self.session < append.session {
             self.session = append.session;

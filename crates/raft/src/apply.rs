@@ -72,7 +72,7 @@ impl Applying {
     pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
         assert!(
             upto <= self.handed_out,
-            "only what was handed out is applied: {upto} of {}",
+            "applied index {upto} exceeds the last dispatched index {}",
             self.handed_out,
         );
         self.applied = self.applied.max(upto);
@@ -124,7 +124,7 @@ impl Applying {
     }
 
     fn on_handed_out(&mut self, last: Index, bytes: usize) {
-        assert!(self.handed_out < last, "entries are handed out once: {last}");
+        assert!(self.handed_out < last, "entry {last} was dispatched twice");
         self.handed_out = last;
         self.outstanding.push_back((last, bytes));
         self.outstanding_bytes += bytes;
@@ -168,7 +168,7 @@ impl Node {
             out.push(Apply::Snapshot(meta));
         }
         if self.applying.install.is_some() || self.applying.is_bereft {
-            return; // the entries before it are gone, those after it come after it (pitfall M10)
+            return; // no entry can be applied until the snapshot is installed (pitfall M10)
         }
         while self.applying.handed_out < target
             && self.applying.outstanding_bytes < self.config.unapplied_bytes_max

@@ -206,7 +206,7 @@ impl Leading {
         self.decide_change(node);
         if let Some(next) = self.next_membership(node) {
             self.append(node, Payload::Membership(Arc::new(next)));
-            self.maybe_commit(node); // it may need fewer now
+            self.maybe_commit(node); // the new quorum may be smaller
             Next::Same
         } else {
             self.maybe_retire(node)
@@ -223,7 +223,7 @@ impl Leading {
             return Some(reconfigure::leave(current));
         }
         if !current.is_voter(node.config.id) {
-            return None; // whoever leads next will see to it
+            return None; // left to the next leader
         }
         self.due_promotion(node).or_else(|| node.with_peer_stores())
     }
@@ -311,7 +311,7 @@ impl Leading {
             Some(since) if since < heard => {
                 self.on_transfer_leadership(node, None);
                 if self.transfer.is_none() {
-                    return Next::Follower; // there is nobody to hand over to
+                    return Next::Follower; // no eligible transfer target
                 }
             }
             Some(_) => {}

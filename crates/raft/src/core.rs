@@ -329,10 +329,10 @@ impl RaftCore {
         let Message { term, body } = message;
         let node = &self.node;
         if from == node.config.id || from.get() == 0 || !node.may_say(from, &body) {
-            return; // an echo of ourselves, nobody, or somebody who asks for too much
+            return; // an invalid sender, or a forwarded request from a non-member
         }
         if NUMBER_MAX <= term.get() {
-            return; // no cluster gets there, and counting on must not overflow (pitfall D15)
+            return; // an impossible term, which could overflow (pitfall D15)
         }
         if let Body::RequestVote(request) = &body {
             self.lead(|leading, node| leading.remind_removed(node, from, true));
@@ -374,7 +374,7 @@ impl RaftCore {
             Body::ReadIndexReply { batch, result } if self.follows(from) => {
                 self.node.on_read_index_reply(batch, &result);
             }
-            Body::ProposeReply(_) | Body::ReadIndexReply { .. } => {} // of a former leader
+            Body::ProposeReply(_) | Body::ReadIndexReply { .. } => {} // from a former leader
         }
     }
 
@@ -390,12 +390,12 @@ impl RaftCore {
     /// and resolves all pending client requests (pitfall M19).
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         let node = &mut self.node;
-        assert!(node.term <= term, "terms do not go back: {} to {term}", node.term);
+        assert!(node.term <= term, "term decreased from {} to {term}", node.term);
         if node.term < term {
             node.term = term;
             node.voted_for = None;
             node.writes.note_hard_state();
-            node.waiting.clear(); // they speak for a term that is over
+            node.waiting.clear(); // these messages belong to the old term
         }
         if node.quiescent.take().is_some() {
             node.resume_election(None);

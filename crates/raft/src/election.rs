@@ -41,8 +41,9 @@ pub(crate) struct Election {
     for_term: Term,
     /// The responses so far, keyed by voter so that duplicates count once.
     votes: BTreeMap<NodeId, bool>,
-    /// When to resend the request to voters that have not responded. The next field is the backoff.
+    /// When to resend the request to voters that have not responded.
     ask_again_at: Timestamp,
+    /// The current resend interval.
     pause: Duration,
 }
 
@@ -155,7 +156,7 @@ impl RaftCore {
         };
         if granted && request.kind != VoteKind::PreVote {
             if matches!(self.state, State::PreCandidate(_)) {
-                self.become_follower(self.node.term, None); // to vote is to let the other stand
+                self.become_follower(self.node.term, None); // yield to the candidate
             }
             if self.node.voted_for.is_none() {
                 self.node.voted_for = Some(from);
@@ -219,7 +220,7 @@ impl Election {
         reply: RequestVoteReply,
     ) -> Next {
         if !node.memberships.current().is_voter(from) {
-            return Next::Same; // it has no vote to give
+            return Next::Same; // not a voter
         }
         if self.kind != reply.kind || self.for_term != reply.for_term {
             return Next::Same;

@@ -58,7 +58,7 @@ impl fmt::Display for Entry {
 
 /// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "whoever applies entries must decide about each kind")]
+#[expect(clippy::exhaustive_enums, reason = "code that applies entries must handle each kind")]
 pub enum Payload {
     /// A no-op entry. A new leader appends one so that it can commit an entry in its term (§8).
     #[doc(alias("noop", "no-op"))]

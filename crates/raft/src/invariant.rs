@@ -10,10 +10,10 @@ impl RaftCore {
     /// Asserts that the term and the commit index never decrease (§5.1, §5.3).
     pub(crate) fn assert_progressed(&self, before: (Term, Index)) {
         let (term, commit_index) = before;
-        assert!(term <= self.node.term, "the term does not go back: {term} to {}", self.node.term);
+        assert!(term <= self.node.term, "term decreased from {term} to {}", self.node.term);
         assert!(
             commit_index <= self.node.commit_index,
-            "what is committed stays committed: {commit_index} to {}",
+            "commit index decreased from {commit_index} to {}",
             self.node.commit_index,
         );
     }
@@ -28,26 +28,29 @@ impl RaftCore {
         let is_covered = start <= handed_out
             || self.node.applying.installs().is_some_and(|last| start <= last.index)
             || self.node.applying.is_bereft();
-        assert!(is_covered, "what is purged was applied: {start}, {handed_out}");
+        assert!(is_covered, "log is purged to {start} but dispatched only to {handed_out}");
         assert!(
             handed_out <= self.node.commit_index.max(known),
-            "only what is committed is applied: {handed_out} of {}",
+            "dispatched index {handed_out} exceeds the commit index {}",
             self.node.commit_index,
         );
         assert!(
             handed_out <= durable.max(known),
-            "only what is durable is applied: {handed_out}, {durable}",
+            "dispatched index {handed_out} exceeds the durable index {durable}",
         );
         assert!(
             self.node.commit_index <= last,
-            "what is committed is in the log: {} of {last}",
+            "commit index {} exceeds the last index {last}",
             self.node.commit_index,
         );
-        assert!(durable <= last, "what is durable is in the log: {durable} of {last}");
-        assert!(self.node.applying.applied() <= handed_out, "what is applied was handed out");
-        assert!(self.node.log.last().term <= self.node.term, "no entry is of a future term");
+        assert!(durable <= last, "durable index {durable} exceeds the last index {last}");
+        assert!(self.node.applying.applied() <= handed_out, "applied an undispatched entry");
+        assert!(self.node.log.last().term <= self.node.term, "log has an entry of a future term");
         let membership_at = self.node.memberships.current_at().index;
-        assert!(membership_at <= last, "the membership is of the log: {membership_at} of {last}");
+        assert!(
+            membership_at <= last,
+            "membership {membership_at} is beyond the last index {last}"
+        );
         self.assert_role();
     }
 
@@ -56,22 +59,22 @@ impl RaftCore {
         match &self.state {
             State::Leader(leading) => {
                 let last = self.node.log.last().index;
-                assert!(self.node.voted_for == Some(id), "a leader voted for itself");
+                assert!(self.node.voted_for == Some(id), "a leader must have voted for itself");
                 let mut replicas = self.node.memberships.current().replica_ids();
                 assert!(
                     replicas.all(|peer| peer == id || leading.progress.contains_key(&peer)),
                     "the leader must track the progress of every replica",
                 );
-                assert!(leading.blank <= last, "a leader never cuts its log (leader append-only)");
+                assert!(leading.blank <= last, "a leader must not truncate its log");
                 for (&peer, progress) in &leading.progress {
                     progress.assert_invariants(peer, last);
                 }
             }
             State::Candidate(_) => {
-                assert!(self.node.voted_for == Some(id), "a candidate votes for itself");
+                assert!(self.node.voted_for == Some(id), "a candidate must vote for itself");
             }
             State::Follower(following) => {
-                assert!(following.leader != Some(id), "nobody follows itself");
+                assert!(following.leader != Some(id), "a node must not follow itself");
             }
             State::PreCandidate(_) | State::Stopped => {}
         }

@@ -146,7 +146,7 @@ mod tests {
             link.on_lost(at(100));
         }
         let is_lost = |answered| link.is_lost((at(100), 2 << 20), at(answered), Duration::ZERO);
-        assert!(!is_lost(110), "a slow link has its time");
+        assert!(!is_lost(110), "the timeout must allow for a slow link");
         assert!(is_lost(116));
     }
 }

@@ -113,7 +113,7 @@ impl LogView {
 
     /// Removes `from` and everything after it.
     pub(crate) fn truncate(&mut self, from: Index) {
-        assert!(self.start.index < from, "nothing that is purged is cut: {from}");
+        assert!(self.start.index < from, "cannot truncate at purged index {from}");
         if self.last.index < from {
             return;
         }
@@ -128,7 +128,7 @@ impl LogView {
         self.sizes.truncate(from, self.last.index);
         let index = from.prev();
         self.last = self.id_at(index).unwrap_or(self.start);
-        assert!(self.last.index == index, "what is left of the log has terms: {index}");
+        assert!(self.last.index == index, "no term for index {index} after truncation");
     }
 
     /// Returns the first cached index, or one past the end of the log if the cache is empty.

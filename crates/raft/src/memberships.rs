@@ -44,7 +44,7 @@ impl Memberships {
     }
 
     fn newest(&self) -> &(EntryId, Arc<Membership>) {
-        self.0.back().expect("there is always a membership: the constructor has seen one")
+        self.0.back().expect("the membership history is never empty")
     }
 
     /// Iterates over the memberships in ascending order.
@@ -55,7 +55,7 @@ impl Memberships {
     /// Records an appended membership entry.
     pub(crate) fn push(&mut self, id: EntryId, membership: Arc<Membership>) {
         let last = self.current_at();
-        assert!(last.index < id.index, "memberships ascend: {last} then {id}");
+        assert!(last.index < id.index, "membership {id} appended out of order after {last}");
         self.0.push_back((id, membership));
     }
 
@@ -64,7 +64,7 @@ impl Memberships {
         while 1 < self.0.len() && from <= self.current_at().index {
             self.0.pop_back();
         }
-        assert!(self.current_at().index < from, "what the log started with is not cut: {from}");
+        assert!(self.current_at().index < from, "cannot truncate the initial membership at {from}");
     }
 
     /// Removes the memberships that were superseded at or before `upto`.

@@ -190,7 +190,7 @@ impl Node {
         let expected = last.get() + 1 - first.get();
         assert!(
             u64::try_from(entries.len()) == Ok(expected),
-            "what is not written is in memory: {first} to {last}, found {}",
+            "unwritten entries {first} to {last} must be cached, found {}",
             entries.len(),
         );
         let hard_state =

@@ -284,7 +284,7 @@ impl Progress {
             }
         }
         if self.next_index <= received {
-            self.awaits = None; // what was awaited has arrived
+            self.awaits = None; // the awaited entries have arrived
         }
         // A heartbeat reply also matches, at the known match index. That does not confirm the index
         // being probed.
@@ -318,8 +318,8 @@ impl Progress {
     /// match. Returns `false` if the rejection is stale.
     pub(crate) fn on_conflict(&mut self, refused: Index, hint: Index) -> bool {
         let is_stale = refused <= self.match_index
-            || self.state == ProgressState::Snapshot // it has been understood
-            || (self.awaits.is_some() && refused != self.next_index.prev()) // sent before that
+            || self.state == ProgressState::Snapshot // already handled
+            || (self.awaits.is_some() && refused != self.next_index.prev()) // an earlier request
             || (self.state == ProgressState::Probe && refused != self.next_index.prev());
         if is_stale {
             return false;
@@ -351,7 +351,7 @@ impl Progress {
         let is_still_awaited =
             matches!(self.awaits, Some(Awaited::Answer(..))) && received < self.next_index;
         if !is_still_awaited {
-            self.link.on_received(received, round); // else it only knows more, and got no entries
+            self.link.on_received(received, round); // otherwise no new entries were delivered
         }
         match self.awaits {
             Some(Awaited::Answer(sent, bytes))
@@ -360,7 +360,7 @@ impl Progress {
                 self.awaits = None;
                 self.link.on_lost(round);
                 if self.state == ProgressState::Replicate && self.window.is_empty() {
-                    self.state = ProgressState::Probe; // it may have been slow: no more than that
+                    self.state = ProgressState::Probe; // limit resends in case the link is slow
                 }
             }
             Some(Awaited::SignOfLife(since))
@@ -412,7 +412,7 @@ impl Progress {
     /// no earlier than `log_start`, because an unknown match index does not imply an empty log.
     pub(crate) fn on_unreachable(&mut self, round: Round, log_start: Index) {
         if self.state == ProgressState::Snapshot {
-            return; // the end of the transfer will be told
+            return; // the host reports the end of the transfer
         }
         self.probe_after(self.match_index.max(log_start));
         self.awaits = Some(Awaited::SignOfLife(round));
@@ -434,13 +434,13 @@ impl Progress {
     pub(crate) fn assert_invariants(&self, id: NodeId, last_index: Index) {
         assert!(
             self.match_index < self.next_index,
-            "{id}: next {} is after match {}",
+            "{id}: next index {} must exceed match index {}",
             self.next_index,
             self.match_index,
         );
         assert!(
             self.next_index <= last_index.next(),
-            "{id}: next {} is in the log or right after its end {last_index}",
+            "{id}: next index {} is more than one past the last index {last_index}",
             self.next_index,
         );
         assert!(

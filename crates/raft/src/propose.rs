@@ -114,7 +114,7 @@ impl RaftCore {
                 },
                 State::Follower(following) if following.reachable_leader().is_some() => {
                     match node.try_forward(proposal) {
-                        Ok(()) => continue, // its outcome comes from the leader
+                        Ok(()) => continue, // the leader reports the outcome
                         Err(why) => ProposalOutcome::Rejected { id, why },
                     }
                 }
@@ -252,7 +252,7 @@ impl Node {
         } else if let Body::ChangeMembership { id, .. } = body {
             vec![*id]
         } else {
-            return; // repeated by itself
+            return; // other messages are retried automatically
         };
         for number in numbers {
             if let Some(id) = self.forwarded.close(number.get()) {

@@ -183,7 +183,8 @@ mod tests {
     #[test]
     fn a_replacement_may_have_the_address_of_whom_it_replaces() {
         let members = Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:1")]);
-        let next = change(&members, &replace(2, "b:1"), |_| false).expect("it is its own address");
+        let next =
+            change(&members, &replace(2, "b:1"), |_| false).expect("the address is reusable");
         assert_eq!(next.members.last().map(|member| &*member.address), Some("b:1"));
         assert!(!next.is_joint(), "no voter has changed yet");
 

@@ -284,7 +284,7 @@ impl Leading {
         prev: EntryId,
         entries: Vec<Entry>,
     ) -> Envelope {
-        assert!(node.writes.is_hard_state_durable(), "a leader's ballot was durable when it won");
+        assert!(node.writes.is_hard_state_durable(), "a leader's term and vote must be durable");
         assert!(
             entries.first().is_none_or(|first| first.id.index == prev.index.next()),
             "entries must be contiguous with {prev}",
@@ -311,7 +311,7 @@ impl Leading {
             return;
         }
         if !self.note_report(node, from, report) {
-            return; // it has lost what it would speak of
+            return; // the follower's progress was reset
         }
         let Some(progress) = self.progress.get_mut(&from) else { return };
         let (arrived_before, newest) = (progress.arrived(), self.round);
@@ -339,7 +339,7 @@ impl Leading {
             self.progressed_at = node.now;
         }
         if is_stranded {
-            self.strand(node, from); // what it needs is purged (pitfall M12)
+            self.strand(node, from); // it needs purged entries (pitfall M12)
         }
         self.supply(node, from);
         self.maybe_cancel_snapshot(node, from);

@@ -59,7 +59,7 @@ impl RaftCore {
             return;
         }
         if self.node.term < last.term {
-            self.become_follower(last.term, None); // that term has had a leader (§5.1)
+            self.become_follower(last.term, None); // the snapshot reveals a higher term (§5.1)
         }
         // A leader already has all committed entries and determines the commit index itself
         // (§5.4.3). A stopped node accepts nothing.
@@ -139,7 +139,7 @@ impl Leading {
         sending.again_at = now + heartbeat * (2 << sending.attempts.min(PAUSE_DOUBLINGS_MAX));
         sending.attempts += 1;
         if let Some(leaves_at) = &mut progress.leaves_at {
-            *leaves_at = now + node.config.election_timeout; // its removal may come after it
+            *leaves_at = now + node.config.election_timeout; // the removal entry may follow
         }
         if let Some(sent) = sent {
             progress.probe_after(sent.index.min(last));

@@ -99,7 +99,7 @@ impl Leading {
         }
         let target = self.transfer.take().map(|transfer| transfer.to);
         if !is_voter {
-            return Next::Follower; // it was going anyway
+            return Next::Follower; // a non-voter steps down regardless
         }
         if let Some(target) = target {
             node.note_lost_leadership(target, Duration::ZERO);

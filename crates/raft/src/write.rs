@@ -137,7 +137,7 @@ impl Writes {
     /// Records that only the term and vote of write `sequence` are durable. They can be persisted
     /// on a full disk, unlike entries.
     pub(crate) fn hard_state_persisted(&mut self, sequence: u64) {
-        assert!(sequence < self.next_sequence, "only what was handed out becomes durable");
+        assert!(sequence < self.next_sequence, "completion for a write that was never emitted");
         self.hard_state_persisted = self.hard_state_persisted.max(sequence);
     }
 
