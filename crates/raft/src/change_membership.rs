@@ -363,9 +363,9 @@ impl Node {
         }
     }
 
-    /// Returns whether `entry` is in the log and the membership has not changed since. A client of
-    /// a node that was restored from a snapshot knows only an entry at which the membership was in
-    /// effect, and not the entry that introduced it.
+    /// Returns whether `entry` is in the log and the membership has not changed since. A node
+    /// restored from a snapshot knows only an entry at which its membership was in effect, and not
+    /// the entry that introduced it.
     fn is_in_force_since(&self, entry: EntryId) -> bool {
         let at = self.memberships.current_at();
         entry == at || (at.index < entry.index && self.log.id_at(entry.index) == Some(entry))

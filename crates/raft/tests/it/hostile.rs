@@ -1,9 +1,9 @@
-//! Pitfall D15. Nothing that a peer says makes a node panic.
+//! Fuzzes the core with arbitrary peer messages, which must never cause a panic (pitfall D15).
 //!
-//! One node among peers that say anything: every kind of message, with fields near to what
-//! would be true, at the ends of their range, or arbitrary. Its host is honest. Safety is not
-//! to be had among liars; what is claimed is that no invariant of the core can be broken from
-//! outside, and that its host is never asked for nonsense.
+//! One node with a correct host receives every kind of message, with field values that are nearly
+//! valid, extreme or random. Raft's safety properties cannot hold with Byzantine peers. The test
+//! checks only that external input cannot violate the core's invariants, and that the core never
+//! emits an invalid effect.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,7 +40,7 @@ fn no_message_makes_a_node_panic() {
             panic!("seed {seed}: {what}\nafter:\n  {trace}");
         }
     }
-    // A test that never leads, commits or purges would prove nothing.
+    // The test is vacuous unless it reaches these states.
     assert!(SEEDS / 10 < seen.led, "{seen:?}");
     assert!(SEEDS / 10 < seen.committed, "{seen:?}");
     assert!(SEEDS / 10 < seen.purged, "{seen:?}");
@@ -51,7 +51,7 @@ fn no_message_makes_a_node_panic() {
     assert!(SEEDS / 10 < seen.recovered, "{seen:?}");
 }
 
-/// How often a node came to places where a panic could hide.
+/// Coverage counters for the states in which a panic is most likely.
 #[derive(Debug, Default)]
 struct Seen {
     led: u64,
@@ -79,7 +79,7 @@ impl Seen {
     }
 }
 
-/// A node and its honest host.
+/// A node and its correct host.
 struct Node {
     rng: Rng,
     now: Timestamp,
@@ -94,11 +94,11 @@ struct Node {
     has_reconfigured: bool,
     has_installed: bool,
     has_recovered: bool,
-    /// The number under which the node says that it is damaged.
+    /// The incarnation ID in the node's corruption report.
     life: Option<u64>,
-    /// What each peer was sent last as a follower.
+    /// The session and round last sent to each follower.
     sent: BTreeMap<NodeId, (Session, Round)>,
-    /// The last things that happened.
+    /// The most recent inputs.
     trace: VecDeque<String>,
 }
 
@@ -118,7 +118,7 @@ impl Node {
             hard_state: HardState::default(),
             memberships: vec![(EntryId::ZERO, Arc::new(Membership::of_voters(voters)))],
             is_pristine: true,
-            // Where there is somebody to help.
+            // A corrupt node can start only if it has peers.
             damaged: (1 < count && rng.below(6) == 0).then_some(Index(1)..=Index(4)),
             ..Recovered::default()
         };
@@ -287,7 +287,7 @@ impl Node {
         self.log.iter().any(|entry| entry.id.index == index)
     }
 
-    // ------------------------------------------------------------ what peers say
+    // ------------------------------------------------------------ message generation
 
     fn draw_message(&mut self, from: NodeId) -> Message {
         let status = self.core.status();
@@ -373,7 +373,8 @@ impl Node {
         }
     }
 
-    /// Anything that the codec lets through: nobody, many, no voters, ids that are taken.
+    /// Generates any membership that the codec accepts: empty, oversized, without voters or with
+    /// duplicate IDs.
     fn draw_membership(&mut self) -> Membership {
         let count = match self.rng.below(8) {
             0 => 0,
@@ -430,7 +431,7 @@ impl Node {
         ChangeSet { changes, expect }
     }
 
-    /// Whatever a file may say of itself: nobody has checked more than its bytes.
+    /// Generates arbitrary snapshot metadata. The host verifies only the checksums.
     fn draw_snapshot(&mut self) -> Input {
         let membership = match self.rng.below(3) {
             0 => self.draw_membership(),
@@ -440,7 +441,7 @@ impl Node {
         Input::SnapshotReceived { from: NodeId(self.rng.below(7)), meta }
     }
 
-    /// Sometimes the leave to take part again that the node is waiting for.
+    /// Generates a readmission, sometimes for the node's current incarnation.
     fn draw_readmission(&mut self) -> Option<Readmission> {
         let life = match self.rng.below(4) {
             0 => return None,
@@ -450,7 +451,7 @@ impl Node {
         Some(Readmission { life, upto: self.draw_index() })
     }
 
-    /// Sometimes what an honest follower would say that has everything.
+    /// Generates a reply, sometimes that of a correct, up-to-date follower.
     fn draw_append_reply(&mut self, from: NodeId) -> Body {
         let last = self.core.status().last.index;
         let (session, newest_round) = self.sent.get(&from).copied().unwrap_or_default();
@@ -495,7 +496,7 @@ impl Node {
         Index(self.near(&anchors))
     }
 
-    /// Often an id that the log really holds, so that appends are taken.
+    /// Generates an entry ID, often one from the log so that appends are accepted.
     fn draw_id(&mut self) -> EntryId {
         if self.rng.below(2) == 0 && !self.log.is_empty() {
             let at = self.rng.below(u64::try_from(self.log.len()).expect("small"));
@@ -505,7 +506,7 @@ impl Node {
         EntryId { index, term: Term(self.near(&[term.get(), self.log_start.term.get()])) }
     }
 
-    /// One of the anchors, mostly; or right beside it; or far away.
+    /// Generates a value that is usually an anchor, and otherwise adjacent to one or arbitrary.
     fn near(&mut self, anchors: &[u64]) -> u64 {
         match self.rng.below(12) {
             0 => 0,
@@ -532,7 +533,7 @@ impl Node {
     }
 }
 
-/// Small, seeded, good enough to draw cases (splitmix64).
+/// A small seeded PRNG (SplitMix64).
 struct Rng(u64);
 
 impl Rng {

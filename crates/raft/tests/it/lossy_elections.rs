@@ -1,4 +1,4 @@
-//! How long a cluster is without a leader when one message in ten is lost, in virtual time.
+//! Measures failover time with 10% message loss, in virtual time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,12 +9,12 @@ use kontiki_raft::{
 
 const LOST_PERCENT: u64 = 10;
 
-/// Cores with disks that answer at once, and links with a delay that lose some messages.
+/// Cores with instant disks, connected by lossy links with latency.
 struct World {
     now: Timestamp,
     random: u64,
     nodes: BTreeMap<NodeId, RaftCore>,
-    /// By the time of arrival; the number keeps two at the same time apart.
+    /// Keyed by arrival time, with a sequence number to break ties.
     on_their_way: BTreeMap<(Timestamp, u64), (NodeId, Envelope)>,
     sent: u64,
 }
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// Lets happen what happens next.
+    /// Processes the next message or timer.
     fn advance(&mut self) {
         let timers = self.nodes.iter().filter_map(|(&id, core)| Some((core.next_deadline()?, id)));
         let timer = timers.min().expect("somebody waits for something");
@@ -99,7 +99,7 @@ impl World {
     }
 }
 
-/// How long it takes to replace a leader that is gone.
+/// Returns the time to elect a new leader after the leader fails.
 fn interregnum(seed: u64, size: u64) -> Duration {
     let mut world = World::new(seed, size);
     let end = world.now + Duration::from_millis(3_000 + world.pick(1_000));
@@ -113,7 +113,7 @@ fn interregnum(seed: u64, size: u64) -> Duration {
     world.now - began
 }
 
-/// A lost request for a vote, or a lost answer, costs a fraction of an election timeout (§5.1).
+/// A lost vote request or response costs only a fraction of an election timeout (§5.1).
 #[test]
 fn lost_votes_do_not_cost_whole_elections() {
     for size in [3, 5] {

@@ -1,4 +1,4 @@
-//! Servers of one cluster with different settings.
+//! Clusters whose nodes have different settings.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ struct Node {
     applied: Vec<Bytes>,
 }
 
-/// As different as settings can be that each alone are sound.
+/// Returns valid configurations that differ as much as possible.
 fn config(id: u64) -> Config {
     let mut config = Config::new(NodeId(id), id);
     let times = [(20, 200), (50, 300), (100, 1_000)][usize::try_from(id - 1).expect("few nodes")];
@@ -47,7 +47,7 @@ fn cluster() -> Vec<Node> {
     [1, 2, 3].map(start).into()
 }
 
-/// Carries out what a node asks for, with a disk and a state machine that take no time.
+/// Executes a node's effects, with an instant disk and state machine.
 fn settle(node: &mut Node, now: Timestamp, wire: &mut VecDeque<(NodeId, NodeId, Message)>) {
     let id = node.core.status().id;
     let mut effects = Effects::default();
@@ -82,8 +82,8 @@ fn command(entry: Entry) -> Option<Bytes> {
     }
 }
 
-/// Pitfall B10. No setting changes what a message means, so servers that are being given new
-/// settings one by one need no order in which that is done: whoever leads, all follow.
+/// Pitfall B10. No setting changes the meaning of a message, so nodes can be reconfigured one at a
+/// time in any order, and any of them can lead.
 #[test]
 fn servers_with_different_settings_understand_each_other() {
     for leads in 0..3 {

@@ -1,4 +1,4 @@
-//! How a priority bends the random wait before an election, over many seeds.
+//! The effect of priority on the randomized election delay, over many seeds.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use kontiki_raft::{
 const NOW: Timestamp = Timestamp(1_000_000_000);
 const SEEDS: u32 = 2_000;
 
-/// How long a follower that has just heard from its leader waits before it stands.
+/// Returns a follower's election delay immediately after a heartbeat.
 fn wait(seed: u32, priority: u8) -> Duration {
     let config = Config { priority, ..Config::new(NodeId(1), u64::from(seed)) };
     let genesis = Membership::of_voters([1, 2, 3].map(|id| (NodeId(id), "")));
@@ -37,7 +37,7 @@ fn mean(priority: u8) -> Duration {
     (0..SEEDS).map(|seed| wait(seed, priority)).sum::<Duration>() / SEEDS
 }
 
-/// Pitfall B12. Whatever the priority, nobody stands while the voters still owe their loyalty.
+/// Pitfall B12. At any priority, a node campaigns only after leader stickiness has ended.
 #[test]
 fn an_election_comes_after_the_loyalty_has_ended() {
     let timeout = Config::new(NodeId(1), 0).election_timeout;
@@ -60,7 +60,7 @@ fn a_higher_priority_stands_sooner() {
     assert!(deviation < timeout / 20, "without one the wait is even: {:?}", means[0]);
 }
 
-/// Nodes with the same high priority would split the vote for ever if they all stood at once.
+/// Without jitter, nodes with the same high priority would split the vote forever.
 #[test]
 fn the_highest_priority_still_waits_at_random() {
     let mut waits: Vec<Duration> = (0..SEEDS).map(|seed| wait(seed, 255)).collect();

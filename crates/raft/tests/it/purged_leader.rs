@@ -1,5 +1,5 @@
-//! Pitfall M12. Whatever a leader has purged, and whatever a follower holds, the follower gets
-//! there: by entries, or by a snapshot.
+//! Pitfall M12. A follower catches up through entries or a snapshot, for every combination of
+//! purged leader log and follower log.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use kontiki_raft::{
     Timestamp,
 };
 
-/// The log of the first two: entries of term 1 up to here.
+/// The last index on the first two nodes, whose entries are all of term 1.
 const LAST: u64 = 4;
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -42,7 +42,7 @@ fn node(id: u64, start: u64, terms: &[u64]) -> RaftCore {
     RaftCore::new(config, recovered, Timestamp(0)).expect("it could be so")
 }
 
-/// Three nodes, disks and state machines that take no time, and snapshots that arrive.
+/// Three nodes with instant disks and state machines, and reliable snapshot transfers.
 struct World {
     now: Timestamp,
     nodes: Vec<RaftCore>,

@@ -1,10 +1,10 @@
-//! Quorum arithmetic against a model that is too simple to be wrong: it looks at every subset.
+//! Checks quorum arithmetic against a brute-force model that enumerates every subset.
 
 use std::collections::BTreeSet;
 
 use kontiki_raft::{Index, Member, MemberRole, Membership, NodeId, Promotion};
 
-/// Small, seeded, good enough to draw cases (splitmix64).
+/// A small seeded PRNG (SplitMix64).
 struct Rng(u64);
 
 impl Rng {
@@ -25,7 +25,7 @@ impl Rng {
     }
 }
 
-/// A membership of voters, learners and outgoing voters, drawn at random.
+/// A random membership of voters, learners and outgoing voters.
 struct Case {
     voters: Vec<u64>,
     outgoing: Vec<u64>,
@@ -62,7 +62,7 @@ impl Case {
         Self { voters, outgoing, membership }
     }
 
-    /// Both halves, or the only one.
+    /// Returns the one or two voter sets.
     fn halves(&self) -> Vec<&[u64]> {
         let mut halves = vec![self.voters.as_slice()];
         if !self.outgoing.is_empty() {
@@ -71,7 +71,7 @@ impl Case {
         halves
     }
 
-    /// More than half of each half.
+    /// Returns whether `nodes` includes a majority of each voter set.
     fn is_quorum(&self, nodes: &BTreeSet<u64>) -> bool {
         self.halves().iter().all(|half| {
             let (inside, outside): (Vec<u64>, Vec<u64>) =
@@ -116,7 +116,7 @@ fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
             let nodes: BTreeSet<u64> = (1..=9).filter(|&id| bound <= value(NodeId(id))).collect();
             case.is_quorum(&nodes)
         };
-        // No voters, no quorum: nothing is reached.
+        // Without voters there is no quorum, and the result is zero.
         let naive = (0..12).rev().find(|&bound| reached(bound)).unwrap_or(0);
 
         let found = case.membership.quorum_value(|id| Index(value(id)));
@@ -130,8 +130,7 @@ fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
     }
 }
 
-/// Two quorums of one membership always share a voter (§5.2): the reason why there is one
-/// leader a term.
+/// Any two quorums of a membership share a voter, so a term has at most one leader (§5.2).
 #[test]
 fn two_quorums_intersect() {
     let mut rng = Rng(3);

@@ -1,9 +1,8 @@
-//! Random clusters of bare cores against the safety properties of Figure 3.
+//! Checks the safety properties of Figure 3 on random clusters of bare cores.
 //!
-//! No log, no codec, no host: a message pool from which anything may be delivered in any order,
-//! twice or never, disks that are slow, and crashes that lose what was not handed back. It is
-//! the quickest way from a broken rule of the core to a seed; the simulator runs the same
-//! properties over whole nodes and real logs.
+//! There is no real log, codec or host. Messages are reordered, duplicated and dropped, disks are
+//! slow, and crashes lose pending writes. This is the fastest way to find a failing seed for a bug
+//! in the core. The simulator checks the same properties on complete nodes with real logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +27,7 @@ fn safety_holds_under_any_order_of_events() {
     for seed in 0..252 {
         World::new(seed, 1 + seed % 7).run(&mut seen);
     }
-    // An empty run proves nothing.
+    // The test is vacuous unless these events occur.
     assert!(100 < seen.leaders, "elections: {seen:?}");
     assert!(1_000 < seen.committed, "entries: {seen:?}");
     assert!(100 < seen.crashes, "crashes: {seen:?}");
@@ -67,16 +66,16 @@ struct Seen {
     bereft_leaders: usize,
 }
 
-/// Servers that are up and may be added, beside those that the cluster begins with.
+/// The number of running non-members that can be added to the cluster.
 const SPARES: u64 = 4;
 
-/// No more members than this are asked for at once.
+/// The maximum number of members that a change requests.
 const MEMBERS_MAX: usize = 8;
 
 struct Node {
     core: Option<RaftCore>,
     disk: Disk,
-    /// Applied in this life: the machine is in memory.
+    /// The applied index of this incarnation. The state machine is in memory.
     applied: Index,
 }
 
@@ -87,19 +86,19 @@ struct World {
     members: Arc<Membership>,
     nodes: BTreeMap<NodeId, Node>,
     network: Vec<(NodeId, Envelope)>,
-    /// Nodes that nobody hears and that hear nobody.
+    /// Partitioned nodes.
     cut: BTreeSet<NodeId>,
     leaders: BTreeMap<Term, NodeId>,
-    /// The truth: what was ever applied anywhere, in order.
+    /// The reference model: every entry applied on any node, in order.
     committed: Vec<Entry>,
     next_id: u64,
-    /// Snapshots on their way: from, to, the session to name, and what it must reach.
+    /// Snapshot transfers in flight: sender, receiver, session and minimum index.
     shipments: Vec<(NodeId, NodeId, Session, Index)>,
-    /// Logs are damaged in this world, and the membership does not change.
+    /// Whether this run corrupts logs. If so, the membership does not change.
     has_damage: bool,
-    /// State machines lose their state in this world, and the membership does not change.
+    /// Whether this run deletes state machine state. If so, the membership does not change.
     has_losses: bool,
-    /// Open reads, with what was committed when they were asked.
+    /// Pending reads, with the commit index at the time of the request.
     reads: BTreeMap<(NodeId, ReadId), u64>,
 }
 
@@ -133,7 +132,7 @@ impl World {
         (self.random >> 33) % below.max(1)
     }
 
-    /// One of those that are members by now, mostly.
+    /// Picks a node, usually a current member.
     fn pick_node(&mut self, ids: &[NodeId]) -> NodeId {
         let (_, members) = memberships(&self.members, &self.committed).last().expect("the first");
         let mut members: Vec<NodeId> = members.members.iter().map(|member| member.id).collect();
@@ -181,7 +180,7 @@ impl World {
         seen.committed += self.committed.len() as u64;
     }
 
-    /// Faults end: everyone is up, everything arrives, and the cluster comes round.
+    /// Ends all faults, and checks that the cluster converges.
     fn recover_and_agree(&mut self, seen: &mut Seen) {
         self.cut.clear();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -203,7 +202,7 @@ impl World {
                 self.receive(from, envelope, seen);
             }
         }
-        // Who is no member hears of nothing.
+        // Only members are expected to converge.
         let (_, members) = memberships(&self.members, &self.committed).last().expect("the first");
         assert!(!members.is_joint(), "seed {}: it is left: {members:?}", self.seed);
         let applied: Vec<Index> = members
@@ -252,7 +251,7 @@ impl World {
         }
     }
 
-    /// Isolates one node, a leader for choice, or heals everything.
+    /// Isolates one node, preferably a leader, or heals all partitions.
     fn cut_off(&mut self, id: NodeId) {
         if self.pick(3) == 0 {
             self.cut.clear();
@@ -291,8 +290,8 @@ impl World {
         self.input(id, Input::Propose(vec![proposal]), seen);
     }
 
-    /// Asks for any change, most of which make sense. A follower that lags may ask for more
-    /// servers than there are: those are learners that never answer.
+    /// Requests a random change, which is usually valid. A lagging follower may add more nodes than
+    /// exist; those become learners that never respond.
     fn change(&mut self, id: NodeId, seen: &mut Seen) {
         if self.has_damage || self.has_losses {
             return;
@@ -343,7 +342,7 @@ impl World {
         }
     }
 
-    /// The state machine of a node is written out.
+    /// Snapshots a node's state machine.
     fn snapshot(&mut self, id: NodeId, seen: &mut Seen) {
         let genesis = Arc::clone(&self.members);
         let node = self.nodes.get_mut(&id).expect("known");
@@ -352,7 +351,7 @@ impl World {
         }
     }
 
-    /// A snapshot arrives, mostly.
+    /// Ends a snapshot transfer, usually successfully.
     fn ship(&mut self, seen: &mut Seen) {
         if self.shipments.is_empty() {
             return;
@@ -364,7 +363,7 @@ impl World {
         if sender.disk.snapshots.range(at_least..).next().is_none() {
             let made = sender.disk.snapshot(&genesis, sender.applied);
             if made.is_none_or(|made| made < at_least) {
-                // The receiver has lost its state, and had applied more.
+                // The receiver lost its state, and needs a later index than the sender has applied.
                 return self.input(from, Input::SnapshotSent { to, session, sent: None }, seen);
             }
         }
@@ -397,8 +396,8 @@ impl World {
         self.applied(id, seen);
     }
 
-    /// A node goes down, and its log is damaged. One at a time, or there might be no quorum that
-    /// could bring them back.
+    /// Crashes a node and corrupts its log. Only one node is affected at a time, so that a quorum
+    /// remains to repair it.
     fn damage(&mut self, id: NodeId, seen: &mut Seen) {
         if !self.has_damage || self.is_other_hurt(id) {
             return;
@@ -414,7 +413,7 @@ impl World {
         }
     }
 
-    /// A node goes down, and its state is lost, while its log is whole.
+    /// Crashes a node and deletes its state machine's state, leaving its log intact.
     fn lose_state(&mut self, id: NodeId, seen: &mut Seen) {
         if !self.has_losses || self.is_other_hurt(id) {
             return;
@@ -423,13 +422,13 @@ impl World {
         let disk = &mut self.nodes.get_mut(&id).expect("known").disk;
         disk.lose_state();
         seen.bereft += usize::from(Index::ZERO < disk.start.index);
-        // The log may be the only one with all that is committed.
+        // This node may be the only one with all committed entries.
         if self.pick(2) == 0 {
             self.start(id);
         }
     }
 
-    /// Whether somebody else has lost a part of what it had and not got it back.
+    /// Returns whether another node has lost data and not yet recovered it.
     fn is_other_hurt(&self, id: NodeId) -> bool {
         self.nodes.iter().filter(|&(&other, _)| other != id).any(|(_, node)| {
             let recovered = node.disk.recovered(&self.members);
@@ -525,7 +524,7 @@ impl World {
         }
     }
 
-    /// Leader completeness (§5.4.3), from the disks: a leader has what was ever committed.
+    /// Leader completeness (§5.4.3): a leader's disk has every committed entry.
     fn assert_leader_is_complete(&self, id: NodeId) {
         let log = self.nodes[&id].disk.written();
         for entry in &self.committed {
@@ -548,7 +547,7 @@ impl World {
         self.network.push((from, envelope));
     }
 
-    /// Old entries, as the host reads them: from the disk, or from what is on its way there.
+    /// Reads uncached entries from the disk, as the host would.
     fn stored(&self, id: NodeId, range: &RangeInclusive<Index>) -> Vec<Entry> {
         let node = &self.nodes[&id];
         let first = usize::try_from(range.start().get() - 1).expect("small");
@@ -556,7 +555,7 @@ impl World {
         node.disk.log[first..last].to_vec()
     }
 
-    /// State machine safety (§5.4.3), and: what is applied is on a quorum of disks.
+    /// Checks state machine safety (§5.4.3), and that applied entries are durable on a quorum.
     fn apply(&mut self, id: NodeId, apply: Apply, seen: &mut Seen) {
         let entries = match apply {
             Apply::Entries(entries) => entries,
@@ -584,8 +583,8 @@ impl World {
         self.input(id, Input::Applied { upto: node.applied, durable }, seen);
     }
 
-    /// `CommittedOnQuorum`: what is applied is on a quorum of disks, of the membership in force
-    /// at its index or of one that a leader has appended since.
+    /// `CommittedOnQuorum`: an applied entry is durable on a quorum of the membership at its index,
+    /// or of a membership that a leader has appended since.
     fn assert_committed_on_quorum(&self, entry: &Entry, seen: &mut Seen) {
         let at = usize::try_from(entry.id.index.get() - 1).expect("small");
         let holds = |id: NodeId| self.nodes.get(&id).is_some_and(|node| node.disk.has_held(entry));
@@ -598,7 +597,7 @@ impl World {
         let is_on_quorum = self.nodes.values().any(|node| {
             let log = node.disk.written();
             let memberships: Vec<_> = memberships(&self.members, &log).collect();
-            // The one in force at the index is the last that is not after it.
+            // The membership in effect is the last one at or before the index.
             let in_force = memberships.partition_point(|(id, _)| id.index <= entry.id.index) - 1;
             log.get(at) == Some(entry)
                 && memberships[in_force..].iter().any(|(_, later)| later.has_quorum(holds))

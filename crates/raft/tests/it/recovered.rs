@@ -1,5 +1,5 @@
-//! Pitfall D8. What a disk says is not believed blindly: a node starts from it, or says why
-//! not, and never panics.
+//! Pitfall D8. Recovered state is validated: a node either starts or returns an error, and never
+//! panics.
 
 use std::{sync::Arc, time::Duration};
 
@@ -56,8 +56,8 @@ fn a_log_that_misses_acknowledged_entries_is_refused() {
     assert!(matches!(error, RestoreError::CommitBeyondLog { .. }), "{error}");
 }
 
-/// Pitfall D10: what lies between the state machine and the start of the log is never skipped.
-/// Who is alone has nobody to ask for it; who is not waits for a snapshot.
+/// Pitfall D10. Entries between the applied index and the start of the log are never skipped. A
+/// node with peers waits for a snapshot, and a node without peers fails to start.
 #[test]
 fn a_log_that_starts_after_the_state_machine_needs_a_snapshot() {
     let recovered = Recovered {
@@ -71,7 +71,7 @@ fn a_log_that_starts_after_the_state_machine_needs_a_snapshot() {
     let error = start(alone.clone()).unwrap_err();
     assert!(matches!(error, RestoreError::LogStartsAfterApplied { .. }), "{error}");
 
-    // What made others members may be in the part of the log that is damaged.
+    // The entries that added the peers may be in the corrupt range.
     let damaged = Some(Index(3)..=Index(3));
     let restore = |has_had_peers| {
         let recovered = Recovered { damaged: damaged.clone(), ..alone.clone() };
@@ -101,7 +101,7 @@ fn terms_that_do_not_ascend_are_refused() {
     assert!(matches!(error, RestoreError::TermsOutOfOrder { .. }), "{error}");
 }
 
-/// A server that was removed, or that has yet to hear that it was added, starts and waits.
+/// A node that was removed, or has not yet learned that it was added, starts and waits.
 #[test]
 fn a_node_that_is_no_member_starts_and_is_passive() {
     let mut core = start(Recovered { memberships: vec![born_of(2..=3)], ..sound() }).unwrap();
@@ -137,7 +137,7 @@ fn a_membership_that_is_not_of_this_log_is_refused() {
     no_ids_left.next_id = NodeId(3);
     let cases = [
         vec![(EntryId::ZERO, Arc::new(no_ids_left))],
-        // After the end of the log; twice; only of what may still be taken back.
+        // Beyond the end of the log; duplicated; only an uncommitted membership.
         vec![born_of(1..=3), (EntryId::new(4, 2), Arc::clone(&membership))],
         vec![born_of(1..=3), born_of(1..=3)],
         vec![(EntryId::new(3, 2), membership)],
@@ -149,7 +149,7 @@ fn a_membership_that_is_not_of_this_log_is_refused() {
     }
 }
 
-/// What is left of a damaged log is less than what was committed and applied.
+/// A corrupt log may end before the commit index and the applied index.
 #[test]
 fn a_damaged_log_may_end_before_what_was_applied() {
     let damaged = Recovered {
@@ -173,7 +173,7 @@ fn a_lone_voter_cannot_be_helped() {
     assert!(matches!(error, RestoreError::DamagedAlone { .. }), "{error}");
 }
 
-/// The entries that made others members may be among those that are damaged.
+/// The entries that added the peers may be in the corrupt range.
 #[test]
 fn a_voter_that_seems_alone_waits_for_those_that_it_has_met() {
     let damaged = Some(Index(4)..=Index(12));
@@ -190,7 +190,7 @@ fn the_size_of_the_log_is_told() {
     assert_eq!(core.status().log_bytes, 1_500);
 }
 
-/// Numbers near to the sound ones, zero, and the largest.
+/// Generates a small, plausible number, or occasionally an extreme one.
 fn any(random: &mut u64) -> u64 {
     *random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
     match *random >> 56 {
@@ -227,7 +227,7 @@ fn whatever_a_disk_says_a_node_starts_or_says_why_not() {
             commit: Index(any(&mut random)),
         };
         let recovered = Recovered { hard_state, applied: Index(any(&mut random)), ..recovered };
-        // What starts also runs.
+        // A node that starts must also run without panicking.
         if let Ok(mut core) = start(recovered) {
             started += 1;
             let later = NOW + Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! A node is what the membership in its log says, however it came to it.
+//! A node's role follows from its current membership, whether that came from the log or a snapshot.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ fn node(membership: Arc<Membership>) -> RaftCore {
     RaftCore::new(Config::new(NodeId(3), 1), recovered, Timestamp(1)).expect("it could be so")
 }
 
-/// Takes everything that the node wants written for written.
+/// Completes the node's pending write.
 fn persist(node: &mut RaftCore, now: Timestamp) {
     let mut effects = Effects::default();
     node.poll(now, &mut effects);
@@ -37,15 +37,15 @@ fn persist(node: &mut RaftCore, now: Timestamp) {
     }
 }
 
-/// Whether it stands for election when it has heard nobody for very long.
+/// Returns whether the node campaigns after a long time without a leader.
 fn stands(node: &mut RaftCore) -> bool {
     let late = Timestamp(Duration::from_secs(1_000).as_nanos().try_into().expect("small"));
     node.step(late, Input::Timeout);
     node.status().soft_state.role == Role::PreCandidate
 }
 
-/// Pitfall M20. Nobody keeps beside the membership whether he is a learner: what a snapshot
-/// says about it holds from the moment that the log is reset to it.
+/// Pitfall M20. Learner status is stored only in the membership, so a snapshot's membership takes
+/// effect as soon as the log is reset to it.
 #[test]
 fn a_snapshot_makes_a_voter_of_a_learner_and_a_learner_of_a_voter() {
     for (before, after) in [(Some(3), None), (None, Some(3))] {

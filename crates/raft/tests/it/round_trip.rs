@@ -1,5 +1,4 @@
-//! How long a follower takes to answer, as its leader measures it: a round is the moment when it
-//! was sent, and comes back with the answer.
+//! The leader's round-trip time estimate. A round is its send time, and the reply echoes it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +10,7 @@ use kontiki_raft::{
 
 const PEER: NodeId = NodeId(2);
 
-/// `n1`, and a test that plays `n2`.
+/// Node `n1`. The test acts as `n2`.
 struct Stage {
     core: RaftCore,
     now: Timestamp,
@@ -39,7 +38,7 @@ impl Stage {
         self.core.step(self.now, Input::Message { from: PEER, message });
     }
 
-    /// What it says until it has nothing to say. Its disk is quick.
+    /// Returns all messages that the node sends, completing its writes immediately.
     fn says(&mut self) -> Vec<Body> {
         let (mut effects, mut said) = (Effects::default(), Vec::new());
         loop {
@@ -80,7 +79,7 @@ impl Stage {
         self.hears(Body::AppendEntriesReply(reply));
     }
 
-    /// The next message with a round.
+    /// Advances to the next heartbeat and returns it.
     fn heartbeat(&mut self) -> AppendEntries {
         self.wait(Duration::from_millis(100));
         self.core.step(self.now, Input::Timeout);
@@ -91,7 +90,7 @@ impl Stage {
         append.expect("a heartbeat is due")
     }
 
-    /// In milliseconds: rounds of one moment are a nanosecond apart.
+    /// Rounded to milliseconds, because simultaneous rounds differ by a nanosecond.
     fn round_trip(&self) -> Option<u128> {
         let took = self.core.status().progress[0].round_trip;
         took.map(|took| (took + Duration::from_micros(500)).as_millis())
@@ -107,12 +106,12 @@ fn a_round_trip_is_measured_by_the_first_answer_to_a_round_and_smoothed() {
     stage.is_answered(&first);
     assert_eq!(stage.round_trip(), Some(40));
 
-    // The same answer again: when the disk has answered, or doubled on its way.
+    // A second reply to the same round, after a disk write or by duplication, is not a sample.
     stage.wait(Duration::from_millis(500));
     stage.is_answered(&first);
     assert_eq!(stage.round_trip(), Some(40));
 
-    // One slow answer is an eighth of the truth.
+    // A new sample has a weight of one eighth.
     let second = stage.heartbeat();
     stage.wait(Duration::from_millis(120));
     stage.is_answered(&second);

@@ -1,7 +1,7 @@
-//! The scripts: each file under `tests/scripts` tells one story about one rule.
+//! Runs the scripts under `tests/scripts`. Each file tests one protocol rule.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p kontiki-raft --test it scripts` writes what is observed into
-//! them, to be read and judged before it is committed.
+//! `UPDATE_GOLDENFILES=1 cargo test -p kontiki-raft --test it scripts` rewrites their expected
+//! output. Review the changes before committing them.
 
 use std::{
     fs,
@@ -39,7 +39,7 @@ fn sorted(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Plays all scripts of a topic and names all that fail.
+/// Runs all scripts of a topic and reports every failure.
 fn play(topic: &str) {
     let mut failures = Vec::new();
     for path in sorted(&scripts().join(topic)) {

@@ -13,11 +13,11 @@ const LEADER: NodeId = NodeId(1);
 const SLOW: NodeId = NodeId(3);
 const DELAY: Duration = Duration::from_millis(1);
 
-/// Three nodes with instant disks. The link for entries from the leader to `SLOW` has a rate.
+/// Three nodes with instant disks. Entries from the leader to `SLOW` are rate-limited.
 struct World {
     now: Timestamp,
     nodes: BTreeMap<NodeId, RaftCore>,
-    /// What will happen, in order of time and then of creation.
+    /// Scheduled inputs, ordered by time and then by creation.
     agenda: BTreeMap<(Timestamp, u64), (NodeId, Input)>,
     log: BTreeMap<Index, Entry>,
     bytes_per_second: u64,
@@ -186,14 +186,14 @@ fn a_follower_behind_a_slow_link_is_sent_everything_once() {
     assert!(took < Duration::from_secs(6), "{took:?}");
 }
 
-/// The first message takes longer than the leader thinks possible. It learns.
+/// The first message exceeds the initial loss timeout, and the leader adapts.
 #[test]
 fn a_very_slow_link_does_not_drown_in_repetitions() {
     let (_, sent_for_needed) = catch_up(1_500_000, 100_000, 100);
     assert!(sent_for_needed < 1.1, "{sent_for_needed} bytes sent for each byte needed");
 }
 
-/// Slower than all that the leader takes for possible: each message alone takes seconds.
+/// The link is far below the assumed minimum bandwidth, so each message takes seconds.
 #[test]
 fn a_link_of_a_modem_is_sent_everything_once() {
     for rate in [30_000, 100_000, 400_000] {
@@ -202,7 +202,7 @@ fn a_link_of_a_modem_is_sent_everything_once() {
     }
 }
 
-/// Nobody is behind, and each entry takes longer than the leader first waits for it.
+/// No follower is behind, and each entry takes longer than the initial loss timeout.
 #[test]
 fn a_slow_link_carries_single_writes_once() {
     let mut world = World::new(50_000, 10_000);

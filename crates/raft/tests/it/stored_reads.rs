@@ -1,4 +1,4 @@
-//! Entries that left the memory are read by the host, and by then the node may lead no more.
+//! The leader may step down while its host is reading uncached entries for a follower.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,8 @@ use kontiki_raft::{
     RequestVoteReply, Role, Round, Session, Term, Timestamp, VoteKind,
 };
 
-/// A node of three with entries 1 to 4 of term 1 on its disk, and a second after its start.
+/// Returns one of three nodes, with entries 1 to 4 of term 1, and the time one second after its
+/// start.
 fn node() -> (RaftCore, Timestamp) {
     let voters = [1, 2, 3].map(|id| (NodeId(id), id.to_string()));
     let recovered = Recovered {
@@ -22,7 +23,7 @@ fn node() -> (RaftCore, Timestamp) {
     (core.expect("it could be so"), Timestamp(0) + Duration::from_secs(1))
 }
 
-/// Steps an input, with a disk that takes no time, and returns the messages.
+/// Processes an input with an instant disk, and returns the messages sent.
 fn step(core: &mut RaftCore, now: Timestamp, input: Input) -> Vec<Outbound> {
     let (mut effects, mut messages) = (Effects::default(), Vec::new());
     core.step(now, input);
@@ -34,7 +35,7 @@ fn step(core: &mut RaftCore, now: Timestamp, input: Input) -> Vec<Outbound> {
     }
 }
 
-/// Makes the node leader by the votes of n2.
+/// Elects the node with n2's vote.
 fn elect(core: &mut RaftCore, now: Timestamp) {
     let term = core.status().term();
     step(core, now, Input::Campaign);
@@ -71,7 +72,7 @@ fn entries_read_for_an_earlier_term_do_not_leave() {
     let Envelope { message, .. } = ask_for_a_read(&mut core, now);
     assert!(core.status().may_send_stored(&message));
 
-    // n2 leads the next term, and may replace what is being read.
+    // n2 becomes the leader of the next term, and may overwrite the entries being read.
     let append = AppendEntries {
         session: Session(1),
         round: Round(1),
@@ -85,7 +86,7 @@ fn entries_read_for_an_earlier_term_do_not_leave() {
     step(&mut core, now, Input::Message { from: NodeId(2), message: heartbeat });
     assert!(!core.status().may_send_stored(&message));
 
-    // To lead again is not to have led all the time.
+    // Being reelected does not make the old read valid.
     elect(&mut core, now + Duration::from_secs(3));
     assert!(!core.status().may_send_stored(&message));
 }

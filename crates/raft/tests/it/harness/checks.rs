@@ -1,4 +1,5 @@
-//! What must hold in every script, whatever it tells (Figure 3, and persistence before promises).
+//! Invariants that every script checks: the safety properties of Figure 3, and durability before
+//! acknowledgement.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use kontiki_raft::{AppendResult, Body, Entry, EntryId, Index, Message, NodeId, T
 
 use super::disk::{Disk, Image};
 
-/// What has happened so far, as far as the rules need it.
+/// The history that the checks need.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     leaders: BTreeMap<Term, NodeId>,
@@ -21,7 +22,7 @@ impl Checks {
         assert_eq!(leader, node, "term {term} has two leaders");
     }
 
-    /// A message leaves only when what it promises is durable (thesis §3.8).
+    /// A message is sent only after the state that it depends on is durable (thesis §3.8).
     pub(crate) fn sends(&self, node: NodeId, message: &Message, disk: &Disk) {
         let durable = &disk.durable;
         match &message.body {
@@ -50,7 +51,7 @@ impl Checks {
         }
     }
 
-    /// One vote a term, over all lives of a node (§5.2).
+    /// A node votes at most once per term, even across restarts (§5.2).
     pub(crate) fn persists(&mut self, node: NodeId, durable: &Image) {
         let hard_state = durable.hard_state;
         if let Some(candidate) = hard_state.voted_for {
@@ -59,8 +60,8 @@ impl Checks {
         }
     }
 
-    /// State machine safety: no two nodes apply different entries at an index (§5.4.3). And
-    /// nothing is applied that a crash could take.
+    /// State machine safety: no two nodes apply different entries at the same index (§5.4.3). An
+    /// entry must also be durable before it is applied.
     pub(crate) fn applies(&mut self, node: NodeId, entry: &Entry, durable: &Image) {
         let index = entry.id.index;
         assert!(

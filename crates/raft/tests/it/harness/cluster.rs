@@ -1,4 +1,4 @@
-//! A cluster moved by hand: cores without I/O, links and disks that do as they are told.
+//! A manually driven cluster of cores, with simulated links and disks.
 
 use std::{collections::BTreeMap, error::Error, fmt::Write as _, sync::Arc, time::Duration};
 
@@ -18,34 +18,34 @@ use super::{
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// One node and what surrounds it.
+/// One node and its simulated host.
 #[derive(Debug)]
 pub(crate) struct Node {
     config: Config,
-    /// None while it is down.
+    /// `None` while the node is down.
     pub(crate) core: Option<RaftCore>,
     pub(crate) disk: Disk,
-    /// An older copy of what the disk held, and of what the state machine had applied.
+    /// A backup of the disk and of the applied index.
     pub(crate) backup: Option<(Image, Index)>,
     pub(crate) disk_pace: Pace,
     pub(crate) machine_pace: Pace,
     pub(crate) cannot_read_back: Option<Unavailable>,
     pub(crate) read_back_pace: Pace,
-    /// Reads of old entries that are not done.
+    /// Pending reads of uncached entries.
     reads: Vec<Outbound>,
-    /// The state machine was given everything up to here.
+    /// The last index dispatched to the state machine.
     pub(crate) handed: Index,
-    /// The state machine has applied everything up to here.
+    /// The last index that the state machine has applied.
     pub(crate) applied: Index,
-    /// What the reader was told last.
+    /// The soft state last printed.
     told: SoftState,
-    /// The reader was told of this.
+    /// The contradiction last printed.
     contradiction: Option<Contradiction>,
-    /// The reader knows which membership it started with.
+    /// Whether the initial membership, which is not printed, has been emitted.
     is_membership_told: bool,
 }
 
-/// Everything that a script plays with.
+/// The complete state of a script's cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) now: Timestamp,
@@ -53,20 +53,20 @@ pub(crate) struct Cluster {
     pub(crate) network: Network,
     pub(crate) genesis: Arc<Membership>,
     pub(crate) is_machine_durable: bool,
-    /// Snapshots on their way, each with the session to name and what it must reach.
+    /// Snapshot transfers in flight, each with its session and minimum index.
     pub(crate) shipments: BTreeMap<Link, (Session, Index)>,
-    /// What was asked for: `propose` with the command, or `change`.
+    /// The label of each pending request: `propose` with the command, or `change`.
     proposals: BTreeMap<ProposalId, String>,
     pub(crate) requests: u64,
     checks: Checks,
     names: print::Names,
-    /// What is being done will not be shown.
+    /// Whether the output of the current command is suppressed.
     pub(crate) is_silent: bool,
     out: String,
 }
 
 impl Cluster {
-    /// `count` voters, and `spare` nodes that are no members, that are not started yet.
+    /// Creates `count` voters and `spare` non-members, without starting them.
     pub(crate) fn new(
         (count, spare): (u64, u64),
         is_machine_durable: bool,
@@ -113,28 +113,28 @@ impl Cluster {
         self.out.push('\n');
     }
 
-    /// Says what is on its way.
+    /// Prints a message.
     pub(crate) fn say_message(&mut self, link: Link, message: &Message) {
         let line = self.names.show(link, message);
         self.say(&line);
     }
 
-    /// What was said since the last call, after a look at all rules.
+    /// Checks log matching, and returns the output since the last call.
     pub(crate) fn hear(&mut self) -> String {
         self.checks.logs_match(self.nodes.values().map(|node| &node.disk.durable));
         std::mem::take(&mut self.out)
     }
 
-    /// Says it as `id` in its term.
+    /// Prints a line prefixed with the node's ID and term.
     pub(crate) fn say_as(&mut self, id: NodeId, what: &str) -> Result<()> {
         let term = self.core(id)?.status().term();
         self.say(&format!("{id}/{term} {what}"));
         Ok(())
     }
 
-    // ---------------------------------------------------------------- lives
+    // ---------------------------------------------------------------- lifecycle
 
-    /// Gives a node another disk and starts it.
+    /// Replaces a node's disk and starts the node.
     pub(crate) fn start(&mut self, id: NodeId, image: Image) -> Result<()> {
         self.node(id)?.disk = Disk::new(image);
         self.node(id)?.applied = Index::ZERO;
@@ -170,7 +170,7 @@ impl Cluster {
 
     // ---------------------------------------------------------------- steps
 
-    /// Steps one input and does what the node asks for.
+    /// Passes one input to a node and executes the resulting effects.
     pub(crate) fn step(&mut self, id: NodeId, input: Input) -> Result<()> {
         self.core(id)?;
         let now = self.now;
@@ -193,7 +193,7 @@ impl Cluster {
         self.step(id, Input::Propose(proposals))
     }
 
-    /// Asks for another membership.
+    /// Requests a membership change.
     pub(crate) fn change(&mut self, id: NodeId, change: ChangeSet) -> Result<()> {
         self.requests += 1;
         let proposal = ProposalId(self.requests);
@@ -201,7 +201,7 @@ impl Cluster {
         self.step(id, Input::ChangeMembership { id: proposal, change })
     }
 
-    /// Polls a node until it wants nothing more.
+    /// Polls a node and executes its effects until there are none.
     fn carry_out(&mut self, id: NodeId) -> Result<()> {
         let mut effects = Effects::default();
         for _ in 0..1_000 {
@@ -276,7 +276,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets the fast disk and the fast machine of a node finish. False if they had nothing to do.
+    /// Completes pending work on a fast disk or state machine. Returns `false` if there was none.
     fn finish(&mut self, id: NodeId) -> Result<bool> {
         let node = self.node(id)?;
         let (is_disk_fast, is_machine_fast) =
@@ -286,8 +286,8 @@ impl Cluster {
         Ok(has_written || has_applied)
     }
 
-    /// The oldest `count` writes become durable with one flush: the host hands back the latest
-    /// ticket only. False if there are none.
+    /// Persists the oldest `count` writes with one flush, and returns only the latest ticket to the
+    /// core. Returns `false` if there were no writes.
     pub(crate) fn persist(&mut self, id: NodeId, count: usize) -> Result<bool> {
         let mut flushed: Option<WriteTicket> = None;
         for _ in 0..count {
@@ -309,7 +309,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// The state machine has applied what it was given. False if there was nothing.
+    /// Reports all dispatched entries as applied. Returns `false` if there were none.
     pub(crate) fn applied(&mut self, id: NodeId) -> Result<bool> {
         let (now, is_durable) = (self.now, self.is_machine_durable);
         let node = self.node(id)?;
@@ -325,7 +325,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Asks a node again, after something outside of it has finished.
+    /// Polls a node again after its host has completed some work.
     pub(crate) fn settle(&mut self, id: NodeId) -> Result<()> {
         self.carry_out(id)
     }
@@ -360,7 +360,7 @@ impl Cluster {
         self.say_as(id, &format!("{name} {what}"))
     }
 
-    /// Does the reads of old entries that wait.
+    /// Completes the pending reads of uncached entries.
     pub(crate) fn finish_reads(&mut self, id: NodeId) -> Result<()> {
         let reads = std::mem::take(&mut self.node(id)?.reads);
         reads.into_iter().try_for_each(|read| self.send(id, read))
@@ -440,7 +440,7 @@ impl Cluster {
 
     // ---------------------------------------------------------------- messages
 
-    /// Delivers what waits on a link now. False if there was nothing.
+    /// Delivers the messages queued on a link. Returns `false` if there were none.
     pub(crate) fn deliver(&mut self, link: Link) -> Result<bool> {
         let parcels = self.network.take(link);
         let has_some = !parcels.is_empty();
@@ -461,7 +461,7 @@ impl Cluster {
         self.step(link.to, Input::Message { from: link.from, message: parcel.message })
     }
 
-    /// Delivers everything until nothing is sent any more.
+    /// Delivers messages until all links are empty.
     pub(crate) fn deliver_all(&mut self) -> Result<()> {
         for _ in 0..1_000 {
             let busy = self.network.busy();
@@ -477,7 +477,7 @@ impl Cluster {
 
     // ---------------------------------------------------------------- time
 
-    /// Fires, in order, all timers that run out until `time` has passed.
+    /// Advances the clock by `time`, firing expired timers in order.
     pub(crate) fn advance(
         &mut self,
         time: Duration,
@@ -532,7 +532,7 @@ impl Node {
         describe(&self.disk.written, batch)
     }
 
-    /// The log, with what is not durable in parentheses.
+    /// Formats the log, with entries that are not durable in parentheses.
     pub(crate) fn show_log(&self) -> String {
         let (durable, rest): (Vec<&Entry>, Vec<&Entry>) =
             self.disk.written.entries.iter().partition(|e| self.disk.durable.entries.contains(e));
@@ -547,7 +547,7 @@ impl Node {
     }
 }
 
-/// What a write changes on a disk that holds `before`.
+/// Describes how a write changes a disk that contains `before`.
 fn describe(before: &Image, batch: &kontiki_raft::WriteBatch) -> String {
     let mut parts = Vec::new();
     if let Some(meta) = &batch.reset_to {
@@ -580,7 +580,7 @@ fn describe(before: &Image, batch: &kontiki_raft::WriteBatch) -> String {
     parts.join(" ")
 }
 
-/// A disk that holds entries of these terms. The commands differ from place to place.
+/// Returns a disk image with entries of the given terms. Each entry has a distinct command.
 pub(crate) fn image(log: &Log, term: u64, vote: Option<NodeId>, commit: u64) -> Image {
     let entries: Vec<Entry> = (1..)
         .zip(&log.0)

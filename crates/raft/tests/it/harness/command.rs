@@ -1,12 +1,12 @@
-//! The vocabulary of the scripts. Closed: what is not here cannot be said.
+//! The commands that scripts may use.
 //!
-//! `docs/testing.md` explains it to authors of scripts.
+//! `docs/testing.md` documents them for script authors.
 
 use std::{str::FromStr, time::Duration};
 
 use kontiki_raft::NodeId;
 
-/// Something that a script can tell the cluster to do.
+/// A script command.
 #[derive(Debug, goldenscript::Command)]
 pub(crate) enum Command {
     /// Starts `nodes` voters, all with the same log.
@@ -19,10 +19,10 @@ pub(crate) enum Command {
         term: u64,
         #[arg(key, optional)]
         commit: u64,
-        /// At most this many entries of one byte in a message.
+        /// The maximum number of one-byte entries per message.
         #[arg(key)]
         entries_max: Option<usize>,
-        /// At most this many messages with entries on their way to one follower.
+        /// The maximum number of in-flight append messages per follower.
         #[arg(key)]
         inflight_max: Option<usize>,
         #[arg(key)]
@@ -35,39 +35,38 @@ pub(crate) enum Command {
         cache_bytes_max: Option<usize>,
         #[arg(key)]
         pending_reads_max: Option<usize>,
-        /// The log keeps at least so many bytes, and no more than so many.
+        /// The minimum log size to retain. `log_bytes_max` is the maximum.
         #[arg(key)]
         keep_bytes: Option<u64>,
         #[arg(key)]
         log_bytes_max: Option<u64>,
-        /// Clocks may run apart by so many millionths.
+        /// The maximum clock drift, in parts per million.
         #[arg(key, optional)]
         drift: u32,
-        /// Purge as soon as so many entries go.
+        /// The minimum number of entries per purge.
         #[arg(key)]
         purge_min: Option<u64>,
-        /// The state machine keeps what it has applied over a crash.
+        /// Whether the state machine's state survives a crash.
         #[arg(key, optional)]
         durable_machine: bool,
-        /// So many nodes more are up, and are no members yet.
+        /// The number of additional running nodes that are not members yet.
         #[arg(key)]
         spare: Option<u64>,
         /// The priorities of the nodes, from `n1` on.
         #[arg(key, optional)]
         priorities: Log,
     },
-    /// The state machine of a node writes a snapshot of what it has applied. It is durable.
+    /// Writes a durable snapshot of a node's applied state.
     Snapshot(Name),
-    /// The snapshot that the first node sends arrives whole at the second. `unheard`: the first
-    /// does not hear of it.
+    /// Completes the snapshot transfer on a link. With `unheard`, the sender is not notified.
     Ship {
         link: Link,
         #[arg(key, optional)]
         unheard: bool,
     },
-    /// The newest snapshot of the first node reaches the second, whoever may have asked for it.
+    /// Delivers the first node's latest snapshot to the second, without a requested transfer.
     Give(Link),
-    /// The snapshot on the link does not arrive, and the sender knows.
+    /// Fails the snapshot transfer on a link, and notifies the sender.
     LoseSnapshot(Link),
     /// Replaces the disk of a node, and starts the node from it.
     Node {
@@ -81,8 +80,8 @@ pub(crate) enum Command {
         #[arg(key, optional)]
         commit: u64,
     },
-    /// Lets all timers pass, then makes a node leader: only messages about votes are delivered,
-    /// only to and from `votes`.
+    /// Advances the clock past all timers, then elects a node. Only vote messages are delivered,
+    /// and only to and from `votes`.
     Elect {
         name: Name,
         #[arg(key)]
@@ -90,26 +89,26 @@ pub(crate) enum Command {
         #[arg(key)]
         votes: Option<Names>,
     },
-    /// The operator asks a node to stand for election.
+    /// Asks a node to campaign.
     Campaign(Name),
     /// Moves the clock to the deadline of one node, and fires its timer only.
     Timeout(Name),
-    /// Moves the clock and fires the timers that run out, of all nodes or of those named.
+    /// Advances the clock and fires expired timers, on all nodes or on those named.
     Advance {
         time: Span,
         #[arg(optional)]
         names: Vec<Name>,
     },
-    /// Moves the clock. No timer fires: nobody has had the time to look.
+    /// Advances the clock without firing any timer.
     Wait(Span),
-    /// As `advance`, and every message is delivered as soon as it is sent.
+    /// Like `advance`, but delivers every message as soon as it is sent.
     Run(Span),
     /// Proposes commands at a node, in one batch.
     Propose {
         name: Name,
         #[arg(optional)]
         commands: Vec<String>,
-        /// One command of so many bytes.
+        /// Proposes one command of this size.
         #[arg(key)]
         bytes: Option<usize>,
     },
@@ -121,104 +120,104 @@ pub(crate) enum Command {
         remove: Names,
         #[arg(key, optional)]
         demote: Names,
-        /// Learners that are promoted by hand.
+        /// Learners to add, with manual promotion.
         #[arg(key, optional)]
         add: Names,
-        /// Learners that are promoted when they have caught up.
+        /// Learners to add, with automatic promotion once they have caught up.
         #[arg(key, optional)]
         join: Names,
         #[arg(key)]
         replace: Option<Name>,
-        /// Who takes the place of `replace`.
+        /// The replacement for `replace`.
         #[arg(key)]
         by: Option<Name>,
         #[arg(key, optional)]
         promote: Names,
-        /// The node is reached elsewhere.
+        /// Members that get a new address.
         #[arg(key, optional)]
         update: Names,
-        /// The entry of the membership that the change is for: its index and term.
+        /// The index and term of the expected membership entry.
         #[arg(key, optional)]
         expect: Log,
     },
-    /// Shows the membership in force at a node.
+    /// Prints a node's current membership.
     Members(Name),
-    /// The transport of the first node meets the second, with this data directory.
+    /// Reports the second node's store ID to the first.
     Meet(Name, Name, u64),
-    /// Asks for a linearizable read at a node; `lease`: one that may rest on the lease.
+    /// Requests a linearizable read on a node. With `lease`, it may use the leader's lease.
     Read {
         name: Name,
         #[arg(key, optional)]
         lease: bool,
     },
-    /// Shows for how long a leader may serve lease reads.
+    /// Prints the remaining duration of a leader's lease.
     Lease(Name),
-    /// Asks a leader to hand over, to `to` or to the best follower.
+    /// Starts a leadership transfer to `to`, or to the best follower.
     Transfer {
         name: Name,
         #[arg(key)]
         to: Option<Name>,
     },
-    /// Delivers what waits on the links now; on all links, and until nothing is sent any more,
-    /// if none is named.
+    /// Delivers the messages queued on the links. If no link is named, delivers on all links until
+    /// they are empty.
     Deliver(#[arg(optional)] Vec<Link>),
-    /// Loses what waits on the links, or on all.
+    /// Drops the messages queued on the links, or on all links.
     Drop(#[arg(optional)] Vec<Link>),
-    /// Doubles what waits on the links.
+    /// Duplicates the messages queued on the links.
     Dup(Vec<Link>),
-    /// Reverses the order of what waits on the links.
+    /// Reverses the order of the messages queued on the links.
     Reorder(Vec<Link>),
-    /// Takes what waits on the links aside, to be released late.
+    /// Withholds the messages queued on the links until `release`.
     Hold(Vec<Link>),
-    /// As `hold`, and what waits is delivered too: the copies come late.
+    /// Like `hold`, but withholds copies and leaves the originals queued.
     Copy(Vec<Link>),
-    /// Puts what was held or copied on its links.
+    /// Requeues held or copied messages.
     Release(Vec<Link>),
-    /// From here on everything sent on the links is lost.
+    /// Partitions the links, so that they drop every message.
     Cut(Vec<Link>),
-    /// From here on the links lose messages with more than 1,000 bytes of entries.
+    /// Makes the links drop messages with more than 1,000 bytes of entries.
     Narrow(Vec<Link>),
-    /// Cuts all links from and to the nodes.
+    /// Partitions all links to and from the nodes.
     Isolate(Vec<Name>),
-    /// Mends all links.
+    /// Restores all links.
     Heal,
-    /// Shows what waits on the links.
+    /// Prints the messages queued on the links.
     Messages(#[arg(optional)] Vec<Link>),
     /// `slow`: writes wait for `persist`. `fast`: they are durable at once.
     Disk(Name, Pace),
     /// `slow`: entries wait for `applied`. `fast`: they are applied at once.
     Machine(Name, Pace),
-    /// The disk of a node finishes its oldest writes: all of them with one flush, or `count`.
+    /// Completes a node's oldest `count` writes, or all of them, with one flush.
     Persist {
         name: Name,
         #[arg(key)]
         count: Option<usize>,
-        /// The disk is full: the newest term and vote become durable, and all entries wait.
+        /// Simulates a full disk: persists only the latest term and vote, and no entries.
         #[arg(key, optional)]
         hard_state_only: bool,
     },
-    /// The oldest write of a node fails.
+    /// Fails a node's oldest pending write.
     FailWrite(Name),
-    /// The state machine of a node has applied what it was given.
+    /// Reports a node's dispatched entries as applied.
     Applied(Name),
-    /// The transport of the first node lost its connection to the second.
+    /// Reports to the first node that its connection to the second broke.
     Unreachable(Name, Name),
-    /// Entries that left the memory of a node cannot be read from its disk from here on.
+    /// Makes all further reads of a node's uncached entries fail.
     FailReads {
         name: Name,
-        /// For good: the disk is damaged there.
+        /// Reports the failure as corruption instead of a transient error.
         #[arg(key, optional)]
         damaged: bool,
     },
-    /// `slow`: reads of entries that left the memory of a node wait. `fast`: they are done at
-    /// once, and so are those that wait.
+    /// `slow`: reads of uncached entries wait. `fast`: they complete immediately, including pending
+    /// ones.
     ReadBack(Name, Pace),
-    /// The disk under the log of a node is full.
+    /// Reports that a node's disk is full.
     Full(Name),
-    /// It has space again.
+    /// Reports that a node's disk has free space again.
     Space(Name),
-    /// The log of a node that is down is damaged from an index on; with `term`, the votes that
-    /// it gave after that term are lost, too.
+    /// Corrupts a stopped node's log from an index on. With `term`, the node also reverts to that
+    /// term and loses its vote.
     Damage {
         name: Name,
         #[arg(key)]
@@ -228,17 +227,17 @@ pub(crate) enum Command {
     },
     /// Copies the data directory of a node: its log, its votes and its state.
     Backup(Name),
-    /// Puts that copy back in the place of what a node that is down holds.
+    /// Rolls a stopped node's data directory back to that copy.
     Restore(Name),
-    /// The state machine of a node that is down loses its state, and its snapshots are gone.
+    /// Deletes a stopped node's state machine state and snapshots.
     LoseState(Name),
-    /// Takes a node down: what was not persisted is gone.
+    /// Crashes nodes, discarding writes that are not durable.
     Crash(Vec<Name>),
-    /// Starts nodes from what their disks hold.
+    /// Restarts nodes from their disks.
     Restart(Vec<Name>),
-    /// Shows the nodes, or those named.
+    /// Prints the status of all nodes, or of those named.
     Status(#[arg(optional)] Vec<Name>),
-    /// Shows what a leader knows of the others.
+    /// Prints a leader's replication progress for each peer.
     Progress(Name),
 }
 
@@ -321,9 +320,9 @@ impl FromStr for Span {
 /// How fast a disk or a state machine is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// It has finished before anyone looks.
+    /// Completes work immediately.
     Fast,
-    /// It finishes when the script says so.
+    /// Completes work only on an explicit script command.
     Slow,
 }
 

@@ -1,4 +1,4 @@
-//! The disk of a node in a script: what is written and what is durable, kept apart.
+//! A script node's disk, which tracks written and durable state separately.
 
 use std::collections::VecDeque;
 
@@ -8,16 +8,16 @@ use kontiki_raft::{
 };
 use std::{ops::RangeInclusive, sync::Arc};
 
-/// What a disk holds.
+/// The contents of a disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Image {
     pub(crate) hard_state: HardState,
     /// The entry before the first.
     pub(crate) start: EntryId,
-    /// The newest membership of what is purged or replaced by a snapshot; of the birth if none.
+    /// The membership at the start of the log, or `None` for the bootstrap membership.
     pub(crate) membership: Option<(EntryId, Arc<Membership>)>,
     pub(crate) entries: Vec<Entry>,
-    /// Entries that were here once and are not whole any more.
+    /// The range of entries lost to corruption.
     pub(crate) damaged: Option<RangeInclusive<Index>>,
 }
 
@@ -50,12 +50,12 @@ impl Image {
         self.entries.last().map_or(self.start, |entry| entry.id)
     }
 
-    /// The entries of `range` that are here.
+    /// Returns the entries of `range` that are in the log.
     pub(crate) fn read(&self, range: &RangeInclusive<Index>) -> Vec<Entry> {
         self.entries.iter().filter(|entry| range.contains(&entry.id.index)).cloned().collect()
     }
 
-    /// The memberships that stand in the log.
+    /// Returns the memberships in the log.
     fn memberships(&self) -> impl Iterator<Item = (EntryId, Arc<Membership>)> {
         self.entries.iter().filter_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some((entry.id, Arc::clone(membership))),
@@ -63,7 +63,7 @@ impl Image {
         })
     }
 
-    /// The membership in force at `index`, unless it is that of the birth.
+    /// Returns the membership at `index`, or `None` for the bootstrap membership.
     pub(crate) fn membership_at(&self, index: Index) -> Option<(EntryId, Arc<Membership>)> {
         let in_log = self.memberships().take_while(|(at, _)| at.index <= index).last();
         in_log.or_else(|| self.membership.clone())
@@ -77,16 +77,16 @@ impl Image {
     }
 }
 
-/// A disk that keeps apart what a crash would leave and what it would take.
+/// A disk that tracks which writes would survive a crash.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    /// What a crash leaves.
+    /// The contents that survive a crash.
     pub(crate) durable: Image,
-    /// With all writes that were handed out.
+    /// The contents including all pending writes.
     pub(crate) written: Image,
-    /// Handed out and not durable.
+    /// Writes that are submitted but not durable.
     pending: VecDeque<(WriteBatch, WriteTicket)>,
-    /// The snapshot files, whole and durable, oldest first.
+    /// The complete, durable snapshots, oldest first.
     pub(crate) snapshots: Vec<SnapshotMeta>,
 }
 
@@ -107,8 +107,8 @@ impl Disk {
         Some((batch, ticket))
     }
 
-    /// Makes the newest term and vote durable, while all entries wait for space: with them, later,
-    /// one record is written.
+    /// Persists the latest term and vote while the entries wait for space. The pending writes are
+    /// updated to carry the same hard state.
     pub(crate) fn persist_hard_state(&mut self) -> Option<WriteTicket> {
         let (batch, ticket) = self.pending.back()?;
         let (ticket, newest) = (ticket.hard_state_only(), batch.hard_state?);
@@ -120,7 +120,7 @@ impl Disk {
         Some(ticket)
     }
 
-    /// The oldest write fails; nothing of it is on the disk.
+    /// Fails the oldest write without persisting any of it.
     pub(crate) fn fail(&mut self) -> Option<WriteTicket> {
         self.pending.pop_front().map(|(_, ticket)| ticket)
     }
@@ -135,8 +135,8 @@ impl Disk {
         self.written.purge(upto);
     }
 
-    /// The disk does not give back the entries from `from` on; with `term`, neither what it held
-    /// of votes after that term.
+    /// Corrupts the entries from `from` on. With `term`, also reverts to that term and clears the
+    /// vote.
     pub(crate) fn damage(&mut self, from: Index, term: Option<Term>) {
         let log = &mut self.durable;
         let first = log.damaged.as_ref().map_or(from, |damaged| from.min(*damaged.start()));
@@ -149,14 +149,14 @@ impl Disk {
         self.written = self.durable.clone();
     }
 
-    /// A leader has shown that these entries were here.
+    /// Persists a loss of entries that the leader detected.
     pub(crate) fn note_damage(&mut self, entries: RangeInclusive<Index>) {
         self.written.damaged = Some(entries.clone());
         self.durable.damaged = Some(entries);
     }
 
-    /// The snapshot that a restart may begin with: one that the log goes on from, for what a
-    /// crash left of a reset that never happened stands for nothing.
+    /// Returns the latest snapshot that the log continues from. A snapshot whose log reset never
+    /// became durable must not be used.
     pub(crate) fn covered_snapshot(&self) -> Option<&SnapshotMeta> {
         let log = &self.durable;
         self.snapshots.iter().rfind(|meta| {
@@ -164,7 +164,7 @@ impl Disk {
         })
     }
 
-    /// What a node starts from.
+    /// Returns the state that a node recovers from this disk.
     pub(crate) fn recover(&self, genesis: &Arc<Membership>, applied: Index) -> Recovered {
         let mut term_runs: Vec<EntryId> = Vec::new();
         for entry in &self.durable.entries {

@@ -1,7 +1,7 @@
-//! The stage of the scripts: a cluster of cores, moved by hand, that says what happens.
+//! The script harness: a manually driven cluster of cores that prints every event.
 //!
-//! Nothing here knows the protocol. It carries out effects as a host would, shows each, and
-//! fails when a rule of Figure 3 is broken, or when something is promised before it is durable.
+//! The harness contains no protocol logic. It executes and prints effects as a host would, and
+//! fails if a property of Figure 3 is violated or if state is acknowledged before it is durable.
 
 mod checks;
 mod cluster;

@@ -1,4 +1,4 @@
-//! The network of a script: one queue for each direction between two nodes, moved by hand.
+//! A script's network: one manually driven queue for each direction between two nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,16 +6,15 @@ use kontiki_raft::{Body, Entry, Message};
 
 use super::command::Link;
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Parcel {
     pub(crate) message: Message,
-    /// The reader of the script has seen it. One that was sent in silence is shown when it is
-    /// delivered.
+    /// Whether the message was printed. One sent by a silent command is printed on delivery.
     pub(crate) is_told: bool,
 }
 
-/// All links. Order is fixed: by sender, then by receiver.
+/// All links, ordered by sender and then by receiver.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     queues: BTreeMap<Link, VecDeque<Parcel>>,
@@ -24,11 +23,11 @@ pub(crate) struct Network {
     narrow: BTreeSet<Link>,
 }
 
-/// A narrow link loses messages with more bytes of entries.
+/// The maximum size of the entries in a message on a narrow link.
 const NARROW_BYTES: usize = 1_000;
 
 impl Network {
-    /// Puts a message on its link. False if the message is lost: the link is cut, or too narrow.
+    /// Queues a message. Returns `false` if the link drops it, because it is partitioned or narrow.
     pub(crate) fn send(&mut self, link: Link, parcel: Parcel) -> bool {
         let bytes: usize = match &parcel.message.body {
             Body::AppendEntries(append) => append.entries.iter().map(Entry::byte_len).sum(),
@@ -42,17 +41,17 @@ impl Network {
         is_sent
     }
 
-    /// The links on which something waits.
+    /// Returns the links with queued messages.
     pub(crate) fn busy(&self) -> Vec<Link> {
         self.queues.iter().filter(|(_, queue)| !queue.is_empty()).map(|(link, _)| *link).collect()
     }
 
-    /// Everything that waits on a link.
+    /// Removes and returns the messages queued on a link.
     pub(crate) fn take(&mut self, link: Link) -> VecDeque<Parcel> {
         self.queues.remove(&link).unwrap_or_default()
     }
 
-    /// What waits on a link and is about votes. The rest stays.
+    /// Removes and returns only the vote requests and responses queued on a link.
     pub(crate) fn take_votes(&mut self, link: Link) -> Vec<Parcel> {
         let (votes, rest) = self.take(link).into_iter().partition(|p| {
             matches!(p.message.body, Body::RequestVote(_) | Body::RequestVoteReply(_))
@@ -90,13 +89,13 @@ impl Network {
         self.queues.entry(link).or_default().extend(parcels);
     }
 
-    /// From here on the link loses everything, what waits on it included.
+    /// Partitions the link, dropping all queued and future messages.
     pub(crate) fn cut(&mut self, link: Link) {
         self.cut.insert(link);
         self.queues.remove(&link);
     }
 
-    /// From here on the links lose what is large.
+    /// Makes the links drop large messages.
     pub(crate) fn narrow(&mut self, links: &[Link]) {
         self.narrow.extend(links);
     }

@@ -1,4 +1,4 @@
-//! How the scripts show things: one readable line for each.
+//! Single-line formatting of values for script output.
 
 use std::collections::BTreeMap;
 
@@ -45,8 +45,8 @@ pub(crate) fn entry(entry: &Entry) -> String {
     }
 }
 
-/// `{n1 n2 n3 +n4}`: voters, and with a plus learners, with one more those that are promoted
-/// when they have caught up. `{n1 n2 n4 & n1 n2 n3}` is joint, the outgoing voters come last.
+/// Formats a membership. In `{n1 n2 n3 +n4 ++n5}`, `+` marks a learner, and `++` a learner with
+/// automatic promotion. `{n1 n2 n4 & n1 n2 n3}` is joint, with the outgoing voters last.
 pub(crate) fn membership(membership: &Membership) -> String {
     let mut words: Vec<String> = membership.voters().map(|id| id.to_string()).collect();
     for member in &membership.members {
@@ -69,7 +69,7 @@ pub(crate) fn membership(membership: &Membership) -> String {
     format!("{{{}}}", words.join(" "))
 }
 
-/// What is asked for, as a script would.
+/// Formats a change in script syntax.
 fn change(change: &ChangeSet) -> String {
     let step = |step: &Change| match step {
         Change::AddLearner { address, auto_promote: false, .. } => format!("add={address}"),
@@ -91,7 +91,7 @@ pub(crate) fn command(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Names for the numbers on the wire, which start at random in each life of a node.
+/// Stable names for wire IDs, which start at a random value in each incarnation.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     /// Batches of reads, by the order in which they were seen.
@@ -101,12 +101,12 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// A message with its sender, the term it was made in, and its receiver.
+    /// Formats a message with its sender, term and receiver.
     pub(crate) fn show(&mut self, link: Link, message: &Message) -> String {
         format!("{}/{} -> {} {}", link.from, message.term, link.to, self.body(&message.body))
     }
 
-    /// What a message says. Rounds and sessions are left out: they are for the machine.
+    /// Formats a message body. Rounds and sessions are omitted for readability.
     fn body(&mut self, body: &Body) -> String {
         match body {
             Body::RequestVote(RequestVote { kind, for_term, last }) => {

@@ -1,4 +1,4 @@
-//! Carries out the commands of a script.
+//! Executes the commands of a script.
 
 use std::{error::Error, path::Path};
 
@@ -15,11 +15,11 @@ use super::{
     print,
 };
 
-/// Plays the script at `path`. With `UPDATE_GOLDENFILES=1` what is observed is written into it.
+/// Runs the script at `path`. With `UPDATE_GOLDENFILES=1`, rewrites its expected output.
 ///
 /// # Errors
 ///
-/// When the script cannot be played, or shows something else than it did.
+/// Returns an error if the script fails to run or its output differs.
 #[expect(
     clippy::disallowed_methods,
     reason = "the test reads and writes scripts, the core does not"
@@ -45,7 +45,7 @@ pub(crate) fn run(path: &Path) -> Result<()> {
     .into())
 }
 
-/// `n1->n2` and `n3,n4` read well and are not words to the parser, so they are put as words.
+/// The parser does not accept `n1->n2` or `n3,n4` as single words, so they are escaped.
 const ESCAPES: [(&str, &str); 2] = [("->", "@-@"), (",", "@.@")];
 
 fn escape(script: &str) -> Result<String> {
@@ -59,7 +59,7 @@ fn unescape(text: &str) -> String {
     ESCAPES.iter().fold(text.to_owned(), |text, (sign, word)| text.replace(word, sign))
 }
 
-/// A command whose words are signs again.
+/// A command with unescaped arguments.
 struct Line(Command);
 
 impl TryFrom<&goldenscript::Command> for Line {
@@ -138,7 +138,7 @@ fn start(command: &Command) -> Result<Cluster> {
         config.priority = priority.unwrap_or_default();
         config.purge_entries_min = purge_min.unwrap_or(config.purge_entries_min);
         config.clock_drift_ppm_max = *drift;
-        // No script is as long as what a server keeps.
+        // Retain nothing by default, because no script's log reaches the production default.
         config.log_keep_bytes = keep_bytes.unwrap_or_default();
         config.log_bytes_max = log_bytes_max.unwrap_or(config.log_bytes_max);
         for (given, bound) in bounds {
@@ -156,7 +156,7 @@ fn start(command: &Command) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Everything but `cluster`.
+/// Executes any command except `cluster`.
 fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Cluster { .. } => Ok(()),
@@ -229,7 +229,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
     }
 }
 
-/// What becomes of writes and of snapshots.
+/// Executes the commands that complete writes and snapshots.
 fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Persist { name, hard_state_only: true, .. } => {
@@ -253,7 +253,7 @@ fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
     }
 }
 
-/// What clients and operators ask for.
+/// Executes client and operator requests.
 fn ask(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Propose { name, commands, bytes } => {
@@ -315,7 +315,7 @@ fn change_set(command: &Command) -> Result<ChangeSet> {
     Ok(ChangeSet { changes, expect })
 }
 
-/// The commands that touch the network only.
+/// Executes the commands that affect only the network.
 fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Deliver(links) if links.is_empty() => cluster.deliver_all()?,
@@ -365,7 +365,7 @@ fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
     Ok(())
 }
 
-/// The commands that change what surrounds a node.
+/// Executes the commands that configure a node's disk and state machine.
 fn set(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Disk(name, pace) => {
@@ -421,17 +421,17 @@ fn set(cluster: &mut Cluster, command: &Command) -> Result<()> {
     }
 }
 
-/// Makes a node leader by messages about votes alone.
+/// Elects a node, delivering only vote messages.
 fn elect(
     cluster: &mut Cluster,
     id: NodeId,
     term: Option<Term>,
     votes: Option<&[NodeId]>,
 ) -> Result<()> {
-    // Longer than any promise and any randomized timeout.
+    // Longer than leader stickiness and any randomized election timeout.
     cluster.now = cluster.now + std::time::Duration::from_millis(2_001);
     let others: Vec<NodeId> = cluster.nodes.keys().copied().filter(|other| *other != id).collect();
-    // A candidate may have to learn a higher term first, from a refusal.
+    // A candidate may first have to learn a higher term from a rejection.
     for _ in 0..4 {
         cluster.step(id, Input::Campaign)?;
         for _ in 0..4 {

@@ -1,4 +1,4 @@
-//! Snapshots in a script: files that are whole or not there, moved by hand.
+//! Snapshots in scripts. They are created and transferred atomically, on command.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{
 };
 
 impl Cluster {
-    /// The state machine writes what it has applied.
+    /// Snapshots the applied state.
     pub(crate) fn snapshot(&mut self, id: NodeId) -> Result<()> {
         let meta = self.make_snapshot(id)?;
         self.say_as(id, &format!("snapshot {}", meta.last))?;
@@ -34,7 +34,7 @@ impl Cluster {
         Ok(meta)
     }
 
-    /// A leader wants a snapshot to be sent, or not any more.
+    /// Starts or cancels a snapshot transfer.
     pub(crate) fn ship(&mut self, from: NodeId, effect: &SnapshotEffect) -> Result<()> {
         match *effect {
             SnapshotEffect::Send { to, session, at_least } => {
@@ -53,7 +53,7 @@ impl Cluster {
         }
     }
 
-    /// A snapshot arrives whole.
+    /// Completes a snapshot transfer.
     pub(crate) fn arrive(&mut self, link: Link, is_heard: bool) -> Result<()> {
         let Link { from, to } = link;
         let (session, at_least) = *self.shipment(link)?;
@@ -75,7 +75,7 @@ impl Cluster {
         self.step(from, Input::SnapshotSent { to, session, sent: Some(last) })
     }
 
-    /// A snapshot that nobody asked for, or that somebody else was to send.
+    /// Delivers a snapshot without a requested transfer.
     pub(crate) fn give(&mut self, link: Link) -> Result<()> {
         let Link { from, to } = link;
         let meta = self.node(from)?.disk.snapshots.last().cloned();
@@ -98,7 +98,7 @@ impl Cluster {
         shipment.ok_or_else(|| format!("no snapshot is on its way from {from} to {to}").into())
     }
 
-    /// The state machine takes over the state of a snapshot.
+    /// Installs a snapshot in the state machine.
     pub(crate) fn install(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<()> {
         let node = self.node(id)?;
         assert!(node.handed < meta.last.index, "{id} goes back to {}", meta.last);
@@ -114,13 +114,13 @@ impl Cluster {
 }
 
 impl Node {
-    /// What the state machine will still know after a crash, by itself or from a snapshot.
+    /// Returns the applied index that survives a crash, in the state machine or in a snapshot.
     pub(crate) fn durable_applied(&self, is_machine_durable: bool) -> Index {
         let machine = if is_machine_durable { self.applied } else { Index::ZERO };
         machine.max(self.disk.snapshots.last().map_or(EntryId::ZERO, |meta| meta.last).index)
     }
 
-    /// A state machine that holds less than the snapshot starts from the snapshot.
+    /// Restores the state machine from the snapshot, if that is newer.
     pub(crate) fn recover_machine(&mut self) {
         let snapshot = self.disk.covered_snapshot().map_or(Index::ZERO, |meta| meta.last.index);
         self.applied = self.applied.max(snapshot);

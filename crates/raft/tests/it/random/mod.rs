@@ -1,4 +1,4 @@
-//! The disk of a node in a random cluster: a log, snapshots, and what is on its way there.
+//! The disk of a node in a random cluster: its log, snapshots and pending writes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,30 +11,30 @@ use kontiki_raft::{
     WriteBatch,
 };
 
-/// What a node's disk holds, and what is on its way there.
+/// The durable contents and pending writes of a node's disk.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
-    /// From the first entry on. What is purged, or what a snapshot stands for, is remembered
-    /// for the sake of the checks; a node never gets it to see.
+    /// The log from index 1. Compacted entries are kept for the checks, but are hidden from the
+    /// node.
     pub(crate) log: Vec<Entry>,
-    /// The entry before the first that a node gets to see.
+    /// The last compacted entry.
     pub(crate) start: EntryId,
-    /// Snapshots that were made here or received, with the entries that they stand for.
+    /// Local and received snapshots, with the entries that they cover.
     pub(crate) snapshots: BTreeMap<Index, (SnapshotMeta, Vec<Entry>)>,
     pub(crate) damaged: Option<RangeInclusive<Index>>,
-    /// What the log held each time before it was damaged.
+    /// The log before each corruption.
     pub(crate) lost: Vec<Vec<Entry>>,
     pub(crate) queue: VecDeque<LogWrite>,
 }
 
-/// The place of an index in a log that begins with the first entry.
+/// Converts a log index to a position in `Disk::log`.
 pub(crate) fn place(index: Index) -> usize {
     usize::try_from(index.get() - 1).expect("small")
 }
 
 impl Disk {
-    /// Carries out a write. Says how many entries of other leaders it replaced.
+    /// Executes a write, and returns the number of entries that it overwrote.
     pub(crate) fn apply(&mut self, batch: &WriteBatch) -> usize {
         let mut overwritten = 0;
         if let Some(hard_state) = batch.hard_state {
@@ -79,18 +79,18 @@ impl Disk {
         log
     }
 
-    /// The log with all that is on its way to the disk.
+    /// Returns the log including all pending writes.
     pub(crate) fn written(&self) -> Vec<Entry> {
         self.queue.iter().fold(self.log.clone(), |log, write| self.with(log, &write.batch))
     }
 
-    /// Whether the disk has ever taken this entry in the present place.
+    /// Returns whether this entry is in the log, or was before an unrepaired corruption.
     pub(crate) fn has_held(&self, entry: &Entry) -> bool {
         let at = place(entry.id.index);
         std::iter::once(&self.log).chain(&self.lost).any(|log| log.get(at) == Some(entry))
     }
 
-    /// Keeps what the state machine has applied.
+    /// Snapshots the applied state.
     pub(crate) fn snapshot(&mut self, genesis: &Arc<Membership>, applied: Index) -> Option<Index> {
         let entries = self.log.get(..usize::try_from(applied.get()).ok()?)?.to_vec();
         let last = entries.last()?.id;
@@ -99,7 +99,7 @@ impl Disk {
         Some(last.index)
     }
 
-    /// The entries from `from` on are damaged; `is_ballot_lost`: the votes of later terms, too.
+    /// Corrupts the entries from `from` on, and optionally loses the vote and any later terms.
     pub(crate) fn damage(&mut self, from: Index, is_ballot_lost: bool) {
         let end = Index(self.log.len() as u64);
         self.lost.push(self.log.clone());
@@ -112,7 +112,7 @@ impl Disk {
         }
     }
 
-    /// The state is gone, and what is purged with it.
+    /// Deletes the state machine's state, which makes the purged entries unrecoverable.
     pub(crate) fn lose_state(&mut self) {
         self.snapshots.clear();
     }
@@ -124,8 +124,8 @@ impl Disk {
                 term_runs.push(entry.id);
             }
         }
-        // A snapshot that the log does not go on from was received, and the log never reset to
-        // it. If the log is damaged it may end before one that is as good as any.
+        // Ignore a received snapshot that the log was never reset to. A corrupt log may end before
+        // a valid snapshot, so the logs from before the corruption count too.
         let is_covered = |last: EntryId| {
             let mut logs = std::iter::once(&self.log).chain(&self.lost);
             let is_held =
@@ -148,7 +148,7 @@ impl Disk {
     }
 }
 
-/// The memberships that a log has seen, the first of all included.
+/// Returns the bootstrap membership, followed by the memberships in the log.
 pub(crate) fn memberships<'a>(
     genesis: &Arc<Membership>,
     log: &'a [Entry],
