@@ -234,7 +234,7 @@ impl Node {
             self.writes.push_back(write);
         }
         if let Some((at, membership)) = effects.membership.take() {
-            assert!(0 < membership.voters().count(), "{at}: nobody could decide anything");
+            assert!(0 < membership.voters().count(), "{at}: the membership has no voters");
             self.has_reconfigured |= at != EntryId::ZERO;
         }
         for outbound in effects.messages.drain(..) {
@@ -250,9 +250,9 @@ impl Node {
                 self.life = reply.report.damaged;
             }
             if let Outbound::SendStored { range, .. } = outbound {
-                assert!(!range.is_empty(), "something is to be read: {range:?}");
-                assert!(self.holds(*range.start()), "{} is not here", range.start());
-                assert!(self.holds(*range.end()), "{} is not here", range.end());
+                assert!(!range.is_empty(), "empty read range: {range:?}");
+                assert!(self.holds(*range.start()), "{} is not in the log", range.start());
+                assert!(self.holds(*range.end()), "{} is not in the log", range.end());
             }
         }
         for apply in effects.apply.drain(..) {
@@ -263,9 +263,9 @@ impl Node {
                 ),
                 Apply::Stored(range) => (*range.start(), *range.end()),
                 Apply::Snapshot(meta) => {
-                    assert!(self.handed < meta.last.index, "the state does not go back");
+                    assert!(self.handed < meta.last.index, "the snapshot must be newer");
                     let is_reset = self.writes.iter().all(|write| write.batch.reset_to.is_none());
-                    assert!(is_reset, "the log was reset before, durably: {meta:?}");
+                    assert!(is_reset, "the log reset must be durable first: {meta:?}");
                     self.has_installed = true;
                     self.handed = meta.last.index;
                     continue;
@@ -275,7 +275,7 @@ impl Node {
             self.handed = last;
         }
         if let Some(upto) = effects.purge {
-            assert!(upto.index <= self.applied, "what is purged was applied: {upto}");
+            assert!(upto.index <= self.applied, "purged unapplied entries: {upto}");
             let gone = self.log.iter().filter(|entry| entry.id.index <= upto.index).count();
             self.log.drain(..gone);
             self.log_start = upto;

@@ -74,11 +74,11 @@ impl World {
     /// Processes the next message or timer.
     fn advance(&mut self) {
         let timers = self.nodes.iter().filter_map(|(&id, core)| Some((core.next_deadline()?, id)));
-        let timer = timers.min().expect("somebody waits for something");
+        let timer = timers.min().expect("a timer is set");
         if let Some((&(at, number), _)) = self.on_their_way.first_key_value()
             && at <= timer.0
         {
-            let (from, envelope) = self.on_their_way.remove(&(at, number)).expect("it is there");
+            let (from, envelope) = self.on_their_way.remove(&(at, number)).expect("it exists");
             self.now = at;
             let Envelope { to, message } = envelope;
             self.step(to, Input::Message { from, message });
@@ -122,6 +122,6 @@ fn lost_votes_do_not_cost_whole_elections() {
         let [median, p99, longest] = [1_000, 1_980, 1_999].map(|at| times[at]);
         println!("{size} servers: median {median:?}, p99 {p99:?}, longest {longest:?}");
         let timeout = Config::new(NodeId(1), 0).election_timeout;
-        assert!(p99 < timeout * 9 / 4, "{size} servers: one in a hundred takes {p99:?}");
+        assert!(p99 < timeout * 9 / 4, "{size} servers: p99 is {p99:?}");
     }
 }

@@ -40,8 +40,7 @@ fn cluster() -> Vec<Node> {
             is_pristine: true,
             ..Recovered::default()
         };
-        let core =
-            RaftCore::new(config(id), recovered, Timestamp(0)).expect("the settings are sound");
+        let core = RaftCore::new(config(id), recovered, Timestamp(0)).expect("the config is valid");
         Node { core, applied: Vec::new() }
     };
     [1, 2, 3].map(start).into()
@@ -115,10 +114,10 @@ fn servers_with_different_settings_understand_each_other() {
         }
         let leaders =
             nodes.iter().filter(|node| node.core.status().soft_state.role == Role::Leader);
-        assert_eq!(leaders.count(), 1, "n{} was to lead first", leads + 1);
+        assert_eq!(leaders.count(), 1, "n{} campaigned first", leads + 1);
         assert!(15 < nodes[0].applied.len(), "only {} commands", nodes[0].applied.len());
         for node in &nodes {
-            assert_eq!(node.applied, nodes[0].applied, "what all have applied");
+            assert_eq!(node.applied, nodes[0].applied, "all nodes must apply the same commands");
         }
     }
 }

@@ -57,7 +57,7 @@ fn a_higher_priority_stands_sooner() {
     let timeout = Config::new(NodeId(1), 0).election_timeout;
     let half = timeout + timeout / 2;
     let deviation = means[0].abs_diff(half);
-    assert!(deviation < timeout / 20, "without one the wait is even: {:?}", means[0]);
+    assert!(deviation < timeout / 20, "the default delay must be uniform: {:?}", means[0]);
 }
 
 /// Without jitter, nodes with the same high priority would split the vote forever.
@@ -67,5 +67,5 @@ fn the_highest_priority_still_waits_at_random() {
     waits.sort_unstable();
     let spread = waits[waits.len() - 1] - waits[0];
     let heartbeat = Config::new(NodeId(1), 0).heartbeat_interval;
-    assert!(heartbeat < spread, "all stand within {spread:?}");
+    assert!(heartbeat < spread, "all campaign within {spread:?}");
 }

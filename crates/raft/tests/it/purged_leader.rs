@@ -39,7 +39,7 @@ fn node(id: u64, start: u64, terms: &[u64]) -> RaftCore {
     };
     let mut config = Config::new(NodeId(id), id);
     config.log_cache_bytes_max = usize::MAX;
-    RaftCore::new(config, recovered, Timestamp(0)).expect("it could be so")
+    RaftCore::new(config, recovered, Timestamp(0)).expect("the state is valid")
 }
 
 /// Three nodes with instant disks and state machines, and reliable snapshot transfers.
@@ -140,7 +140,7 @@ fn a_follower_gets_there_whatever_is_purged() {
             let mut world = World { now: Timestamp(0), nodes, wire: VecDeque::new(), snapshots: 0 };
             world.run(200);
             let leader = world.nodes.iter().find(|n| n.status().soft_state.role == Role::Leader);
-            let last = leader.expect("somebody leads").status().last;
+            let last = leader.expect("a leader exists").status().last;
             for node in &world.nodes {
                 let (status, case) = (node.status(), format!("start {start}, log {log:?}"));
                 assert_eq!((status.last, status.durable_index), (last, last.index), "{case}");

@@ -31,17 +31,17 @@ fn safety_holds_under_any_order_of_events() {
     assert!(100 < seen.leaders, "elections: {seen:?}");
     assert!(1_000 < seen.committed, "entries: {seen:?}");
     assert!(100 < seen.crashes, "crashes: {seen:?}");
-    assert!(50 < seen.lost_writes, "writes that a crash took: {seen:?}");
+    assert!(50 < seen.lost_writes, "writes lost in crashes: {seen:?}");
     assert!(100 < seen.reads, "reads: {seen:?}");
     assert!(20 < seen.overwritten, "entries that another leader replaced: {seen:?}");
     assert!(100 < seen.changes, "changes of the membership: {seen:?}");
     assert!(50 < seen.joint, "joint memberships that were applied: {seen:?}");
-    assert!(3 < seen.rolled_back, "memberships that were taken back: {seen:?}");
+    assert!(3 < seen.rolled_back, "memberships that were reverted: {seen:?}");
     assert!(10 < seen.retired, "leaders that were removed: {seen:?}");
     assert!(100 < seen.purged, "purges: {seen:?}");
     assert!(50 < seen.installed, "snapshots that were installed: {seen:?}");
-    assert!(20 < seen.damaged, "logs that were damaged: {seen:?}");
-    assert!(20 < seen.repaired, "logs that were refilled: {seen:?}");
+    assert!(20 < seen.damaged, "logs that were corrupted: {seen:?}");
+    assert!(20 < seen.repaired, "logs that were repaired: {seen:?}");
     assert!(20 < seen.bereft, "states that were lost: {seen:?}");
     assert!(3 < seen.bereft_leaders, "leaders that had lost their state: {seen:?}");
 }
@@ -204,7 +204,7 @@ impl World {
         }
         // Only members are expected to converge.
         let (_, members) = memberships(&self.members, &self.committed).last().expect("the first");
-        assert!(!members.is_joint(), "seed {}: it is left: {members:?}", self.seed);
+        assert!(!members.is_joint(), "seed {}: still joint: {members:?}", self.seed);
         let applied: Vec<Index> = members
             .members
             .iter()
@@ -384,13 +384,18 @@ impl World {
     fn install(&mut self, id: NodeId, meta: &SnapshotMeta, seen: &mut Seen) {
         seen.installed += 1;
         let truth = self.committed.get(place(meta.last.index)).map(|entry| entry.id);
-        assert_eq!(truth, Some(meta.last), "seed {}: {id} installs what never was", self.seed);
+        assert_eq!(
+            truth,
+            Some(meta.last),
+            "seed {}: {id} installs an uncommitted snapshot",
+            self.seed
+        );
         let node = self.nodes.get_mut(&id).expect("known");
-        assert!(node.applied < meta.last.index, "a state machine does not go back");
+        assert!(node.applied < meta.last.index, "the snapshot must be newer");
         let is_held = node.disk.log.get(place(meta.last.index)).map(|e| e.id) == Some(meta.last);
         assert!(
             meta.last.index <= node.disk.start.index || is_held,
-            "the log was reset before, or holds all of it"
+            "the log must be reset first, or contain the snapshot's last entry"
         );
         node.applied = meta.last.index;
         self.applied(id, seen);
@@ -519,7 +524,7 @@ impl World {
         }
         for outcome in effects.proposals.drain(..) {
             if let ProposalOutcome::Appended { at, .. } = outcome {
-                assert!(0 < at.index.get(), "an entry has a place");
+                assert!(0 < at.index.get(), "entry indexes start at 1");
             }
         }
     }
@@ -529,7 +534,7 @@ impl World {
         let log = self.nodes[&id].disk.written();
         for entry in &self.committed {
             let at = usize::try_from(entry.id.index.get() - 1).expect("small");
-            assert_eq!(log.get(at), Some(entry), "seed {}: {id} leads without it", self.seed);
+            assert_eq!(log.get(at), Some(entry), "seed {}: leader {id} lacks an entry", self.seed);
         }
     }
 
@@ -568,7 +573,7 @@ impl World {
             node.applied = entry.id.index;
             let at = usize::try_from(entry.id.index.get() - 1).expect("small");
             if let Some(truth) = self.committed.get(at) {
-                assert_eq!(*truth, entry, "seed {}: {id} applies another entry", self.seed);
+                assert_eq!(*truth, entry, "seed {}: {id} applies a different entry", self.seed);
                 continue;
             }
             self.assert_committed_on_quorum(&entry, seen);
@@ -619,7 +624,7 @@ impl World {
             seen.reads += 1;
             assert!(
                 asked <= index.get(),
-                "seed {}: a read at {index} would miss what was committed at {asked}",
+                "seed {}: read index {index} is below the commit index {asked}",
                 self.seed
             );
         }

@@ -111,7 +111,7 @@ fn a_node_that_is_no_member_starts_and_is_passive() {
         core.step(now, Input::Campaign);
         core.step(now, Input::Timeout);
         core.poll(now, &mut effects);
-        assert!(effects.messages.is_empty(), "it asks for votes: {:?}", effects.messages);
+        assert!(effects.messages.is_empty(), "a non-member campaigned: {:?}", effects.messages);
     }
     assert_eq!(core.status().term(), Term(2));
 }
@@ -235,5 +235,5 @@ fn whatever_a_disk_says_a_node_starts_or_says_why_not() {
             core.poll(later, &mut Effects::default());
         }
     }
-    assert!(100 < started, "only {started} of them started: the cases are too wild");
+    assert!(100 < started, "only {started} cases started: too few are valid");
 }

@@ -25,7 +25,7 @@ fn node(membership: Arc<Membership>) -> RaftCore {
         is_pristine: true,
         ..Recovered::default()
     };
-    RaftCore::new(Config::new(NodeId(3), 1), recovered, Timestamp(1)).expect("it could be so")
+    RaftCore::new(Config::new(NodeId(3), 1), recovered, Timestamp(1)).expect("the state is valid")
 }
 
 /// Completes the node's pending write.

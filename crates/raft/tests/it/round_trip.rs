@@ -25,7 +25,8 @@ impl Stage {
             ..Recovered::default()
         };
         let now = Timestamp(1);
-        let core = RaftCore::new(Config::new(NodeId(1), 1), recovered, now).expect("it is sound");
+        let core =
+            RaftCore::new(Config::new(NodeId(1), 1), recovered, now).expect("the state is valid");
         Self { core, now }
     }
 
@@ -66,7 +67,7 @@ impl Stage {
                     self.hears(Body::RequestVoteReply(reply));
                 }
                 Some(Body::AppendEntries(append)) => return append,
-                other => panic!("an election goes otherwise: {other:?}"),
+                other => panic!("unexpected message in an election: {other:?}"),
             }
         }
     }

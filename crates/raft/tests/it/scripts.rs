@@ -43,7 +43,8 @@ fn sorted(dir: &Path) -> Vec<PathBuf> {
 fn play(topic: &str) {
     let mut failures = Vec::new();
     for path in sorted(&scripts().join(topic)) {
-        let name = path.strip_prefix(scripts()).expect("it is below").display().to_string();
+        let name =
+            path.strip_prefix(scripts()).expect("under the script root").display().to_string();
         match catch_unwind(AssertUnwindSafe(|| crate::harness::run(&path))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => failures.push(format!("{name}: {error}")),

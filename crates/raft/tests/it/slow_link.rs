@@ -83,7 +83,7 @@ impl World {
         let now = self.now;
         let mut inputs = vec![input];
         while !inputs.is_empty() {
-            let core = self.nodes.get_mut(&id).expect("it is there");
+            let core = self.nodes.get_mut(&id).expect("it exists");
             inputs.drain(..).for_each(|input| core.step(now, input));
             let mut effects = Effects::default();
             core.poll(now, &mut effects);
@@ -128,7 +128,7 @@ impl World {
         loop {
             let timer =
                 self.nodes.iter().filter_map(|(&id, core)| Some((core.next_deadline()?, id)));
-            let (due, id) = timer.min().expect("somebody waits for something");
+            let (due, id) = timer.min().expect("a timer is set");
             let next = self.agenda.first_key_value().map(|(&(at, _), _)| at);
             let at = next.map_or(due, |next| next.min(due));
             if end < at {
@@ -137,7 +137,7 @@ impl World {
             }
             self.now = self.now.max(at);
             if next.is_some_and(|next| next <= due) {
-                let (_, (to, input)) = self.agenda.pop_first().expect("it was there");
+                let (_, (to, input)) = self.agenda.pop_first().expect("it exists");
                 self.step(to, input);
             } else {
                 self.step(id, Input::Timeout);

@@ -20,7 +20,7 @@ fn node() -> (RaftCore, Timestamp) {
         ..Recovered::default()
     };
     let core = RaftCore::new(Config::new(NodeId(1), 1), recovered, Timestamp(0));
-    (core.expect("it could be so"), Timestamp(0) + Duration::from_secs(1))
+    (core.expect("the state is valid"), Timestamp(0) + Duration::from_secs(1))
 }
 
 /// Processes an input with an instant disk, and returns the messages sent.

@@ -27,16 +27,16 @@ impl Checks {
         let durable = &disk.durable;
         match &message.body {
             Body::RequestVote(request) if request.for_term == message.term => {
-                assert_eq!(durable.hard_state.voted_for, Some(node), "asks before it is durable");
-                assert!(message.term <= durable.hard_state.term, "asks before it is durable");
+                assert_eq!(durable.hard_state.voted_for, Some(node), "vote request not durable");
+                assert!(message.term <= durable.hard_state.term, "vote request not durable");
             }
             Body::RequestVoteReply(reply) if reply.granted && reply.for_term == message.term => {
-                assert_eq!(message.term, durable.hard_state.term, "votes before it is durable");
-                assert!(durable.hard_state.voted_for.is_some(), "votes before it is durable");
+                assert_eq!(message.term, durable.hard_state.term, "vote not durable");
+                assert!(durable.hard_state.voted_for.is_some(), "vote not durable");
             }
             Body::AppendEntriesReply(reply) => {
                 if let AppendResult::Match(index) = reply.result {
-                    assert!(index <= durable.last().index, "{node} acknowledges what it may lose");
+                    assert!(index <= durable.last().index, "{node} acknowledged too early");
                 }
             }
             Body::RequestVote(_)
@@ -70,7 +70,7 @@ impl Checks {
             entry.id
         );
         let first = self.applied.entry(index).or_insert_with(|| entry.clone());
-        assert_eq!(first, entry, "{node} applies another entry at {index}");
+        assert_eq!(first, entry, "{node} applies a different entry at {index}");
     }
 
     /// Log matching: logs with a common entry are the same up to it (§5.3).
@@ -82,7 +82,7 @@ impl Checks {
             for entry in &log.entries {
                 let key = (entry.id.index, entry.id.term);
                 let same = *seen.entry(key).or_insert(entry);
-                assert_eq!(same, entry, "two entries are called {}", entry.id);
+                assert_eq!(same, entry, "two different entries have the ID {}", entry.id);
                 if prev != log.start || prev == EntryId::ZERO {
                     let same = *before.entry(key).or_insert(prev);
                     assert_eq!(same, prev, "logs agree on {} but not before it", entry.id);

@@ -225,7 +225,7 @@ impl Cluster {
             }
             self.carry_out_once(id, &mut effects)?;
         }
-        Err(format!("{id} does not come to rest").into())
+        Err(format!("{id} keeps emitting effects").into())
     }
 
     fn carry_out_once(&mut self, id: NodeId, effects: &mut Effects) -> Result<()> {
@@ -472,7 +472,7 @@ impl Cluster {
                 self.deliver(link)?;
             }
         }
-        Err("the nodes do not stop talking".into())
+        Err("the nodes keep sending messages".into())
     }
 
     // ---------------------------------------------------------------- time
@@ -496,7 +496,7 @@ impl Cluster {
             self.now = self.now.max(at);
             self.step(id, Input::Timeout)?;
         }
-        Err("a timer fires again and again and does not move on".into())
+        Err("a timer keeps firing without advancing its deadline".into())
     }
 
     fn next_timer(&self, names: &[NodeId]) -> Option<(Timestamp, NodeId)> {
@@ -538,7 +538,7 @@ impl Node {
             self.disk.written.entries.iter().partition(|e| self.disk.durable.entries.contains(e));
         let mut text = print::ids(durable);
         if !rest.is_empty() {
-            write!(text, " ({})", print::ids(rest)).expect("a string takes everything");
+            write!(text, " ({})", print::ids(rest)).expect("writing to a string cannot fail");
         }
         if self.disk.written.start != EntryId::ZERO {
             text = format!("..{} {text}", self.disk.written.start);

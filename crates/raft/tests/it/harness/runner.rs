@@ -171,7 +171,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
         }
         Command::Campaign(name) => cluster.step(name.0, Input::Campaign),
         Command::Timeout(name) => {
-            let deadline = cluster.core(name.0)?.next_deadline().ok_or("it waits for nothing")?;
+            let deadline = cluster.core(name.0)?.next_deadline().ok_or("no timer is set")?;
             cluster.now = cluster.now.max(deadline);
             cluster.step(name.0, Input::Timeout)
         }
@@ -249,7 +249,7 @@ fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
         Command::Ship { link, unheard } => cluster.arrive(*link, !unheard),
         Command::Give(link) => cluster.give(*link),
         Command::LoseSnapshot(link) => cluster.lose_snapshot(*link),
-        other => Err(format!("{other:?} stores nothing").into()),
+        other => Err(format!("{other:?} is not a storage command").into()),
     }
 }
 
@@ -272,7 +272,7 @@ fn ask(cluster: &mut Cluster, command: &Command) -> Result<()> {
             let to = to.map(|to| to.0);
             cluster.step(name.0, Input::TransferLeadership { to })
         }
-        other => Err(format!("{other:?} asks for nothing").into()),
+        other => Err(format!("{other:?} is not a request command").into()),
     }
 }
 
@@ -322,7 +322,7 @@ fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
         Command::Deliver(links) => {
             for link in links {
                 if !cluster.deliver(*link)? {
-                    return Err(format!("nothing waits from {} to {}", link.from, link.to).into());
+                    return Err(format!("no messages from {} to {}", link.from, link.to).into());
                 }
             }
         }
@@ -360,7 +360,7 @@ fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
                 waiting.iter().for_each(|message| cluster.say_message(*link, message));
             }
         }
-        other => return Err(format!("{other:?} moves no messages").into()),
+        other => return Err(format!("{other:?} is not a network command").into()),
     }
     Ok(())
 }
@@ -417,7 +417,7 @@ fn set(cluster: &mut Cluster, command: &Command) -> Result<()> {
             node.disk.snapshots.clear();
             Ok(())
         }
-        other => Err(format!("{other:?} sets nothing").into()),
+        other => Err(format!("{other:?} is not a setup command").into()),
     }
 }
 

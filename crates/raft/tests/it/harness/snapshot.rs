@@ -27,7 +27,7 @@ impl Cluster {
         let last = std::iter::once(log.start)
             .chain(log.entries.iter().map(|entry| entry.id))
             .find(|at| at.index == node.applied)
-            .ok_or_else(|| format!("{id} has applied nothing that its log holds"))?;
+            .ok_or_else(|| format!("{id}'s applied index is not in its log"))?;
         let (_, membership) = log.membership_at(last.index).unwrap_or((EntryId::ZERO, genesis));
         let meta = SnapshotMeta { last, membership };
         node.disk.snapshots.push(meta.clone());
@@ -39,14 +39,14 @@ impl Cluster {
         match *effect {
             SnapshotEffect::Send { to, session, at_least } => {
                 let known = self.shipments.insert(Link { from, to }, (session, at_least));
-                assert!(known.is_none(), "{from} has one snapshot on its way to {to} at a time");
+                assert!(known.is_none(), "{from} is already sending a snapshot to {to}");
                 self.say_as(from, &format!("send snapshot to {to}, at least {at_least}"))
             }
             SnapshotEffect::Cancel { to, session } => {
                 let known = self.shipments.remove(&Link { from, to });
                 assert!(
                     known.is_none_or(|(sent, _)| sent == session),
-                    "{from} cancels what it has sent to {to}"
+                    "{from} canceled the wrong transfer to {to}"
                 );
                 self.say_as(from, &format!("cancel snapshot to {to}"))
             }
@@ -95,13 +95,13 @@ impl Cluster {
     fn shipment(&self, link: Link) -> Result<&(Session, Index)> {
         let Link { from, to } = link;
         let shipment = self.shipments.get(&link);
-        shipment.ok_or_else(|| format!("no snapshot is on its way from {from} to {to}").into())
+        shipment.ok_or_else(|| format!("no snapshot is in flight from {from} to {to}").into())
     }
 
     /// Installs a snapshot in the state machine.
     pub(crate) fn install(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<()> {
         let node = self.node(id)?;
-        assert!(node.handed < meta.last.index, "{id} goes back to {}", meta.last);
+        assert!(node.handed < meta.last.index, "{id} installs old snapshot {}", meta.last);
         let log = &node.disk.durable;
         let is_held = log.entries.iter().any(|entry| entry.id == meta.last);
         assert!(

@@ -38,12 +38,12 @@ impl Disk {
     pub(crate) fn apply(&mut self, batch: &WriteBatch) -> usize {
         let mut overwritten = 0;
         if let Some(hard_state) = batch.hard_state {
-            assert!(self.hard_state.term <= hard_state.term, "terms on disk do not go back");
+            assert!(self.hard_state.term <= hard_state.term, "the persisted term decreased");
             if self.hard_state.term == hard_state.term {
                 assert!(
                     self.hard_state.voted_for.is_none()
                         || self.hard_state.voted_for == hard_state.voted_for,
-                    "one vote a term, over all lives"
+                    "at most one vote per term, across restarts"
                 );
             }
             self.hard_state = hard_state;
@@ -56,7 +56,7 @@ impl Disk {
             self.start = meta.last;
         }
         if let Some(first) = batch.entries.first() {
-            assert!(self.start.index < first.id.index, "nothing before the start is written");
+            assert!(self.start.index < first.id.index, "wrote a compacted index");
             let reset_to = batch.reset_to.as_ref();
             let end = reset_to.map_or(self.log.len(), |meta| place(meta.last.index) + 1);
             assert!(place(first.id.index) <= end, "no hole in the log");
