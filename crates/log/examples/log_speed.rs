@@ -1,12 +1,12 @@
-//! How fast a log is written, opened and read back, on the disk under a directory.
+//! Benchmarks writing, opening and reading a log in a given directory.
 //!
 //! ```text
 //! cargo run --release -p kontiki-log --example log_speed -- DIR [MEBIBYTES] [BATCH]
 //! ```
 //!
-//! Writes entries of 256 bytes, BATCH of them at a time (default 16), each batch synced, then
-//! fills up to MEBIBYTES (default 1024) with large batches; opens the log again and reads old
-//! entries. The directory must be empty, and is left behind.
+//! Writes and syncs batches of BATCH entries (default 16) of 256 bytes each, then fills the log to
+//! MEBIBYTES (default 1024) with large batches. It then reopens the log and reads all entries. The
+//! directory must be empty, and is not cleaned up.
 
 use std::{
     env,

@@ -1,4 +1,4 @@
-//! The log of a founder whose state machine has a state already, from a backup.
+//! Bootstraps the log of a node whose state machine was restored from a backup.
 
 use std::{path::Path, sync::Arc};
 

@@ -1,6 +1,6 @@
-//! Memberships as bytes, in the log, in the identity file and wherever else they are kept.
+//! The binary encoding of memberships, used in the log, the identity file and snapshots.
 //!
-//! Layout: `docs/log-format.md`, "Membership". Decoding takes any bytes and never panics.
+//! Layout: `docs/log-format.md`, "Membership". Decoding never panics, whatever the input.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ pub fn decode_membership(bytes: &[u8]) -> Option<Membership> {
         return None;
     }
     let next_id = NodeId(reader.u64()?);
-    // Nothing is reserved by a count that may be a lie: each element proves itself.
+    // The count is untrusted, so it is not used to preallocate.
     let mut members: Vec<Member> = Vec::new();
     for _ in 0..reader.u32()? {
         members.push(decode_member(&mut reader)?);
@@ -147,7 +147,7 @@ mod tests {
         }
     }
 
-    /// Pitfall D15, for the disk's bytes: whatever they are, there is an answer.
+    /// Pitfall D15, applied to disk contents: decoding arbitrary bytes never panics.
     #[test]
     fn hostile_bytes_are_refused_and_never_panic() {
         let bytes = encoded(&joint());

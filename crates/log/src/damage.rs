@@ -1,12 +1,12 @@
-//! Setting aside what is damaged, so that the log can go on without it.
+//! Quarantines corrupt records, so that the log can be opened without them.
 //!
-//! Acknowledged entries that are lost here are still held by a quorum (that is what the quorum
-//! is for), so this server may come back as one that has promised something and has forgotten
-//! what. It says so until a leader has refilled it: `Recovered::damaged`. Rules and reasons:
-//! `docs/log-format.md`, "Corruption handling".
+//! Committed entries that are lost here still exist on other nodes, so this node can restart and be
+//! repaired. It has lost acknowledged data, however, and reports that in `Recovered::damaged` until
+//! a leader has resynchronized it. See `docs/log-format.md`, "Corruption handling".
 //!
-//! A *marker* is durable before anything is moved. It holds the plan, so that a crash at any
-//! point is followed by the same steps, and what was lost is never judged by what is left.
+//! A *marker* file is made durable before any segment is moved. It contains the quarantine plan, so
+//! that recovery after a crash repeats the same steps instead of recomputing the loss from the
+//! remaining files.
 
 use std::{
     io,
@@ -33,24 +33,24 @@ use crate::{
 
 const MARKER_MAGIC: [u8; 8] = *b"KTKDAMAG";
 
-/// What is written to a new file at once.
+/// The size of each write to a new file.
 const STEP_BYTES: usize = 1 << 20;
 
 const DONE: u8 = 0;
 const CUT_PENDING: u8 = 1;
 const NEW_PENDING: u8 = 2;
 
-/// The damage that is known, and what is left to be done about it.
+/// The corrupt range, and any unfinished quarantine plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
     pub(crate) entries: RangeInclusive<Index>,
     plan: Option<Plan>,
 }
 
-/// How a damaged log becomes one that can be gone on with.
+/// The steps that turn a corrupt log into a usable one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
-    /// What is set aside gets this number at the end of its name.
+    /// The suffix for the names of quarantined files.
     number: u32,
     hard_state: HardState,
     kind: PlanKind,
@@ -58,18 +58,18 @@ struct Plan {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PlanKind {
-    /// The log ends at this place, and before this entry.
+    /// Truncate the log at this position, before the entry `first`.
     Cut { at: Place, first: Index },
-    /// Nothing is left: it starts anew, in this segment.
+    /// Nothing is recoverable, so start a new log in this segment.
     New { segment: u32, start: Start },
 }
 
-/// The directory whose log is damaged.
+/// The data directory of a corrupt log.
 pub(crate) struct Patient<'a> {
     pub(crate) disk: &'a Arc<dyn Disk>,
     /// The data directory.
     pub(crate) dir: &'a Path,
-    /// The directory of its segments.
+    /// The segment directory.
     pub(crate) segments_dir: &'a Path,
     pub(crate) store: StoreId,
     pub(crate) seed: u64,
@@ -79,8 +79,8 @@ pub(crate) struct Patient<'a> {
 }
 
 impl Patient<'_> {
-    /// What was found damaged before and is not refilled yet. A plan that was interrupted is
-    /// carried out.
+    /// Returns the marker of an earlier, unrepaired corruption. Completes its plan if that was
+    /// interrupted.
     pub(crate) fn marker(&self) -> Result<Option<Marker>, LogError> {
         let file = marker_file(self.dir);
         let Some(content) = file.read(&**self.disk)? else { return Ok(None) };
@@ -93,7 +93,7 @@ impl Patient<'_> {
         Ok(Some(marker))
     }
 
-    /// Sets aside everything from the first damaged record on.
+    /// Quarantines the first corrupt record and everything after it.
     pub(crate) fn set_aside(
         &self,
         error: &LogError,
@@ -107,7 +107,7 @@ impl Patient<'_> {
         let (kind, first) = match before.good.filter(|_| before.is_start_known) {
             Some(at) => (PlanKind::Cut { at, first: found.first }, found.first),
             None => {
-                // Where the log began stands in a record that is not there. A snapshot knows.
+                // The record with the start of the log is lost, so use the latest snapshot.
                 let start = self.newest_start()?;
                 let first = start.at.index.next();
                 let segment = numbers.last().map_or(1, |last| last + 1);
@@ -147,7 +147,7 @@ impl Patient<'_> {
         ))
     }
 
-    /// Can be interrupted at any point and done again. Returns what is set aside.
+    /// Executes the plan, and returns the quarantined files. Idempotent, so a crash is safe.
     fn carry_out(&self, plan: &Plan) -> Result<Vec<PathBuf>, LogError> {
         let numbers = segment::numbers(&self.names()?);
         match &plan.kind {
@@ -187,11 +187,11 @@ impl Patient<'_> {
         self.disk.sync_dir(dir).map_err(LogError::io("sync", dir))
     }
 
-    /// Makes a segment again from what is good of it, followed by one record.
+    /// Rebuilds a segment from its intact prefix, followed by `record`.
     fn rebuild(&self, source: &Path, at: Place, record: &FrameSpec) -> Result<(), LogError> {
         let old = self.disk.open(source).map_err(LogError::io("open", source))?;
         let mut header = SegmentHeader::read(&*old, source, MAGIC)?;
-        // Where the seal was there is no room for a record and a seal.
+        // The position of the old seal has no space for both a record and a new seal.
         header.bytes = header.bytes.max(at.offset + 2 * FRAME_ALIGN as u64);
         let mut frame = vec![0; FRAME_ALIGN];
         encode_frame(record, at.offset, at.crc, header.salt, &mut frame);
@@ -209,9 +209,9 @@ impl Patient<'_> {
         })
     }
 
-    /// Makes the first segment of a log that starts anew.
+    /// Creates the first segment of a new log.
     fn begin_anew(&self, number: u32, start: &Start, known: HardState) -> Result<(), LogError> {
-        // The records that the snapshot's term came with may be among those that are gone.
+        // The records that stored the snapshot's term may have been lost.
         let hard_state = match start.at.term {
             term if known.term < term => HardState { term, voted_for: None, ..known },
             _ => known,
@@ -238,7 +238,7 @@ impl Patient<'_> {
         })
     }
 
-    /// Makes a segment: all of it is durable before it has its name.
+    /// Creates a segment atomically: it is synced before it is renamed into place.
     fn make(
         &self,
         number: u32,
@@ -278,8 +278,8 @@ impl Patient<'_> {
     }
 }
 
-/// Begins a log anew of which no segment is left, if that is so. A state machine has what it held
-/// up to `applied`, and a server that was stopped here still knows that its log is damaged.
+/// Starts a new log if all segments are missing and the state machine has applied entries up to
+/// `applied`. The marker is written first, so that the loss is still known after a crash.
 pub(crate) fn replace_lost(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -307,7 +307,7 @@ pub(crate) fn replace_lost(
     patient.begin_anew(1, &start, HardState::default())
 }
 
-/// Remembers, durably, that these entries were here and are gone, though no file is damaged.
+/// Durably records that these entries were lost, although no file is corrupt.
 pub(crate) fn remember(
     disk: &dyn Disk,
     dir: &Path,
@@ -316,7 +316,7 @@ pub(crate) fn remember(
     Ok(marker_file(dir).replace(disk, &Marker { entries, plan: None }.encode())?)
 }
 
-/// Forgets the damage, durably.
+/// Durably removes the corruption marker.
 pub(crate) fn forget(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = marker_file(dir).path().to_owned();
     disk.remove(&path).map_err(DiskError::making("remove", &path))?;
@@ -327,7 +327,7 @@ fn marker_file(dir: &Path) -> SmallFile {
     SmallFile::new(dir.join("damaged"), MARKER_MAGIC)
 }
 
-/// The name of a segment that was set aside.
+/// Returns the path of a quarantined segment.
 fn aside(dir: &Path, segment: u32, number: u32) -> PathBuf {
     let mut name = segment::path(dir, segment).into_os_string();
     name.push(format!(".damaged-{number}"));

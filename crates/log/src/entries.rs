@@ -1,7 +1,7 @@
-//! Where every entry of the log stands, in memory: 24 bytes an entry.
+//! The in-memory index of entry locations, at 24 bytes per entry.
 //!
-//! Also the terms of the log as runs, and the memberships in it, since the protocol wants both
-//! without reading entries (`Recovered`).
+//! It also tracks term runs and memberships, which the Raft core needs without reading entries
+//! (`Recovered`).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,22 +15,22 @@ use crate::{
     segment::Segment,
 };
 
-/// What an entry counts for beside its data.
+/// The per-entry overhead that counts towards size limits.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
 /// The entries of the log and the segments that hold them. Shared by the writer and the
 /// readers; never locked during I/O.
 #[derive(Debug)]
 pub(crate) struct Entries {
-    /// The entry before the first.
+    /// The entry that precedes the first entry.
     start: EntryId,
-    /// The first is at `start.index + 1`.
+    /// The first element is for `start.index + 1`.
     locations: VecDeque<Location>,
     /// The first entry of each term, ascending.
     term_runs: VecDeque<EntryId>,
-    /// The membership in force at `start`, then those of the log, ascending.
+    /// The membership at `start`, followed by those in the log in ascending order.
     memberships: Vec<(EntryId, Arc<Membership>)>,
-    /// By number. Entries with higher indexes are in the same or in later segments.
+    /// Keyed by segment number, which never decreases with the entry index.
     pub(crate) segments: BTreeMap<u32, Arc<Segment>>,
 }
 
@@ -64,7 +64,7 @@ impl Entries {
         self.locations.get(usize::try_from(after_start).ok()?)
     }
 
-    /// The id of the entry at `index`, which may be the start.
+    /// Returns the ID of the entry at `index`, which may be `start`.
     pub(crate) fn id(&self, index: Index) -> Option<EntryId> {
         if index == self.start.index {
             return Some(self.start);
@@ -80,20 +80,20 @@ impl Entries {
         &self.memberships
     }
 
-    /// The membership in force at `index`.
+    /// Returns the membership in effect at `index`.
     pub(crate) fn membership_at(&self, index: Index) -> (EntryId, Arc<Membership>) {
         let after = self.memberships.partition_point(|(id, _)| id.index <= index);
         self.memberships[after.saturating_sub(1)].clone()
     }
 
-    /// Forgets every entry from `index` on.
+    /// Removes all entries from `index` on.
     pub(crate) fn truncate(&mut self, index: Index) {
         let kept = index.get().saturating_sub(self.start.index.next().get());
         self.locations.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
         while self.term_runs.back().is_some_and(|run| index <= run.index) {
             self.term_runs.pop_back();
         }
-        // The first is in force at the start, which nothing truncates.
+        // The first membership is the one at the start of the log, and is never truncated.
         while 1 < self.memberships.len()
             && self.memberships.last().is_some_and(|(id, _)| index <= id.index)
         {
@@ -101,7 +101,7 @@ impl Entries {
         }
     }
 
-    /// Adds the entry after the last.
+    /// Appends an entry.
     pub(crate) fn push(&mut self, location: Location, membership: Option<Arc<Membership>>) {
         let id = EntryId { index: self.last().index.next(), term: location.term };
         let is_new_term = self.locations.back().is_none_or(|last| last.term != location.term);
@@ -114,7 +114,7 @@ impl Entries {
         self.locations.push_back(location);
     }
 
-    /// Forgets every entry up to `start`, all of them if the log ends before.
+    /// Removes all entries up to `start`, which may be beyond the end of the log.
     pub(crate) fn start_at(&mut self, start: EntryId, membership: (EntryId, Arc<Membership>)) {
         let gone = start.index.get().saturating_sub(self.start.index.get());
         let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(self.locations.len());
@@ -124,14 +124,13 @@ impl Entries {
         self.term_runs.retain(|run| first < run.index);
         if let Some(location) = self.locations.front() {
             self.term_runs.push_front(EntryId { index: first, term: location.term });
-            // A run that began at `first` was dropped above and is back; the next is of
-            // another term in either case.
+            // This restores a run that began at `first`. Any later run has a different term.
         }
         self.memberships.retain(|(id, _)| start.index < id.index);
         self.memberships.insert(0, membership);
     }
 
-    /// Forgets everything and starts anew.
+    /// Removes all entries and restarts the log after `start`.
     pub(crate) fn reset(&mut self, start: EntryId, membership: (EntryId, Arc<Membership>)) {
         self.locations.clear();
         self.term_runs.clear();
@@ -139,8 +138,8 @@ impl Entries {
         self.start = start;
     }
 
-    /// The first entry in each segment and about how many bytes of entries follow up to the
-    /// next, counted as [`Entry::byte_len`](kontiki_raft::Entry::byte_len) does.
+    /// Returns the first index and approximate entry size of each segment, counted like
+    /// [`Entry::byte_len`](kontiki_raft::Entry::byte_len).
     pub(crate) fn sizes(&self) -> Vec<(Index, u64)> {
         let mut sizes: Vec<(Index, u64)> = Vec::new();
         let mut segment = None;
@@ -156,19 +155,19 @@ impl Entries {
         sizes
     }
 
-    /// Forgets everything and goes on at `first`, whose predecessor is not known. Only while
-    /// the segments before the first one that is left are not known to be purged.
+    /// Removes all entries and continues at `first`, whose predecessor is unknown. Used only during
+    /// recovery, before the start of the log is known.
     pub(crate) fn restart_at(&mut self, first: Index) {
         self.truncate(Index::ZERO);
         self.start = EntryId { index: first.prev(), term: Default::default() };
     }
 
-    /// The first segment that holds something after `upto`, `current` if none does.
+    /// Returns the first segment with an entry after `upto`, or `current` if there is none.
     pub(crate) fn first_segment_after(&self, upto: Index, current: u32) -> u32 {
         self.get(upto.max(self.start.index).next()).map_or(current, |location| location.segment)
     }
 
-    /// Where the log starts when the segments before `segment` are gone.
+    /// Returns the start of the log after the segments before `segment` are removed.
     pub(crate) fn start_without(&self, segment: u32) -> Start {
         let gone = self.locations.partition_point(|location| location.segment < segment);
         let index = Index(self.start.index.get() + gone as u64);

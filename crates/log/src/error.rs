@@ -1,4 +1,4 @@
-//! Why a log cannot be opened, written or read.
+//! Errors from opening, writing or reading a log.
 
 use std::{
     io,
@@ -182,12 +182,12 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Says which call on which file failed.
+    /// Wraps an I/O error with the operation and path.
     pub(crate) fn io(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { op, path: path.to_owned(), source }
     }
 
-    /// Says what is damaged, and where.
+    /// Creates a corruption error.
     pub(crate) fn damaged(path: &Path, offset: u64, what: impl Into<String>) -> Self {
         Self::Damaged { path: path.to_owned(), offset, index: None, what: what.into() }
     }
@@ -200,7 +200,7 @@ impl LogError {
         matches!(self, Self::Damaged { .. } | Self::Io { op: "read", .. })
     }
 
-    /// Adds the first entry that is affected.
+    /// Adds the index of the first affected entry to a corruption error.
     pub(crate) fn at(mut self, at: Index) -> Self {
         if let Self::Damaged { index, .. } = &mut self {
             *index = Some(at);

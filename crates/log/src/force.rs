@@ -1,14 +1,12 @@
-//! The last resort after a quorum was lost for good: what one server has becomes a cluster of
-//! its own.
+//! Disaster recovery after permanent quorum loss: turns one node into a new single-member cluster.
 //!
-//! What Raft promises ends here, and a person decides it: entries that this server holds and
-//! that were never committed are declared committed, and entries that others had committed
-//! beyond its log are lost. The new cluster has a new id, so that no server of the old one,
-//! should it ever come back, takes the new one for its own.
+//! This abandons Raft's guarantees, so it is an operator's decision. Uncommitted entries on this
+//! node become committed, and committed entries beyond its log are lost. The new cluster has a new
+//! ID, so that a returning node of the old cluster cannot join it by mistake.
 //!
-//! The identity is changed first. A crash after that leaves a member of a cluster that nobody
-//! else belongs to, with the old membership: it can do nothing until this is done again. The
-//! other way round it would be a sole ruler under the name of the old cluster.
+//! The identity is changed first. A crash after that leaves a node with the new cluster ID and the
+//! old membership, which cannot make progress until the operation is rerun. In the opposite order,
+//! a crash would leave a single-node quorum under the old cluster ID, risking split brain.
 
 use std::{fmt, ops::RangeInclusive, path::Path, sync::Arc};
 
@@ -190,7 +188,7 @@ pub fn force_single_member_with(
     Ok(report)
 }
 
-/// What of the damaged entries the state machine has not applied.
+/// Returns the corrupt entries that the state machine has not applied.
 fn lost(
     damaged: &RangeInclusive<Index>,
     applied: Option<EntryId>,
@@ -221,8 +219,7 @@ fn open(
     Log::open_locked(Arc::clone(disk), dir, lock, Some(identity.clone()), &itself, &options)
 }
 
-/// The membership of a cluster of one. No id is given twice, not even those of members that
-/// nobody will hear of again.
+/// Returns the single-member membership. It preserves `next_id`, so that IDs are never reused.
 fn alone(identity: &Identity, old: &Membership, request: &ForceRequest) -> Membership {
     let known = old.member(identity.node).or_else(|| identity.genesis.member(identity.node));
     let address = request.address.clone().or_else(|| known.map(|member| member.address.clone()));

@@ -1,4 +1,4 @@
-//! Whose data directory it is: a small file, written once.
+//! The identity file, which records the node and cluster that own a data directory.
 //!
 //! Layout: `docs/log-format.md`, "Small files".
 
@@ -92,7 +92,7 @@ impl From<&IdentityRequest> for Identity {
     }
 }
 
-/// The identity of a directory, `None` if it is new.
+/// Reads the directory's identity and checks it against `request`. Returns `None` if it is new.
 pub(crate) fn read(
     disk: &dyn Disk,
     dir: &Path,
@@ -113,7 +113,7 @@ fn name(node: NodeId, cluster: u64) -> String {
     format!("{node} of cluster {cluster:016x}")
 }
 
-/// Makes the directory the requester's for ever.
+/// Writes the identity of a new directory.
 pub(crate) fn write(
     disk: &dyn Disk,
     dir: &Path,
@@ -124,13 +124,13 @@ pub(crate) fn write(
     Ok(identity)
 }
 
-/// Makes the directory that of another cluster.
+/// Atomically replaces the identity file.
 pub(crate) fn replace(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), LogError> {
     Ok(file(dir).replace(disk, &encode(identity))?)
 }
 
-/// Removes the first segment that an interrupted start left without an identity. Anything more
-/// is a log whose identity was lost.
+/// Removes the empty first segment that an interrupted initialization left without an identity
+/// file. Any other contents mean that the identity file was lost, which is an error.
 pub(crate) fn remove_unfinished(
     disk: &dyn Disk,
     dir: &Path,

@@ -1,13 +1,13 @@
-//! The writer of the log.
+//! The log writer.
 //!
 //! # Invariants
 //!
-//! - A record is written only when the one before it is durable. The judge of torn tail or
-//!   damage rests on it.
-//! - After a failed write or `fdatasync` nothing is written, ever (pitfall D4).
-//! - A full disk is no failure. Mostly it shows before anything is written. Where it shows at an
-//!   overwrite or at `fdatasync`, what is not known to be durable is written again from memory
-//!   before the next `fdatasync` counts: the kernel may have dropped it.
+//! - A record is written only after the previous one is durable. Recovery relies on this to
+//!   distinguish a torn tail from corruption.
+//! - After a failed write or `fdatasync`, the log rejects all further writes (pitfall D4).
+//! - A full disk is the exception, and is recoverable. It is usually detected before anything is
+//!   written. If an overwrite or `fdatasync` reports it, the kernel may have dropped the data, so
+//!   the record is rewritten from memory before the next `fdatasync`.
 
 use std::{
     io,
@@ -32,17 +32,17 @@ use crate::{
     segment::{self, MAGIC, Segment, SegmentStart},
 };
 
-/// A record is never larger than this: batches that wait together come nowhere near.
+/// The maximum record size, far above that of any realistic group commit.
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// This part of the configured segment size is kept for terms, votes and purges while there is no
-/// spare.
+/// Without a spare, this fraction of the configured segment size is reserved for terms, votes and
+/// purges.
 const RESERVE_PART: u64 = 64;
 
 /// Room for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
 const RESERVE_BYTES_MAX: u64 = 1 << 20;
 
-/// The buffer is given back after a record larger than this.
+/// The write buffer is freed after a record larger than this.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Configuration for a [`Log`].
@@ -108,7 +108,7 @@ pub struct Log {
     disk: Arc<dyn Disk>,
     /// The data directory.
     root: PathBuf,
-    /// That of the segments.
+    /// The segment directory.
     dir: PathBuf,
     store: StoreId,
     seed: u64,
@@ -116,24 +116,23 @@ pub struct Log {
     spares: SparePool,
     current: Arc<Segment>,
     current_bytes: u64,
-    /// Entries leave so much of the last segment to terms, votes and purges.
+    /// The space in the last segment that is reserved for terms, votes and purges.
     reserve_bytes: u64,
-    /// Where the next record goes, and what it follows.
+    /// The position of the next record, and the sequence number and checksum of the previous one.
     tail: Tail,
     hard_state: HardState,
-    /// The record that was written and is not durable yet. There is at most one, and `buf` holds
-    /// its bytes.
+    /// The record that is written but not yet durable. There is at most one, and `buf` holds its
+    /// bytes.
     unsynced: Option<Unsynced>,
-    /// The segment that is to follow. While there is one, nothing but a seal may be written to the
-    /// current one.
+    /// The next segment, during a rotation. Only the seal may then be written to the current one.
     next: Option<Next>,
-    /// The log starts here as soon as the record that is not durable yet is.
+    /// The new start of the log, which takes effect when the unsynced record is durable.
     purged_to: Option<Start>,
-    /// What waits for that record: the segments before this one hold nothing any more.
+    /// The segment of an unsynced reset record. Earlier segments are removed once it is durable.
     reset_in: Option<u32>,
-    /// Damage was found in this life or an earlier one.
+    /// Whether a corruption marker exists, from this run or an earlier one.
     is_damaged: bool,
-    /// What was written last says that it is over.
+    /// Whether the last write marked the corruption as repaired.
     is_repaired: bool,
     is_poisoned: bool,
     buf: Vec<u8>,
@@ -144,13 +143,13 @@ pub struct Log {
 #[derive(Clone, Copy, Debug)]
 struct Unsynced {
     offset: u64,
-    /// A sync found the disk full, so the kernel may have dropped it.
+    /// Whether a sync failed with a full disk, so that the kernel may have dropped the record.
     is_lost: bool,
-    /// A term or a vote waits for it, or it makes room.
+    /// Whether a term or vote depends on the record, or the record frees space.
     is_urgent: bool,
 }
 
-/// A segment that has its name, while the one before it has no seal yet.
+/// A segment that has been renamed into place before its predecessor is sealed.
 #[derive(Debug)]
 struct Next {
     segment: Arc<Segment>,
@@ -189,7 +188,7 @@ impl Log {
         Self::open_locked(disk, dir, lock, known, identity, &options)
     }
 
-    /// Opens the log of whoever the directory belongs to; of the requester if it is new.
+    /// Opens the log with the `known` identity, or creates one with the requested identity.
     pub(crate) fn open_locked(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -213,14 +212,14 @@ impl Log {
         let spares = SparePool::open(Arc::clone(&disk), &segments_dir, segment_bytes, spares)?;
         let store = known.as_ref().map_or(identity.new_store, |known| known.store);
         if is_new {
-            // The segment first: an identity without a segment would be a lost log.
+            // Create the segment first, because an identity without a segment means a lost log.
             let start = SegmentStart { last: EntryId::ZERO, hard_state: HardState::default() };
             let place = Place { disk: &*disk, dir: &segments_dir, store, seed };
             place.make_segment(spares.take(0, true)?, 1, (0, 0), start)?;
         }
         let identity = match known {
             Some(known) => {
-                // Its name may be lost by the next crash, if an earlier life died in time.
+                // The previous process may have crashed before it synced the directory.
                 disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
                 known
             }
@@ -374,15 +373,15 @@ impl Log {
             self.entries().start_at(start.at, start.membership);
         }
         if self.is_repaired && self.is_damaged {
-            // Not before what repairs it is durable. A crash in between is no harm: the damage
-            // is told of once more.
+            // Remove the marker only once the repair is durable. A crash in between is safe: the
+            // corruption is just reported again.
             let result = damage::forget(&*self.disk, &self.root);
             self.or_poison(result)?;
             self.is_damaged = false;
         }
         self.is_repaired = false;
         if let Some(kept) = self.reset_in.take() {
-            // What cannot be removed is in nobody's way: the next purge or start tries again.
+            // A failure is harmless, because the next purge or restart retries the removal.
             drop(self.remove_segments_before(kept));
         }
         Ok(())
@@ -402,7 +401,7 @@ impl Log {
         self.or_poison(result)
     }
 
-    /// What is not durable yet must not wait for space if a new term or vote does.
+    /// Marks the unsynced record as urgent if a new term or vote is waiting behind it.
     fn hurry(&mut self, before: HardState, after: HardState) {
         let is_vote = (before.term, before.voted_for) != (after.term, after.voted_for);
         if let Some(unsynced) = &mut self.unsynced {
@@ -410,7 +409,7 @@ impl Log {
         }
     }
 
-    /// Does something. If there is no space for it and it is urgent, a spare is given up.
+    /// Runs `act`. If an urgent operation finds the disk full, deletes a spare and retries once.
     fn insist<T>(
         &mut self,
         is_urgent: bool,
@@ -448,8 +447,8 @@ impl Log {
             }
             (start, kept)
         };
-        // Durable before the first file goes: without it nobody could tell a purged segment
-        // from a lost one.
+        // This record must be durable before any file is removed. Without it, recovery could not
+        // distinguish a purged segment from a lost one.
         let spec =
             record::mark(record::START, self.tail.seq + 1, self.hard_state, start.at.index.next());
         self.begin_record();
@@ -466,7 +465,8 @@ impl Log {
         let segments: Vec<_> =
             self.entries().segments.range(..kept).map(|(_, segment)| Arc::clone(segment)).collect();
         for segment in segments {
-            // Ascending, so that a crash leaves no hole. Readers may hold the file still.
+            // Remove in ascending order, so that a crash leaves no gap. Readers may still have the
+            // file open.
             self.disk.remove(&segment.path).map_err(DiskError::making("remove", &segment.path))?;
             self.entries().segments.remove(&segment.number);
         }
@@ -502,7 +502,7 @@ impl Log {
         self.buf.resize(FRAME_ALIGN, 0);
     }
 
-    /// Writes the record that `buf` holds. Returns where it begins and its mask.
+    /// Writes the record in `buf`, and returns its offset and mask.
     fn append(&mut self, spec: &FrameSpec) -> Result<(u64, u8), LogError> {
         let bytes = self.buf.len();
         if RECORD_BYTES_MAX < bytes {
@@ -528,7 +528,7 @@ impl Log {
         Ok((offset, encoded.mask))
     }
 
-    /// Sees to it that a record of `len` bytes has its place in the current segment.
+    /// Ensures that the current segment has space for a record of `len` bytes, rotating if needed.
     fn make_room(&mut self, len: u64, may_take_reserve: bool) -> Result<(), LogError> {
         self.settle()?;
         let reserve = if may_take_reserve { 0 } else { self.reserve(1) };
@@ -538,7 +538,8 @@ impl Log {
         Ok(())
     }
 
-    /// Ends what a full disk has interrupted: nothing else may be written before.
+    /// Completes any cleanup or rotation that a full disk interrupted. Must precede any other
+    /// write.
     fn settle(&mut self) -> Result<(), LogError> {
         let result = wipe(&self.current, &self.tail);
         self.or_poison(result)?;
@@ -546,19 +547,19 @@ impl Log {
         self.finish_roll()
     }
 
-    /// What entries leave free in a segment, so that terms, votes and purges have room when the
-    /// disk is full: nothing if there is a spare for them, once `spares` are used up.
+    /// Returns the space that entries must leave in a segment, so that terms, votes and purges can
+    /// be written on a full disk. It is zero if at least `spares` spares are available.
     fn reserve(&self, spares: usize) -> u64 {
         if spares <= self.spares.count() { 0 } else { self.reserve_bytes }
     }
 
-    /// Goes on in a new segment with room for a record of `record_bytes`.
+    /// Rotates to a new segment with space for a record of `record_bytes`.
     ///
-    /// The new segment has its name before the old one is sealed. So a seal proves that there
-    /// was a next segment, and one that is lost is missed.
+    /// The new segment is renamed into place before the old one is sealed. A seal therefore proves
+    /// that a next segment existed, so recovery can detect its loss.
     ///
-    /// On a full disk the last spare is kept for what must not wait for space: terms and votes,
-    /// and the purges and resets that make room.
+    /// On a full disk, the last spare is reserved for urgent records: terms, votes, and the purges
+    /// and resets that free space.
     fn roll(&mut self, record_bytes: u64, may_take_reserve: bool) -> Result<(), LogError> {
         let number = self.current.number.checked_add(1).expect("the segment number fits in u32");
         let last = self.entries().last();
@@ -577,7 +578,7 @@ impl Log {
         self.finish_roll()
     }
 
-    /// Seals the current segment and goes on in the next, if there is one.
+    /// Seals the current segment and switches to the next, if a rotation is pending.
     fn finish_roll(&mut self) -> Result<(), LogError> {
         let Some(Next { seal, .. }) = &self.next else { return Ok(()) };
         let result = write_durably(&self.current, self.tail.offset, &seal.bytes);
@@ -592,7 +593,7 @@ impl Log {
         Ok(())
     }
 
-    /// Tells the readers what was written, and where.
+    /// Adds the written entries to the index, which makes them visible to readers.
     fn publish(&mut self, merged: &Merged<'_>, places: &[(usize, usize)], (at, mask): (u64, u8)) {
         let segment = self.current.number;
         if let Some(meta) = merged.reset_to {
@@ -638,7 +639,7 @@ impl Log {
         if self.is_poisoned { Err(LogError::Poisoned) } else { Ok(()) }
     }
 
-    /// Any error but that of a full disk is final.
+    /// Poisons the log on any error other than a full disk.
     fn or_poison<T, E: Into<LogError>>(&mut self, result: Result<T, E>) -> Result<T, LogError> {
         let result = result.map_err(Into::into);
         self.is_poisoned |= !matches!(result, Ok(_) | Err(LogError::NoSpace { .. }));
@@ -650,14 +651,14 @@ impl Log {
     }
 }
 
-/// Room for the seal is kept at the end of every segment.
+/// The space reserved for the seal at the end of every segment.
 const SEAL_BYTES: u64 = FRAME_ALIGN as u64;
 
 fn reserve_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / RESERVE_PART).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)
 }
 
-/// Where segments are made, and whose they are.
+/// The directory and identity parameters for creating segments.
 struct Place<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
@@ -718,7 +719,8 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Log
     }
 }
 
-/// Recovers. What is damaged is set aside, if it may be, and what is left is recovered.
+/// Recovers the log. If it is corrupt and `on_damage` allows it, quarantines the corrupt part and
+/// recovers the rest.
 fn recover_or_set_aside(
     patient: &Patient<'_>,
     on_damage: OnDamage,

@@ -1,5 +1,5 @@
-//! The data directories of the peers, remembered: one that comes back with another directory
-//! has forgotten what it promised, and must not vote under its old name (pitfall M7).
+//! The persistent record of each peer's store ID. A peer that returns with a different data
+//! directory has lost its votes and entries, and must not vote under its old ID (pitfall M7).
 //!
 //! Layout: `docs/log-format.md`, "Small files".
 
@@ -65,7 +65,7 @@ impl KnownPeers {
             Some(content) => decode(&content)
                 .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid peers file"))?,
         };
-        // What is seen here may be lost by the next crash, if an earlier life died in time.
+        // The previous process may have crashed before it synced the directory.
         disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
         Ok(Self { disk, file, stores })
     }
@@ -131,7 +131,7 @@ impl KnownPeers {
     }
 }
 
-/// Forgets all peers, durably.
+/// Durably removes the record of all peers.
 pub(crate) fn forget(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = dir.join("peers");
     match disk.remove(&path) {

@@ -1,8 +1,8 @@
-//! Reading old entries beside the writer.
+//! Reads old entries concurrently with the writer.
 //!
-//! What the core does not hold in memory any more is read from here, for a follower that lags
-//! or a state machine that restarts. Neighbours are read together, and each entry is checked by
-//! itself: an error is an error and never the end of the log (pitfall M14).
+//! This serves entries that the core no longer caches, for a lagging follower or a restarting state
+//! machine. Adjacent entries are read together, and each is verified individually. A failed read is
+//! always an error, and is never treated as the end of the log (pitfall M14).
 
 use std::{
     ops::RangeInclusive,
@@ -19,12 +19,12 @@ use crate::{
     segment::Segment,
 };
 
-/// How much is read at once. Entries share the buffer that they were read into, so this is also
-/// what one of them can hold in memory.
+/// The maximum size of one read. Entries share their read buffer, so this also bounds the memory
+/// that one entry can keep alive.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes between two entries that are read rather than skipped: a record's header and padding
-/// always, a small record that was replaced as well.
+/// The largest gap between two entries that is read instead of skipped. It covers a record's header
+/// and padding, and a small overwritten record.
 const GAP_BYTES_MAX: u64 = 4096;
 
 /// Reads log entries from any thread, concurrently with the writer.
@@ -64,8 +64,8 @@ impl LogReader {
         (entries.start(), entries.last())
     }
 
-    /// What is to be read, in pieces that lie together. Locked for this only: a file that is
-    /// unlinked or an entry that is replaced from here on can still be read.
+    /// Groups the entries to read into contiguous spans. The lock is held only for this step: the
+    /// spans stay readable even if a segment is unlinked or an entry is overwritten afterwards.
     fn spans(&self, range: RangeInclusive<Index>, bytes_max: usize) -> Result<Vec<Span>, LogError> {
         let entries = self.entries();
         let (mut index, end) = range.into_inner();
@@ -106,7 +106,7 @@ impl LogReader {
     }
 }
 
-/// Entries that lie together in one segment.
+/// Entries that are adjacent in one segment.
 #[derive(Debug)]
 struct Span {
     segment: Arc<Segment>,
@@ -155,7 +155,7 @@ impl Span {
     }
 }
 
-/// Where the bytes of an entry stand in what was read from `start` on.
+/// Returns the byte range of an entry within a buffer that was read from offset `start`.
 fn place(location: &Location, start: u64) -> std::ops::Range<usize> {
     let at = usize::try_from(u64::from(location.offset) - start).expect("the offset fits in usize");
     let len = usize::try_from(location.stored_bytes()).expect("the length fits in usize");

@@ -1,7 +1,7 @@
-//! The records of the log: what a frame's kind, user bytes and payload mean.
+//! Log records: the meaning of a frame's kind, user bytes and payload.
 //!
-//! Layouts: `docs/log-format.md`, "Records". A record is one group commit: its hard state and
-//! its entries reach the disk together or not at all (pitfall B5).
+//! Layouts: `docs/log-format.md`, "Records". A record is one group commit, so its hard state and
+//! entries are persisted atomically (pitfall B5).
 
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use kontiki_raft::{
 
 use crate::codec::{decode_membership, encode_membership, put_len, put_u32, put_u64};
 
-/// Entries, perhaps with a hard state.
+/// Entries, with an optional hard state.
 pub(crate) const ENTRIES: u8 = 1;
-/// A hard state alone: a term or a vote.
+/// A hard state without entries.
 pub(crate) const HARD_STATE: u8 = 2;
-/// The log starts later than before.
+/// A purge, which advances the start of the log.
 pub(crate) const START: u8 = 3;
-/// Nothing follows in this segment.
+/// The end of a segment.
 pub(crate) const SEAL: u8 = 4;
-/// The whole log is dropped and starts anew, perhaps with entries.
+/// Discards the whole log and restarts it, optionally with entries.
 pub(crate) const RESET: u8 = 5;
-/// The entries from some index on are gone: what stood here was damaged.
+/// Truncates the log at an index, because the following records were corrupt.
 pub(crate) const CUT: u8 = 6;
 
 /// Set if the hard state in the user bytes is a new one.
 const HAS_HARD_STATE: u8 = 1;
 
-/// What precedes the data of an entry.
+/// The size of the header that precedes an entry's data.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
 const BLANK: u8 = 1;
@@ -40,7 +40,7 @@ const SESSION: u8 = 4;
 /// The user bytes of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// Of the first entry of the record; of the next one to come if it has none.
+    /// The index of the record's first entry, or the next index if it has no entries.
     pub(crate) first_index: Index,
     pub(crate) hard_state: HardState,
     pub(crate) count: u32,
@@ -72,7 +72,7 @@ pub(crate) fn put_hard_state(buf: &mut Vec<u8>, state: HardState) {
     put_u64(buf, state.commit.get());
 }
 
-/// An index with room for more after it. No log reaches 2⁶² entries; what says so is forged.
+/// Reads an index, and rejects values of 2⁶² or more so that arithmetic cannot overflow.
 pub(crate) fn read_index(reader: &mut ByteReader<'_>) -> Option<Index> {
     Some(Index(reader.u64()?)).filter(|index| index.get() < 1 << 62)
 }
@@ -88,7 +88,7 @@ pub(crate) fn read_hard_state(reader: &mut ByteReader<'_>) -> Option<HardState> 
     Some(HardState { term, voted_for, commit })
 }
 
-/// Several batches as the one change that they are together.
+/// Several batches, merged into one equivalent update.
 #[derive(Debug, Default)]
 pub(crate) struct Merged<'a> {
     pub(crate) hard_state: Option<HardState>,
@@ -100,7 +100,8 @@ pub(crate) struct Merged<'a> {
 impl<'a> Merged<'a> {
     /// # Panics
     ///
-    /// If the entries of a batch do not follow each other, or leave a gap to the batch before.
+    /// Panics if the entries of a batch are not consecutive, or leave a gap after the previous
+    /// batch.
     pub(crate) fn new(batches: &'a [WriteBatch]) -> Self {
         let mut merged = Self::default();
         for batch in batches {
@@ -137,7 +138,7 @@ impl<'a> Merged<'a> {
         self.hard_state.is_some() || !self.entries.is_empty() || self.reset_to.is_some()
     }
 
-    /// The head of the record, given the state before it.
+    /// Returns the record's frame header, given the state before it.
     pub(crate) fn spec(&self, seq: u64, hard_state: HardState, next_index: Index) -> FrameSpec {
         let head = Head {
             first_index: self.entries.first().map_or(next_index, |entry| entry.id.index),
@@ -157,22 +158,22 @@ impl<'a> Merged<'a> {
     }
 }
 
-/// Where an entry stands in its segment.
+/// The location of an entry in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) term: Term,
     pub(crate) segment: u32,
-    /// Of the entry's header.
+    /// The offset of the entry's header.
     pub(crate) offset: u32,
-    /// Of its data.
+    /// The length of the entry's data.
     pub(crate) len: u32,
     pub(crate) kind: u8,
-    /// Of its frame.
+    /// The mask of the entry's frame.
     pub(crate) mask: u8,
 }
 
 impl Location {
-    /// Where an entry was written, and the membership that it carries.
+    /// Returns the location of a written entry, and its membership if it has one.
     pub(crate) fn of(
         entry: &Entry,
         segment: u32,
@@ -189,7 +190,7 @@ impl Location {
         (Self { term: entry.id.term, segment, offset, len, kind, mask }, membership)
     }
 
-    /// Bytes of header and data on disk.
+    /// Returns the size of the header and data on disk.
     pub(crate) fn stored_bytes(&self) -> u64 {
         ENTRY_HEADER_BYTES as u64 + u64::from(self.len)
     }
@@ -203,7 +204,7 @@ pub(crate) fn encode_entry(entry: &Entry, buf: &mut Vec<u8>) -> usize {
         Payload::Blank => (BLANK, 0),
         Payload::Command(command) => {
             buf.extend_from_slice(command);
-            // The leader's own, not made anew: it has to prove what the leader took.
+            // Keep the leader's checksum, so that verification is end-to-end.
             (COMMAND, entry.checksum)
         }
         Payload::Session(command) => {
@@ -229,12 +230,12 @@ pub(crate) fn encode_entry(entry: &Entry, buf: &mut Vec<u8>) -> usize {
     len
 }
 
-/// Covers the header of an entry and binds it to its place in the log.
+/// Returns the checksum of an entry's header, which also covers its index.
 fn header_check(index: Index, header: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), header)
 }
 
-/// An entry as it stands in a frame.
+/// An entry in its stored form.
 #[derive(Debug)]
 pub(crate) struct StoredEntry<'a> {
     pub(crate) id: EntryId,
@@ -244,7 +245,7 @@ pub(crate) struct StoredEntry<'a> {
 }
 
 impl<'a> StoredEntry<'a> {
-    /// Reads the entry at the front. `None` if it is not the entry `index`.
+    /// Decodes the next entry. Returns `None` if it is malformed or its index is not `index`.
     pub(crate) fn decode(index: Index, reader: &mut ByteReader<'a>) -> Option<Self> {
         let header = reader.bytes(ENTRY_HEADER_BYTES)?;
         let (covered, check) = header.split_last_chunk::<4>()?;
@@ -260,12 +261,13 @@ impl<'a> StoredEntry<'a> {
         Some(Self { id: EntryId { index, term }, kind, checksum, data })
     }
 
-    /// Takes what fills up the last word of the data.
+    /// Skips the padding that aligns the data to 8 bytes.
     pub(crate) fn skip_padding(&self, reader: &mut ByteReader<'_>) -> Option<()> {
         reader.bytes(self.data.len().next_multiple_of(8) - self.data.len()).map(|_| ())
     }
 
-    /// The membership that it carries; `Some(None)` if it carries none.
+    /// Decodes the entry's membership. Returns `Some(None)` if it has none, and `None` if it is
+    /// invalid.
     pub(crate) fn membership(&self) -> Option<Option<Arc<Membership>>> {
         match self.kind {
             BLANK | COMMAND | SESSION => Some(None),
@@ -274,7 +276,7 @@ impl<'a> StoredEntry<'a> {
         }
     }
 
-    /// The entry itself, its command sharing `data`. `None` if it is damaged.
+    /// Converts to an entry whose command shares `data`. Returns `None` if it is corrupt.
     pub(crate) fn into_entry(self, data: Bytes) -> Option<Entry> {
         if crc32c::crc32c(&data) != self.checksum {
             return None;
@@ -291,7 +293,7 @@ impl<'a> StoredEntry<'a> {
     }
 }
 
-/// That the log starts later: where, and the membership that is in force there.
+/// The start of a compacted log, and the membership in effect there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
     pub(crate) at: EntryId,
@@ -299,7 +301,7 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// Where a log starts that goes on from a snapshot.
+    /// Returns the start of a log that continues after a snapshot.
     pub(crate) fn after(meta: &SnapshotMeta) -> Self {
         Self { at: meta.last, membership: (meta.last, Arc::clone(&meta.membership)) }
     }
@@ -317,7 +319,7 @@ impl Start {
         buf[start..start + 4].copy_from_slice(&len);
     }
 
-    /// As [`encode`](Self::encode), then zeros up to where entries may follow. `buf` is a frame.
+    /// Like [`encode`](Self::encode), but pads the frame in `buf` so that entries can follow.
     pub(crate) fn encode_before_entries(&self, buf: &mut Vec<u8>) {
         self.encode(buf);
         buf.resize(buf.len().next_multiple_of(8), 0);
@@ -340,18 +342,18 @@ impl Start {
     }
 }
 
-/// A record that begins a log anew where it was damaged, and holds the hard state.
+/// Returns the header of a record that restarts a corrupt log. It always includes the hard state.
 pub(crate) fn fresh(kind: u8, seq: u64, hard_state: HardState, next_index: Index) -> FrameSpec {
     FrameSpec { flags: HAS_HARD_STATE, ..mark(kind, seq, hard_state, next_index) }
 }
 
-/// A record that marks something, without entries.
+/// Returns the header of a record without entries.
 pub(crate) fn mark(kind: u8, seq: u64, hard_state: HardState, next_index: Index) -> FrameSpec {
     let head = Head { first_index: next_index, hard_state, count: 0 };
     FrameSpec { kind, flags: 0, seq, user: head.encode() }
 }
 
-/// A record that was read.
+/// A decoded record.
 #[derive(Debug)]
 pub(crate) enum Record<'a> {
     Entries { head: Head, entries: ByteReader<'a> },
@@ -362,8 +364,8 @@ pub(crate) enum Record<'a> {
     Seal,
 }
 
-/// Reads the record in a frame, and the hard state if it brings a new one. `None` if an intact
-/// frame holds what this program would not have written.
+/// Decodes a frame's record, and its hard state if that is new. Returns `None` if the frame has
+/// invalid contents despite its valid checksum.
 pub(crate) fn decode<'a>(frame: &Frame<'a>) -> Option<(Record<'a>, Option<HardState>)> {
     let head = Head::decode(&frame.spec.user)?;
     let record = match frame.spec.kind {
@@ -383,5 +385,5 @@ pub(crate) fn decode<'a>(frame: &Frame<'a>) -> Option<(Record<'a>, Option<HardSt
     Some((record, has_hard_state.then_some(head.hard_state)))
 }
 
-/// Where the payload of a frame begins.
+/// The offset of the payload within a frame.
 pub(crate) const PAYLOAD_AT: usize = FRAME_ALIGN;

@@ -1,10 +1,9 @@
-//! Reading the log back: every segment, every record, in order.
+//! Crash recovery: reads every record of every segment, in order.
 //!
-//! Nothing is changed before everything has been read and found good, so a log that is refused
-//! is left as it was. Then a change of segments that was interrupted is completed, the remains
-//! of a torn record are wiped, and what was read is made durable: it may stand in a cache only.
-//! Each of these can be interrupted and done again. Rules and reasons: `docs/log-format.md`,
-//! "Recovery".
+//! Nothing is modified until the whole log has been read and validated, so a rejected log is left
+//! untouched. Recovery then completes any interrupted segment rotation, wipes a torn record, and
+//! syncs the last record, which may exist only in the page cache. Each step is idempotent. See
+//! `docs/log-format.md`, "Recovery".
 
 use std::{
     mem,
@@ -77,7 +76,7 @@ pub struct TornTail {
     pub bytes: u64,
 }
 
-/// Everything that the writer goes on from.
+/// The recovered state that the writer continues from.
 #[derive(Debug)]
 pub(crate) struct Recovery {
     pub(crate) entries: Entries,
@@ -88,11 +87,11 @@ pub(crate) struct Recovery {
     pub(crate) report: RecoveryReport,
 }
 
-/// Why a log cannot be gone on with as it is.
+/// The reason that a log cannot be opened without repair.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     pub(crate) error: LogError,
-    /// What was good before the damage, if it is damage of what can be set aside.
+    /// The intact state before the corruption, if the error can be handled by quarantine.
     pub(crate) before: Option<Box<Replay>>,
 }
 
@@ -102,7 +101,7 @@ impl From<LogError> for Refusal {
     }
 }
 
-/// Reads the segments in `dir`.
+/// Recovers the log from the segments in `dir`.
 pub(crate) fn recover(
     disk: &dyn Disk,
     dir: &Path,
@@ -111,7 +110,7 @@ pub(crate) fn recover(
 ) -> Result<Recovery, Refusal> {
     let numbers = segment::numbers(&disk.list(dir).map_err(LogError::io("list", dir))?);
     let Some(&first) = numbers.first() else {
-        // Not one of several copies is gone but the log: a directory that is not mounted, say.
+        // Never quarantined: the whole log is missing, possibly because a volume is not mounted.
         return Err(LogError::damaged(dir, 0, "all log segments are missing").into());
     };
     let mut replay = Replay::new(genesis, first == 1);
@@ -122,8 +121,8 @@ pub(crate) fn recover(
         }
         ends => ends?,
     };
-    // The names that were seen here may be lost by the next crash, if the process died before it
-    // had made them durable. A seal must not be written before the name that it promises.
+    // The previous process may have crashed before it synced the directory. A seal must not be
+    // written until the next segment's name is durable.
     disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
     let start_segment = replay.start_segment;
     let mut recovery = complete(replay, ends)?;
@@ -133,7 +132,7 @@ pub(crate) fn recover(
     Ok(recovery)
 }
 
-/// Reads everything and judges it. Changes nothing.
+/// Reads and validates all segments without modifying them.
 fn read(
     disk: &dyn Disk,
     dir: &Path,
@@ -176,14 +175,14 @@ fn read(
     Ok(ends)
 }
 
-/// Whether there is a first record, be it damaged.
+/// Returns whether the segment has a first record, even a corrupt one.
 fn is_in_use(segment: &Segment, header: &SegmentHeader) -> bool {
     let mut scan = Scan::new(&*segment.file, &segment.path, header);
     !matches!(scan.next_frame(), Ok(None))
 }
 
 impl Recovery {
-    /// Removes what a crash has left of a purge or a reset.
+    /// Removes the segments that an interrupted purge or reset left behind.
     fn remove_leftovers(
         &mut self,
         disk: &dyn Disk,
@@ -203,7 +202,7 @@ impl Recovery {
     }
 }
 
-/// Cleans up after the last crash, and makes durable what was read.
+/// Cleans up after a crash, and makes the recovered state durable.
 fn complete(mut replay: Replay, mut ends: Vec<SegmentEnd>) -> Result<Recovery, LogError> {
     let last = ends.pop().expect("there is a segment");
     if let Some(end) = ends.last().filter(|end| !end.is_sealed) {
@@ -250,16 +249,16 @@ fn open_segment(
     Ok((Arc::new(Segment { number, path, file, salt: header.salt }), header))
 }
 
-/// How a segment ended.
+/// The state at the end of a segment.
 #[derive(Debug)]
 pub(crate) struct SegmentEnd {
     pub(crate) segment: Arc<Segment>,
     pub(crate) bytes: u64,
     pub(crate) tail: Tail,
     pub(crate) is_sealed: bool,
-    /// Where the last frame begins.
+    /// The offset of the last frame.
     pub(crate) last_frame: Option<u64>,
-    /// The seal that would be next, if there is none.
+    /// For an unsealed segment, the seal that would be written next.
     pub(crate) seal: Option<Seal>,
 }
 
@@ -272,8 +271,8 @@ pub(crate) struct Seal {
 }
 
 impl Seal {
-    /// The seal that follows `tail`. It depends on nothing but the log up to there, so that
-    /// recovery can tell what it would have been.
+    /// Builds the seal that follows `tail`. It depends only on the preceding log, so recovery can
+    /// recompute a missing seal.
     pub(crate) fn new(tail: &Tail, salt: u32, hard_state: HardState, next_index: Index) -> Self {
         let seq = tail.seq + 1;
         let spec = record::mark(record::SEAL, seq, hard_state, next_index);
@@ -284,8 +283,8 @@ impl Seal {
 }
 
 impl SegmentEnd {
-    /// Whether `next` was made when the log ended here. If it is the last one, the seal here may
-    /// be missing: the next segment gets its name before this one is sealed.
+    /// Checks that `next` continues from the end of this segment. If `next` is the last segment,
+    /// this one may lack its seal, because a rotation creates the next segment first.
     fn check_is_followed_by(&self, next: &SegmentHeader, is_last: bool) -> Result<(), LogError> {
         let (seq, crc) = match &self.seal {
             None => (self.tail.seq, self.tail.crc),
@@ -309,9 +308,9 @@ impl SegmentEnd {
         self.last_frame.is_some()
     }
 
-    /// Writes the last frame again, as it is, and syncs it. That it was read proves nothing: it
-    /// may stand in a cache only, and after a failed `fdatasync` the cache may hold it for clean.
-    /// All frames before it are durable, since they had to be before it was written.
+    /// Rewrites the last frame and syncs it. A successful read does not prove durability: the frame
+    /// may exist only in the page cache, which can mark it clean after a failed `fdatasync`. All
+    /// earlier frames were durable before it was written.
     fn make_last_frame_durable(&self) -> Result<(), LogError> {
         let Some(offset) = self.last_frame else { return Ok(()) };
         let len = usize::try_from(self.tail.offset - offset).expect("a frame fits in memory");
@@ -322,10 +321,10 @@ impl SegmentEnd {
     }
 }
 
-/// Overwrites with zeros what is left of a record that was not fully written.
+/// Zeroes the remains of a torn record.
 ///
-/// The header goes first: until it is gone the rest is judged by it, and without one it is
-/// nothing, however much of it a crash leaves.
+/// The header is wiped first. While it exists, recovery interprets the rest according to it. Once
+/// it is gone, any remaining bytes are ignored, so a crash at any point is safe.
 pub(crate) fn wipe(segment: &Segment, tail: &Tail) -> Result<(), LogError> {
     let header_end = tail.remains_end.min(tail.offset + FRAME_ALIGN as u64);
     for (from, to) in [(tail.offset, header_end), (header_end, tail.remains_end)] {

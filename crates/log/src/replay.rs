@@ -1,4 +1,4 @@
-//! The log as far as its records were read, and what each record does to it.
+//! Replays records during recovery to rebuild the state of the log.
 
 use std::sync::Arc;
 
@@ -15,35 +15,35 @@ use crate::{
     segment::{Segment, SegmentStart},
 };
 
-/// A place between two records: what is before it is intact.
+/// A position between two records. Everything before it is intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) segment: u32,
     pub(crate) offset: u64,
-    /// Number and checksum of the record before.
+    /// The sequence number and checksum of the preceding record.
     pub(crate) seq: u64,
     pub(crate) crc: u32,
 }
 
-/// The log as far as it was read.
+/// The state of the log after the records replayed so far.
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) entries: Entries,
     pub(crate) hard_state: HardState,
-    /// While it is false the segments before the first that is left may have been purged or
-    /// lost. A later record tells which.
+    /// While this is false, the segments before the first remaining one may be either purged or
+    /// lost. A later start or reset record resolves that.
     pub(crate) is_start_known: bool,
-    /// The first segment that was needed when that record was written: those before it are
-    /// leftovers. Later ones may be of no use today, but the record may rely on them.
+    /// The first segment needed when that record was written. Earlier ones are leftovers. Later
+    /// ones are kept even if they have no live entries, because the record may rely on them.
     pub(crate) start_segment: Option<u32>,
-    /// Behind the last record that was carried out, and before a seal. `None` while nothing was
-    /// found good.
+    /// The position after the last replayed record, excluding a seal. `None` until a valid segment
+    /// header has been read.
     pub(crate) good: Option<Place>,
     pub(crate) report: RecoveryReport,
 }
 
 impl Replay {
-    /// Of the log of a cluster that began with this membership, before anything was read.
+    /// Creates the initial state for a cluster with the given bootstrap membership.
     pub(crate) fn new(genesis: Arc<Membership>, is_start_known: bool) -> Self {
         Self {
             entries: Entries::new(EntryId::ZERO, (EntryId::ZERO, genesis)),
@@ -55,7 +55,7 @@ impl Replay {
         }
     }
 
-    /// Takes the state of the log before the first segment from its header.
+    /// Initializes the state from the header of the first segment.
     pub(crate) fn begin(
         &mut self,
         segment: &Segment,
@@ -121,7 +121,7 @@ impl Replay {
         Ok(SegmentEnd { segment, bytes, tail, is_sealed, last_frame, seal })
     }
 
-    /// Carries out what one record says. The error says what is wrong with it.
+    /// Replays one record. The error describes why it is invalid.
     fn record(&mut self, frame: &Frame<'_>, segment: u32) -> Result<(), String> {
         let (record, hard_state) =
             record::decode(frame).ok_or("record has a valid checksum but invalid contents")?;
@@ -140,7 +140,8 @@ impl Replay {
                         head.first_index, start.at
                     ));
                 }
-                // Not known before all of it was carried out: what there was is gone already.
+                // The old entries are discarded, so the start is unknown until the whole record is
+                // replayed.
                 self.is_start_known = false;
                 self.entries.reset(start.at, start.membership);
                 self.entries(frame, segment, &head, entries)?;
@@ -156,8 +157,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Where the log starts is not known while only its later segments were read: what is
-    /// replaced may lie before.
+    /// Handles a record that overwrites from `first`. While the start of the log is unknown, that
+    /// index may precede the first remaining segment.
     fn go_back_to(&mut self, first: Index) -> Result<(), String> {
         let start = self.entries.start();
         if first <= start.index {
@@ -218,8 +219,8 @@ impl Replay {
             if self.is_start_known {
                 return Err(format!("start record {} precedes the log start {known}", start.at));
             }
-            // An older one: what it left in the segments before has been replaced since, or is
-            // missing. The newest one tells.
+            // A superseded start record. The entries that it kept were since overwritten or are
+            // missing, and the latest start record determines which.
             return Ok(());
         }
         let is_placeholder = !self.is_start_known && start.at.index == known.index;
@@ -266,7 +267,7 @@ mod tests {
         replay().record(&Frame { offset: 4096, crc: 1, mask: 0, spec, payload }, 1)
     }
 
-    /// A record of entries, one that resets the log, and one that tells of a later start.
+    /// Returns an entries record, a reset record and a start record.
     fn records() -> [(FrameSpec, Vec<u8>); 3] {
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
         let payloads = [
@@ -304,8 +305,8 @@ mod tests {
         ]
     }
 
-    /// Pitfall D15, for the disk's bytes. A checksum that fits is no proof of sense: whatever
-    /// stands in a record, there is an answer.
+    /// Pitfall D15, applied to disk contents. A valid checksum does not imply valid contents, and
+    /// no record may cause a panic.
     #[test]
     fn hostile_records_with_fitting_checksums_never_panic() {
         for (spec, payload) in records() {

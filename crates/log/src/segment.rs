@@ -1,4 +1,4 @@
-//! The segment files of the log: their names, and what their headers say.
+//! Segment files: their names and header contents.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,7 +18,7 @@ pub(crate) const MAGIC: SegmentMagic = *b"KTKLOG1\n";
 
 const EXTENSION: &str = "wal";
 
-/// An open segment. Purging unlinks it, and a reader may hold it still.
+/// An open segment. A reader may keep it open after a purge has unlinked it.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) number: u32,
@@ -27,11 +27,11 @@ pub(crate) struct Segment {
     pub(crate) salt: u32,
 }
 
-/// The user bytes of a segment header: the state of the log where the segment begins. They are
-/// what is left of it when the segments before have been purged.
+/// The user bytes of a segment header: the state of the log at the start of the segment. They
+/// preserve that state when the earlier segments are purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentStart {
-    /// The last entry of the log when the segment was made.
+    /// The last entry of the log when the segment was created.
     pub(crate) last: EntryId,
     pub(crate) hard_state: HardState,
 }
@@ -56,7 +56,7 @@ pub(crate) fn path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{number:016x}.{EXTENSION}"))
 }
 
-/// The numbers of the segments among the names of a directory, ascending.
+/// Returns the segment numbers in a directory listing, in ascending order.
 pub(crate) fn numbers(names: &[PathBuf]) -> Vec<u32> {
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| number(name)).collect();
     numbers.sort_unstable();
@@ -69,7 +69,7 @@ fn number(name: &Path) -> Option<u32> {
     is_ours.then(|| u32::from_str_radix(digits, 16).ok())?
 }
 
-/// Checks that a segment stands where its name says, and in the directory of its store.
+/// Checks that a segment's header matches its file name and the directory's store ID.
 pub(crate) fn check_place(
     header: &SegmentHeader,
     path: &Path,
@@ -87,15 +87,15 @@ pub(crate) fn check_place(
     Ok(())
 }
 
-/// The salt of a segment: not to be guessed by who does not know the seed, and the same in
-/// every run of a simulation.
+/// Derives a segment's salt. It is unpredictable without the seed, and deterministic in
+/// simulations.
 pub(crate) fn salt(seed: u64, store: StoreId, number: u32) -> u32 {
     let mut bytes = Vec::with_capacity(20);
     put_u64(&mut bytes, seed);
     put_u64(&mut bytes, store.get());
     bytes.extend_from_slice(&number.to_le_bytes());
     let low = crc32c::crc32c(&bytes);
-    // CRC alone is linear: one multiplication keeps the salts of neighbours unrelated.
+    // CRC is linear, so a multiplication decorrelates the salts of adjacent segments.
     let mixed = u64::from(low).wrapping_add(seed ^ store.get()).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     u32::try_from(mixed >> 32).expect("the upper half fits in u32")
 }

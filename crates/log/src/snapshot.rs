@@ -1,13 +1,13 @@
-//! Snapshot files: made here or received, verified before they count, read without trust.
+//! Snapshot files, created locally or received. They are verified before use and on every read.
 //!
-//! Layout and rules: `docs/log-format.md`, "Snapshots". This module knows which files there
-//! are. What a snapshot means, and whether the log goes on from it, is decided elsewhere.
+//! Layout and rules: `docs/log-format.md`, "Snapshots". This module only manages the files. Callers
+//! interpret their contents and decide whether the log continues from a snapshot.
 //!
 //! # Invariants
 //!
-//! - A file has the name of a snapshot only when all of it is durable and was read back.
-//! - The one before the newest is kept: should the newest rot, the log may still reach it.
-//! - No error here is one of the log (it is another set of files), and none is fatal.
+//! - A file gets its final name only after it is durable and has been verified by reading it back.
+//! - The previous snapshot is kept as a fallback, in case the latest one suffers bit rot.
+//! - Snapshot errors do not affect the log, which uses other files, and are never fatal.
 
 mod format;
 mod reader;
@@ -33,11 +33,10 @@ pub use reader::{SnapshotReader, SnapshotSource};
 pub use receive::{Receiving, SnapshotReceiver};
 pub use writer::SnapshotFileWriter;
 
-/// A file that is being made is synced whenever so many chunks were written, 4 MiB: a sync of
-/// more at once would be long in the way of the log's.
+/// A new file is synced after this many chunks (4 MiB). A larger sync would delay the log's syncs.
 const SYNC_CHUNKS: u64 = 4;
 
-/// How many are kept of those that the log reaches: the newest and the one before.
+/// The number of snapshots to retain among those that the log has reached: the latest two.
 const KEPT: usize = 2;
 
 const COMPLETE: &str = "snap";
@@ -59,12 +58,12 @@ pub struct SnapshotInfo {
     pub checksum: u32,
 }
 
-/// Where a snapshot comes from.
+/// The origin of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
-    /// The state of this server, which is as old as its log.
+    /// Created locally, so the log already covers it.
     Own,
-    /// Another server: it stands for what the log does not hold yet.
+    /// Received from a peer, so it may be ahead of the log.
     Received,
 }
 
@@ -100,9 +99,9 @@ struct Shared {
 struct State {
     files: BTreeMap<(Index, Term), SnapshotInfo>,
     damaged: Vec<DamagedSnapshot>,
-    /// Received, and the log may not be reset to them durably yet.
+    /// Received snapshots that the log may not have been durably reset to yet.
     unsettled: BTreeSet<(Index, Term)>,
-    /// Of the newest receiver.
+    /// The generation number of the latest receiver.
     turn: u64,
 }
 
@@ -182,7 +181,7 @@ impl Snapshots {
         for name in names {
             snapshots.take_over(&snapshots.shared.dir.join(name))?;
         }
-        // The names that were seen may be lost by the next crash, if an earlier life died in time.
+        // The previous process may have crashed before it synced the directory.
         let dir = &snapshots.shared.dir;
         snapshots.disk().sync_dir(dir).map_err(LogError::io("sync", dir))?;
         Ok(snapshots)
@@ -368,8 +367,8 @@ impl Snapshots {
         }
     }
 
-    /// Gives a file that is durable the name of a snapshot, if what is read back from it is what
-    /// was written. Then those that are not needed any more are removed.
+    /// Verifies a durable file by reading it back, renames it into place, and removes obsolete
+    /// snapshots.
     fn publish(
         &self,
         file: &Arc<dyn DiskFile>,
@@ -400,7 +399,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Best effort: what stays is in nobody's way, and is removed after the next one.
+    /// Removes obsolete and quarantined snapshots. Failures are ignored, and retried after the next
+    /// snapshot.
     fn remove_old(&self) {
         let mut settled = self.list();
         let unsettled = self.state().unsettled.clone();
@@ -416,8 +416,8 @@ impl Snapshots {
         }
     }
 
-    /// Takes its name from a damaged file, so that it is never used. It stays until the next
-    /// snapshot is durable, for whoever wants to know.
+    /// Quarantines a corrupt file by renaming it. It is kept for diagnosis until the next snapshot
+    /// is durable.
     fn set_aside(&self, path: &Path, what: String) -> Result<(), LogError> {
         let mut state = self.state();
         state.files.retain(|_, info| self.path(info.meta.last) != path);

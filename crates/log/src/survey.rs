@@ -1,10 +1,10 @@
-//! What the bytes behind a damaged place still tell: how far the log reached, which term and
-//! vote it held, and which of the entries before that place can be trusted.
+//! Scans the data after a corrupt record to determine how far the log reached, its latest term and
+//! vote, and which earlier entries can be trusted.
 //!
-//! An entry before the damage may have been replaced by a record behind it (§5.3). To bring it
-//! back would be to resurrect what was truncated, perhaps in the place of what is committed. So
-//! an entry is kept only if every record behind it is accounted for and none goes below it, or
-//! if it was known to be committed: that is replaced by nothing.
+//! An entry before the corruption may have been overwritten by a later record (§5.3). Keeping it
+//! would resurrect a truncated entry, possibly in place of a committed one. An entry is therefore
+//! kept only if all later records are accounted for and none overwrites it, or if it is known to be
+//! committed and so cannot have been overwritten.
 
 use kontiki_disk::{FrameSpec, SegmentHeader, find_survivors};
 use kontiki_raft::{HardState, Index};
@@ -17,12 +17,12 @@ use crate::{
     segment::{self, MAGIC, SegmentStart},
 };
 
-/// What is known of a damaged log.
+/// The result of scanning a corrupt log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Findings {
-    /// The first entry that is lost, or that nothing vouches for.
+    /// The first entry that is lost or cannot be trusted.
     pub(crate) first: Index,
-    /// The last entry that was ever heard of.
+    /// The highest index that any surviving header mentions.
     pub(crate) last: Index,
     /// The newest term and vote, and the highest commit index.
     pub(crate) hard_state: HardState,
@@ -63,7 +63,7 @@ pub(crate) fn survey(
 struct Survey {
     last: Index,
     hard_state: HardState,
-    /// The lowest entry that any record wrote.
+    /// The lowest index that any scanned record wrote.
     lowest: Index,
     next_seq: u64,
     next_segment: u32,
@@ -100,7 +100,7 @@ impl Survey {
         for frame in &found.frames {
             self.record(frame);
         }
-        // What is behind the last of them may be a record of which nothing is left to read.
+        // Nonzero bytes after the last frame may be the remains of an unreadable record.
         self.is_complete &= found.used_end <= found.frames_end;
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Survey {
         if frame.kind == CUT || (frame.kind == ENTRIES && 0 < written) {
             self.lowest = self.lowest.min(head.first_index);
         }
-        // It dropped a log that did not agree with what is committed.
+        // A reset discarded the earlier log, which conflicted with committed entries.
         self.is_complete &= frame.kind != RESET;
     }
 

@@ -1,7 +1,8 @@
-//! What stands in a snapshot file: a header, chunks, a trailer.
+//! The snapshot file format: a header, chunks and a trailer.
 //!
-//! Layout: `docs/log-format.md`, "Snapshots". Chunks have one length, so each can be read,
-//! checked and fetched again by itself; its checksum binds it to its snapshot and its number.
+//! Layout: `docs/log-format.md`, "Snapshots". Chunks have a fixed size, so each can be read,
+//! verified and resent independently. Its checksum also covers the snapshot's ID and the chunk
+//! number.
 
 use std::{path::Path, sync::Arc};
 
@@ -14,11 +15,10 @@ use crate::{
     record::read_id,
 };
 
-/// What a chunk holds at most: large enough that its checksum costs nothing, small enough that
-/// one more in memory does not matter.
+/// The maximum data size of a chunk. It amortizes the checksum while keeping buffers small.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
-/// Before the data of a chunk: its length and its checksum.
+/// The size of a chunk's header, which contains its length and checksum.
 pub(crate) const CHUNK_HEAD_BYTES: usize = 8;
 
 pub(crate) const TRAILER_BYTES: usize = 32;
@@ -27,25 +27,25 @@ const MAGIC: [u8; 8] = *b"KTKSNAP1";
 const END_MAGIC: [u8; 8] = *b"KTKSNEND";
 const VERSION: u32 = 1;
 
-/// Up to the membership.
+/// The size of the header fields that precede the membership.
 const FIXED_HEADER_BYTES: usize = 36;
 
 /// A membership is a few hundred bytes for each member.
 const MEMBERSHIP_BYTES_MAX: usize = 16 << 20;
 
-/// The first bytes of a file: what the snapshot stands for, and how long its chunks are.
+/// The file header: the snapshot's metadata and chunk size.
 #[derive(Clone, Debug)]
 pub(crate) struct Header {
     pub(crate) meta: SnapshotMeta,
-    /// What each chunk but the last holds. In \[1, [`CHUNK_BYTES`]\].
+    /// The data size of every chunk but the last. In \[1, [`CHUNK_BYTES`]\].
     pub(crate) chunk_bytes: usize,
-    /// Where the first chunk begins.
+    /// The header length, which is also the offset of the first chunk.
     pub(crate) len: u64,
     crc: u32,
 }
 
 impl Header {
-    /// The header and its bytes.
+    /// Returns the header and its encoding.
     pub(crate) fn encode(meta: &SnapshotMeta, chunk_bytes: usize) -> (Self, Vec<u8>) {
         let mut buf = Vec::new();
         buf.extend_from_slice(&MAGIC);
@@ -109,24 +109,24 @@ impl Header {
         Ok(Self { meta, chunk_bytes, len: buf.len() as u64, crc })
     }
 
-    /// Where a chunk begins.
+    /// Returns the offset of a chunk.
     pub(crate) fn chunk_at(&self, number: u64) -> u64 {
         self.len.saturating_add(number.saturating_mul(self.stored_chunk_bytes()))
     }
 
-    /// What each chunk but the last takes.
+    /// Returns the stored size of every chunk but the last.
     const fn stored_chunk_bytes(&self) -> u64 {
         (CHUNK_HEAD_BYTES + self.chunk_bytes) as u64
     }
 
-    /// The bytes of a chunk in the file, given what the snapshot has.
+    /// Returns the stored size of a chunk in the given snapshot.
     pub(crate) fn chunk_len(&self, number: u64, info: &SnapshotInfo) -> usize {
         let before = number.saturating_mul(self.stored_chunk_bytes());
         let len = info.bytes.saturating_sub(before).min(self.stored_chunk_bytes());
         usize::try_from(len).expect("a chunk fits in memory")
     }
 
-    /// Whether so many chunks of this length can have so many bytes.
+    /// Returns whether a chunk count and total size are consistent with the chunk size.
     fn is_possible(&self, count: u64, bytes: u64) -> bool {
         let Some(full) = count.checked_sub(1) else { return false };
         let Some(before) = full.checked_mul(self.stored_chunk_bytes()) else { return false };
@@ -147,7 +147,7 @@ impl Header {
         buf
     }
 
-    /// Reads the last bytes of the file, and checks that it has the length that they say.
+    /// Reads the trailer, and checks it against the file length.
     pub(crate) fn read_trailer(
         &self,
         file: &dyn DiskFile,
@@ -181,7 +181,7 @@ impl Header {
     }
 }
 
-/// Fills in the head of a chunk, whose data follow in `buf`. Returns its checksum.
+/// Fills in the header of the chunk in `buf`, and returns its checksum.
 pub(crate) fn finish_chunk(last: EntryId, number: u64, buf: &mut [u8]) -> u32 {
     let len = u32::try_from(buf.len() - CHUNK_HEAD_BYTES).expect("a chunk is at most 1 MiB");
     buf[..4].copy_from_slice(&len.to_le_bytes());
@@ -190,7 +190,7 @@ pub(crate) fn finish_chunk(last: EntryId, number: u64, buf: &mut [u8]) -> u32 {
     crc
 }
 
-/// The checksum of a chunk, head and all, if it is what was written.
+/// Verifies a chunk, including its header, and returns its checksum.
 pub(crate) fn check_chunk(last: EntryId, number: u64, chunk: &[u8]) -> Result<u32, &'static str> {
     let mut reader = ByteReader::new(chunk);
     let (Some(len), Some(crc)) = (reader.u32(), reader.u32()) else {
@@ -214,7 +214,7 @@ fn chunk_crc(last: EntryId, number: u64, chunk: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &chunk[CHUNK_HEAD_BYTES..])
 }
 
-/// The checksum of the whole after one more chunk.
+/// Extends the checksum of the whole snapshot with one more chunk.
 pub(crate) fn add_to_checksum(checksum: u32, chunk_crc: u32) -> u32 {
     crc32c::crc32c_append(checksum, &chunk_crc.to_le_bytes())
 }

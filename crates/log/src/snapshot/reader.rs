@@ -1,4 +1,4 @@
-//! Reading a snapshot file: a chunk at a time, and no byte before its chunk was checked.
+//! Reads a snapshot file chunk by chunk, verifying each chunk before returning any of its bytes.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -66,7 +66,7 @@ impl SnapshotSource {
         Ok((Bytes::from(chunk), crc))
     }
 
-    /// Reads and checks all of it.
+    /// Reads and verifies the whole snapshot.
     pub(super) fn verify(self) -> Result<(), LogError> {
         let mut reader = SnapshotReader::new(self);
         while reader.next_chunk()?.is_some() {}
@@ -83,7 +83,7 @@ pub struct SnapshotReader {
     source: SnapshotSource,
     next: u64,
     checksum: u32,
-    /// What is left of the chunk that was read last.
+    /// The unread part of the current chunk.
     rest: Bytes,
 }
 
@@ -98,7 +98,7 @@ impl SnapshotReader {
         &self.source.info
     }
 
-    /// The data of the next chunk, `None` after the last.
+    /// Returns the data of the next chunk, or `None` after the last.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, LogError> {
         let info = &self.source.info;
         if self.next == info.chunk_count {

@@ -1,8 +1,8 @@
-//! Receiving a snapshot chunk by chunk, across lost connections and restarts.
+//! Receives a snapshot chunk by chunk, resuming after lost connections and restarts.
 //!
-//! What arrives is written to a partial file whose name says which snapshot it will be. What
-//! is synced on the way is no promise: after a restart the chunks are checked one by one, and the first
-//! that is not whole is the next one wanted (pitfall M16).
+//! Chunks are written to a partial file whose name identifies the snapshot. Intermediate syncs are
+//! not relied on: on resumption, every chunk is verified, and the transfer continues from the first
+//! invalid one (pitfall M16).
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -34,7 +34,7 @@ pub struct SnapshotReceiver {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     offer: SnapshotInfo,
-    /// Known from the first chunk on: if there are several, it is as long as all but the last.
+    /// Set once the first chunk arrives, because its length determines the chunk size.
     header: Option<Header>,
     next: u64,
     bytes: u64,
@@ -42,7 +42,7 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Goes on with the partial file at `path`, or makes it.
+    /// Opens or creates the partial file at `path`.
     pub(super) fn open(
         snapshots: &Snapshots,
         turn: u64,
@@ -67,8 +67,8 @@ impl SnapshotReceiver {
         Ok(receiver)
     }
 
-    /// Finds out how much of the partial file can be trusted. What cannot be read or does not
-    /// check out is fetched again, so there is nothing to report.
+    /// Finds the valid prefix of the partial file. Unreadable or corrupt chunks are requested
+    /// again, so they are not errors.
     fn resume(&mut self) {
         let header = Header::read(&*self.file, &self.path);
         let Some(header) = header.ok().filter(|header| header.meta == self.offer.meta) else {
@@ -120,14 +120,14 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// After a failed sync the next one proves nothing about the same bytes, full disk or not:
-    /// another attempt begins anew.
+    /// Deletes the partial file after a failed sync. A later successful sync would not prove that
+    /// these bytes are durable, even if the cause was a full disk.
     fn lose(&self, error: io::Error) -> LogError {
         drop(self.snapshots.disk().remove(&self.path));
         DiskError::making("sync", &self.path)(error).into()
     }
 
-    /// The checksum of a chunk that is the next one and intact.
+    /// Verifies that a chunk is the next one and is intact, and returns its checksum.
     fn check(
         &self,
         header: Option<&Header>,
@@ -189,7 +189,7 @@ impl SnapshotReceiver {
         let trailer = header.encode_trailer(&self.offer);
         let at = header.len + self.offer.bytes;
         self.file.write_at(at, &trailer).map_err(DiskError::making("write", &self.path))?;
-        // An attempt of another length may have left more than that.
+        // An earlier attempt may have left a longer file.
         self.file
             .set_len(at + trailer.len() as u64)
             .map_err(DiskError::making("truncate", &self.path))?;

@@ -1,4 +1,4 @@
-//! Making a snapshot file: under a temporary name until all of it is durable and was read back.
+//! Writes a snapshot file, which has a temporary name until it is durable and verified.
 
 use std::{io, mem, path::PathBuf, sync::Arc};
 
@@ -19,7 +19,7 @@ pub struct SnapshotFileWriter {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     header: Header,
-    /// The head of the chunk that is being filled, and its data so far.
+    /// The current chunk: space for its header, and its data so far.
     chunk: Vec<u8>,
     info: SnapshotInfo,
     is_finished: bool,
@@ -67,7 +67,7 @@ impl SnapshotFileWriter {
         Ok(info)
     }
 
-    /// Takes a part of `bytes`, at least one if there is one, and writes when a chunk is full.
+    /// Buffers a prefix of `bytes` and returns its length. Writes the chunk once it is full.
     fn take(&mut self, bytes: &[u8]) -> Result<usize, LogError> {
         let room = CHUNK_HEAD_BYTES + self.header.chunk_bytes - self.chunk.len();
         let taken = room.min(bytes.len());
@@ -114,7 +114,7 @@ impl io::Write for SnapshotFileWriter {
 impl Drop for SnapshotFileWriter {
     fn drop(&mut self) {
         if !self.is_finished {
-            // What cannot be removed is removed at the next start.
+            // If this fails, the next startup removes the file.
             drop(self.snapshots.disk().remove(&self.path));
         }
     }

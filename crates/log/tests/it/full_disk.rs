@@ -1,4 +1,4 @@
-//! The log on a disk that is full: what waits, what goes on, and what is there after a crash.
+//! The log on a full disk: which writes wait, which succeed, and what survives a crash.
 #![expect(
     clippy::unwrap_used,
     reason = "a test stops at the first thing that is not as it should be"
@@ -51,18 +51,18 @@ fn batch(hard_state: HardState, entries: impl IntoIterator<Item = Entry>) -> Wri
 }
 
 fn no_space() -> io::Error {
-    // As the kernel says it.
+    // ENOSPC.
     io::Error::from_raw_os_error(28)
 }
 
-/// No file is made or gets longer.
+/// Makes creating or extending any file fail.
 fn fill_up(disk: &MemoryDisk) {
     disk.fail_when(|_, call| {
         matches!(call, Call::Create | Call::Write { grows: true, .. }).then(no_space)
     });
 }
 
-/// Writes entries until the disk has no room for more. Returns the last that is in the log.
+/// Writes entries until the disk is full, and returns the last index written.
 fn fill(log: &mut Log, len: usize) -> u64 {
     loop {
         let next = log.last().index.get() + 1;
@@ -75,7 +75,7 @@ fn fill(log: &mut Log, len: usize) -> u64 {
     }
 }
 
-/// The leader dies while the entries of this follower wait for space. Its vote must not.
+/// A follower must be able to vote after its leader fails, even while its entries wait for space.
 #[test]
 fn votes_are_durable_while_entries_wait_for_space() {
     for spares in [0, 1, 2] {
@@ -85,7 +85,7 @@ fn votes_are_durable_while_entries_wait_for_space() {
             while log.spares().fill().unwrap() {}
             fill_up(&disk);
             let last = fill(&mut log, len);
-            // What waits would replace the last entry, and says that it is committed.
+            // The waiting batch overwrites the last entry and marks it as committed.
             let replaced = (last.max(1)..last + 3).map(|index| entry(index, 2, len));
             let waits = [batch(vote(2, 2, last + 1), replaced)];
             for term in 3..9 {
@@ -103,7 +103,7 @@ fn votes_are_durable_while_entries_wait_for_space() {
     }
 }
 
-/// A vote that is known costs nothing, however often it is asked for.
+/// Persisting an unchanged term and vote uses no space.
 #[test]
 fn a_hard_state_in_force_is_not_written_again() {
     let disk = MemoryDisk::default();
@@ -117,8 +117,8 @@ fn a_hard_state_in_force_is_not_written_again() {
     assert_ne!(disk.content(&segment), before);
 }
 
-/// Copy-on-write file systems refuse to overwrite zeros when they are full. So do all for which a
-/// file shares its blocks with a copy.
+/// On a full copy-on-write file system, even overwriting preallocated zeros fails. The same applies
+/// to any file that shares blocks with a reflink copy.
 #[test]
 fn an_overwrite_that_finds_the_disk_full_waits() {
     let disk = MemoryDisk::default();
@@ -147,8 +147,8 @@ fn an_overwrite_that_finds_the_disk_full_waits() {
     assert_eq!((after.last(), opened.recovered.hard_state), (EntryId::new(8, 2), vote(2, 1, 1)));
 }
 
-/// Where an overwrite takes new space a full disk has none for a vote, and a spare is of no use as
-/// it stands. Entries do not get its room.
+/// If overwrites allocate space, a spare does not help until it is deleted. The log deletes one for
+/// a vote, but not for entries.
 #[test]
 fn a_vote_gets_the_room_of_a_spare() {
     for is_found_at_sync in [false, true] {
@@ -180,8 +180,8 @@ fn a_vote_gets_the_room_of_a_spare() {
     }
 }
 
-/// File systems that allocate late, and those of a network, say only then that they are full. The
-/// kernel has dropped what it was to write, and the next sync succeeds all the same.
+/// Delayed-allocation and network file systems report a full disk only at sync. The kernel then
+/// drops the data, but the next sync still succeeds.
 #[test]
 fn what_a_sync_had_no_room_for_is_written_again() {
     for error in [28, 122] {
@@ -208,8 +208,8 @@ fn what_a_sync_had_no_room_for_is_written_again() {
 
 type Step<'a> = &'a mut dyn FnMut(&mut Log) -> Result<(), LogError>;
 
-/// What a log is asked to do, until each step is done: whoever asks waits for space. `on_full` is
-/// told the last index that is known to be durable.
+/// Runs a workload, retrying each step while the disk is full. `on_full` receives the last index
+/// known to be durable.
 fn work(log: &mut Log, mut on_full: impl FnMut(u64)) {
     let mut until_done = |log: &mut Log, durable: u64, step: Step<'_>| {
         for _ in 0..100 {
@@ -233,7 +233,7 @@ fn work(log: &mut Log, mut on_full: impl FnMut(u64)) {
         until_done(log, durable, &mut |log| {
             let written = log.write(&batches);
             if written.is_err() {
-                // While entries wait, a vote may have room.
+                // A vote may still fit while entries wait.
                 log.write_hard_state(vote(term, 1, 0))?;
             }
             written
@@ -252,8 +252,8 @@ fn work(log: &mut Log, mut on_full: impl FnMut(u64)) {
     }
 }
 
-/// Each call in turn finds the disk full, and some calls after it. Nobody is told of anything that
-/// is not durable, nothing is lost, and a crash in between is no damage.
+/// Fails each call in turn with a full disk, and several calls after it. Only durable writes are
+/// acknowledged, nothing is lost, and a crash at that point is not reported as corruption.
 #[test]
 fn the_disk_may_be_full_at_every_call() {
     let run = |from: u32, upto: u32| {

@@ -1,7 +1,7 @@
 //! Every kind of record, byte for byte, as `docs/log-format.md` shows it.
 //!
-//! A difference is a change of the format: logs that exist could not be read any more. To show
-//! a change that is meant: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
+//! A difference is a format change, which would make existing logs unreadable. To record an
+//! intended change: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
 
 use std::{
     fs,
@@ -132,7 +132,8 @@ fn open(dir: &Path) -> Log {
     Log::open(Arc::new(RealDisk), dir, &request, options).expect("a log").0
 }
 
-/// Writes a log with a record of every kind. Returns its first two segments, which are gone.
+/// Writes a log with a record of every kind. Returns the contents of its first two segments, which
+/// the log has since removed.
 fn write(dir: &Path) -> [Vec<u8>; 2] {
     let membership = Membership::of_voters([(NodeId(1), "n1:1")]);
     let mut log = open(dir);
@@ -190,7 +191,7 @@ fn records(segment: &[u8]) -> Vec<&[u8]> {
     }
 }
 
-/// What the format is: a name and the annotated bytes of each example.
+/// Returns the name and annotated bytes of each example.
 fn examples() -> Vec<(&'static str, String)> {
     let dir = tempfile::tempdir().expect("a directory");
     let [first, second] = write(dir.path());
@@ -250,7 +251,7 @@ fn later_segments(second: &[u8], third: &[u8]) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// What is left when entry 3 of that first segment is damaged.
+/// Returns the examples that result from corrupting entry 3 in the first segment.
 fn damage(first: &[u8]) -> Vec<(&'static str, String)> {
     let dir = tempfile::tempdir().expect("a directory");
     write(dir.path());

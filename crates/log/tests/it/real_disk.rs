@@ -1,5 +1,5 @@
-//! The log on a real directory: what is written is there again, for the writer, for readers
-//! beside it, and after a restart.
+//! The log on a real file system: written data is visible to the writer, to concurrent readers, and
+//! after a restart.
 
 use std::{path::Path, sync::Arc};
 
@@ -79,7 +79,7 @@ fn what_is_written_is_there_after_a_restart() {
     ));
 }
 
-/// All that is left of a term may be the snapshot that came with it.
+/// A snapshot may be the only surviving record of the latest term.
 #[test]
 fn a_log_that_begins_anew_after_a_snapshot_has_its_term() {
     let dir = tempfile::tempdir().unwrap();
@@ -185,8 +185,8 @@ fn a_peer_that_was_wiped_is_refused() {
     assert!(matches!(error, PeerError::StoreChanged(changed) if changed.known == StoreId(33)));
 }
 
-/// A node that has peers never seems to have none, whatever it has met: with a damaged log it would
-/// take itself for the only one.
+/// The record must not become empty while the node has peers. With a corrupt log, the node would
+/// otherwise consider itself the only member.
 #[test]
 fn a_peer_that_was_removed_is_forgotten() {
     let dir = tempfile::tempdir().unwrap();

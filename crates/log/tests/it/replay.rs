@@ -1,4 +1,4 @@
-//! What is read back from the log is what the running node held.
+//! Replaying the log yields the same entries that the running node had.
 #![expect(
     clippy::unwrap_used,
     reason = "a test stops at the first thing that is not as it should be"
@@ -24,7 +24,7 @@ fn open(disk: &MemoryDisk) -> (Log, Opened) {
     Log::open(Arc::new(disk.clone()), Path::new("/n1"), &request, options).unwrap()
 }
 
-/// All entries that a log gives out.
+/// Returns all entries of a log.
 fn held(log: &Log) -> Vec<Entry> {
     let (start, last) = log.reader().bounds();
     if start == last {
@@ -33,9 +33,9 @@ fn held(log: &Log) -> Vec<Entry> {
     log.reader().read(start.index.next()..=last.index, usize::MAX).unwrap()
 }
 
-/// etcd #22442: its log reader brought entries back that a later leader had replaced. Here each
-/// leader replaces some of what the one before has written, now and then in a shorter log, in one
-/// record or several, across segments and purges. After every record the log is read back.
+/// In etcd #22442, the log reader resurrected entries that a later leader had overwritten. Here,
+/// each leader overwrites some of its predecessor's entries, sometimes shortening the log, in one
+/// or several batches and across segments and purges. The log is recovered after every record.
 #[test]
 fn replaced_entries_never_come_back() {
     let (mut replaced, mut purged) = (0, 0);

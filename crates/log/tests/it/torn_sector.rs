@@ -1,5 +1,5 @@
-//! Sectors that the drive does not give out. One in which the power failed may be among them, until
-//! it is written again.
+//! Unreadable sectors. A sector that was being written during a power failure can stay unreadable
+//! until it is rewritten.
 #![expect(
     clippy::unwrap_used,
     reason = "a test stops at the first thing that is not as it should be"
@@ -36,7 +36,7 @@ fn segment() -> PathBuf {
     Path::new("/n1").join("wal").join("0000000000000001.wal")
 }
 
-/// Where the log ends on disk.
+/// Returns the end offset of the log on disk.
 fn end(disk: &MemoryDisk) -> u64 {
     let content = disk.content(&segment()).unwrap();
     1 + content.iter().rposition(|&byte| byte != 0).unwrap() as u64
@@ -48,7 +48,7 @@ fn write(log: &mut Log, len: usize) {
     log.write([WriteBatch { entries, ..WriteBatch::default() }]).unwrap();
 }
 
-/// Lets these bytes of the segment be unreadable until they are written, all of them at once.
+/// Makes this byte range of the segment unreadable until one write covers all of it.
 fn lose(disk: &MemoryDisk, sectors: Range<u64>) {
     let lost = Mutex::new(Some(sectors));
     disk.fail_when(move |path, call| {
@@ -71,8 +71,8 @@ fn lose(disk: &MemoryDisk, sectors: Range<u64>) {
     });
 }
 
-/// The power fails while a record is written. A lone server has nobody to refill it, so it must
-/// not take that for damage. A sector that it shares with a record that was acknowledged is.
+/// The power fails during a write. A single node has no peer to repair it, so it must treat the
+/// unreadable sector as a torn tail. A sector shared with an acknowledged record is corruption.
 #[test]
 fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
     let (mut torn, mut damaged) = (0, 0);
@@ -99,7 +99,7 @@ fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
                         continue;
                     }
                     if opened.recovered.damaged.is_some() {
-                        // Another record may have been in it: nothing but its end can tell.
+                        // The sector may have held another record, which cannot be ruled out.
                         let is_first = start == durable;
                         assert!(is_first || end < start + SECTOR, "{place}");
                         continue;
@@ -117,7 +117,7 @@ fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
     assert!(100 < torn && 10 < damaged, "{torn} torn, {damaged} damaged");
 }
 
-/// Whatever was acknowledged before the last record is missed when it cannot be read.
+/// An unreadable sector before the last record always counts as corruption.
 #[test]
 fn what_was_acknowledged_and_cannot_be_read_is_damage() {
     let disk = MemoryDisk::default();
