@@ -42,7 +42,7 @@ impl Writer {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "this is what the program is for")]
+#[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = env::args().skip(1);
     let dir = arguments.next().ok_or("usage: log_speed DIR [MEBIBYTES] [BATCH]")?;

@@ -152,7 +152,7 @@ mod tests {
     fn hostile_bytes_are_refused_and_never_panic() {
         let bytes = encoded(&joint());
         for len in 0..bytes.len() {
-            assert_eq!(decode_membership(&bytes[..len]), None, "cut to {len}");
+            assert_eq!(decode_membership(&bytes[..len]), None, "truncated to {len}");
         }
         for at in 0..bytes.len() {
             for value in [0, 1, 2, 0x7F, 0x80, 0xFF] {

@@ -71,7 +71,7 @@ pub struct LogOptions {
 /// How [`Log::open`] handles corruption of acknowledged records.
 #[doc(alias = "OnCorruption", alias = "corruption")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "there is no third way")]
+#[expect(clippy::exhaustive_enums, reason = "there are only two ways to handle corruption")]
 pub enum OnDamage {
     /// Quarantine the first corrupt record and all later ones, and open the rest of the log.
     ///
@@ -344,7 +344,7 @@ impl Log {
     /// Same as [`sync`](Self::sync).
     #[doc(alias = "rolled_back")]
     pub fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogError> {
-        self.sync()?; // it may forget an earlier damage
+        self.sync()?; // this may clear an earlier corruption marker
         let result = damage::remember(&*self.disk, &self.root, entries);
         self.or_poison(result)?;
         self.is_damaged = true;
@@ -516,7 +516,7 @@ impl Log {
         let (offset, end) = (self.tail.offset, self.tail.offset + len);
         let (crc_before, salt) = (self.tail.crc, self.current.salt);
         let encoded = encode_frame(&spec, offset, crc_before, salt, &mut self.buf);
-        self.tail.remains_end = end; // if it fails any part of it may be there
+        self.tail.remains_end = end; // a failed write may be partial
         self.insist(is_urgent, |log| {
             let Segment { file, path, .. } = &*log.current;
             let result = file.write_at(offset, &log.buf);

@@ -52,7 +52,7 @@ impl Head {
         put_u64(&mut user, self.first_index.get());
         put_hard_state(&mut user, self.hard_state);
         put_u32(&mut user, self.count);
-        put_u32(&mut user, 0); // the group, when there are several
+        put_u32(&mut user, 0); // the group ID, unused in this log
         user.try_into().expect("the fields fill the user bytes")
     }
 

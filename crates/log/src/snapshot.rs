@@ -46,7 +46,7 @@ const DAMAGED: &str = "damaged";
 
 /// The metadata, size and checksum of a snapshot. Equal values identify the same snapshot contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "transports make it from what a sender offers")]
+#[expect(clippy::exhaustive_structs, reason = "transports construct it from a sender's offer")]
 pub struct SnapshotInfo {
     /// The last entry that the snapshot covers, and the membership at that entry.
     pub meta: SnapshotMeta,

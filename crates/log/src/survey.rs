@@ -89,7 +89,7 @@ impl Survey {
             self.heard_of(start.last.index, start.hard_state);
         }
         let salt = header.map_or_else(
-            || segment::salt(patient.seed, patient.store, number), // right if the seed is
+            || segment::salt(patient.seed, patient.store, number), // correct if the seed is unchanged
             |header| header.salt,
         );
         let (seq, from) = match good.filter(|good| good.segment == number) {

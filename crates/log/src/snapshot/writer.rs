@@ -42,7 +42,7 @@ impl SnapshotFileWriter {
             info: SnapshotInfo { meta: meta.clone(), bytes: 0, chunk_count: 0, checksum: 0 },
             is_finished: false,
         };
-        writer.write_at(0, &bytes)?; // dropped, and so removed, if that fails
+        writer.write_at(0, &bytes)?; // on failure, `Drop` removes the file
         Ok(writer)
     }
 

@@ -1,8 +1,5 @@
 //! The log on a full disk: which writes wait, which succeed, and what survives a crash.
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test stops at the first thing that is not as it should be"
-)]
+#![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
 use std::{
     io,
@@ -71,7 +68,7 @@ fn fill(log: &mut Log, len: usize) -> u64 {
             Err(LogError::NoSpace { .. }) => return next - 1,
             Err(error) => panic!("{error}"),
         }
-        assert!(next < 10_000, "the disk is full");
+        assert!(next < 10_000, "the disk never filled up");
     }
 }
 
@@ -219,7 +216,7 @@ fn work(log: &mut Log, mut on_full: impl FnMut(u64)) {
                 Err(error) => panic!("{error}"),
             }
         }
-        panic!("the disk has space again");
+        panic!("the step never succeeded");
     };
     let (mut next, mut durable) = (1, 0);
     for round in 1..=40 {

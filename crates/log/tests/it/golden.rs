@@ -137,14 +137,14 @@ fn open(dir: &Path) -> Log {
 fn write(dir: &Path) -> [Vec<u8>; 2] {
     let membership = Membership::of_voters([(NodeId(1), "n1:1")]);
     let mut log = open(dir);
-    while log.spares().fill().expect("there is room") {} // else entries leave some to votes
+    while log.spares().fill().expect("preallocate") {} // avoids the reserve for votes
     let hard_state = |term, vote, commit| {
         Some(HardState { term: Term(term), voted_for: Some(NodeId(vote)), commit: Index(commit) })
     };
     let meta = SnapshotMeta { last: EntryId::new(9, 5), membership: Arc::new(membership.clone()) };
     let write_batch = |log: &mut Log, batch| {
-        log.write(vec![batch]).expect("nothing fails");
-        log.sync().expect("nothing fails");
+        log.write(vec![batch]).expect("no I/O error");
+        log.sync().expect("no I/O error");
     };
     let mut write = |hard_state, entries| {
         write_batch(&mut log, WriteBatch { hard_state, entries, ..WriteBatch::default() });
@@ -161,7 +161,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
         fs::read(dir.join(format!("wal/000000000000000{number}.wal"))).expect("it was written")
     };
     let first = read(1);
-    log.purge(EntryId::new(4, 5)).expect("nothing fails");
+    log.purge(EntryId::new(4, 5)).expect("no I/O error");
     let second = read(2);
     let reset = WriteBatch {
         reset_to: Some(meta),
@@ -171,7 +171,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
     write_batch(&mut log, reset);
 
     let mut peers = KnownPeers::open(Arc::new(RealDisk), dir).expect("none yet");
-    peers.check_or_remember(NodeId(2), StoreId(0x5702)).expect("nothing fails");
+    peers.check_or_remember(NodeId(2), StoreId(0x5702)).expect("no I/O error");
     [first, second]
 }
 
@@ -278,9 +278,9 @@ fn snapshot(dir: &Path) -> Vec<u8> {
     let snapshots = Snapshots::open_with_chunks(Arc::new(RealDisk), dir, 8).expect("none yet");
     let membership = Arc::new(Membership::of_voters([(NodeId(1), "n1:1")]));
     let meta = SnapshotMeta { last: EntryId::new(9, 5), membership };
-    let mut writer = snapshots.begin(&meta).expect("nothing fails");
-    writer.write_all(b"hello world").expect("nothing fails");
-    writer.finish().expect("nothing fails");
+    let mut writer = snapshots.begin(&meta).expect("no I/O error");
+    writer.write_all(b"hello world").expect("no I/O error");
+    writer.finish().expect("no I/O error");
     let name = "snapshot/0000000000000009-0000000000000005.snap";
     fs::read(dir.join(name)).expect("it was written")
 }

@@ -203,7 +203,7 @@ fn a_peer_that_was_removed_is_forgotten() {
 
     membership.next_id = NodeId(5);
     peers.follow(own, &membership).unwrap();
-    assert!(!peers.is_empty(), "n3 is there, though nobody has met it");
+    assert!(!peers.is_empty(), "n3 is a peer, although it has never connected");
     membership.members[1].store = Some(StoreId(33));
     peers.follow(own, &membership).unwrap();
     assert_eq!((peers.store(NodeId(3)), peers.store(NodeId(4))), (Some(StoreId(33)), None));

@@ -1,8 +1,5 @@
 //! Replaying the log yields the same entries that the running node had.
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test stops at the first thing that is not as it should be"
-)]
+#![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
 use std::{path::Path, sync::Arc};
 
@@ -65,7 +62,7 @@ fn replaced_entries_never_come_back() {
                 truth.retain(|entry| entry.id.index.get() < first);
                 replaced += before - truth.len();
                 truth.extend(entries.iter().cloned());
-                first += below(u64::try_from(entries.len()).unwrap() + 1); // a leader may repeat itself
+                first += below(u64::try_from(entries.len()).unwrap() + 1); // batches may overlap
                 let hard_state = HardState { term: Term(term), ..HardState::default() };
                 let hard_state = Some(hard_state);
                 batches.push(WriteBatch { hard_state, entries, ..WriteBatch::default() });

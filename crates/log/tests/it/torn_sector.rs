@@ -1,9 +1,6 @@
 //! Unreadable sectors. A sector that was being written during a power failure can stay unreadable
 //! until it is rewritten.
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test stops at the first thing that is not as it should be"
-)]
+#![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
 use std::{
     io,
@@ -58,7 +55,7 @@ fn lose(disk: &MemoryDisk, sectors: Range<u64>) {
             Call::Read { offset, len } => (false, offset, offset + len as u64),
             Call::Write { offset, len, .. } => (true, offset, offset + len as u64),
             Call::Rename => {
-                *lost = None; // it is set aside, and another file gets its name
+                *lost = None; // the segment is quarantined and replaced
                 return None;
             }
             _ => return None,
@@ -132,7 +129,7 @@ fn what_was_acknowledged_and_cannot_be_read_is_damage() {
             let disk = disk.crash(|_, _| false);
             lose(&disk, start..start + sectors * SECTOR);
             let (log, opened) = open(&disk);
-            let damaged = opened.recovered.damaged.expect("it is missed");
+            let damaged = opened.recovered.damaged.expect("the loss is detected");
             assert!(log.last().index < Index(5) && *damaged.start() <= log.last().index.next());
         }
     }
