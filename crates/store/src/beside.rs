@@ -1,15 +1,15 @@
-//! Work that is shared with other threads, as far as there are any.
+//! Runs work on scoped helper threads, falling back to the current thread.
 
 use std::thread::{Builder, Scope, ScopedJoinHandle};
 
-/// Work that another thread does, or that is done already.
+/// A task that is running on another thread, or has already completed.
 #[derive(Debug)]
 pub(crate) enum Beside<'scope, T> {
     Running(ScopedJoinHandle<'scope, T>),
     Done(T),
 }
 
-/// Has `work` done by another thread, or does it itself when the system has none to give.
+/// Runs `work` on a new thread, or on the current one if the thread cannot be spawned.
 pub(crate) fn beside<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     work: impl FnOnce() -> T + Copy + Send + 'scope,
@@ -22,7 +22,7 @@ impl<T> Beside<'_, T> {
     ///
     /// # Panics
     ///
-    /// If the work did.
+    /// Panics if the task panicked.
     pub(crate) fn join(self) -> T {
         match self {
             Self::Running(thread) => match thread.join() {

@@ -1,4 +1,4 @@
-//! The bytes of a [`Request`] in the replicated log.
+//! The encoding of a [`Request`] in the replicated log.
 //!
 //! ```text
 //!   0         1
@@ -21,9 +21,9 @@
 //!   compare   result │ target │ operand │ key │ range_end
 //! ```
 //!
-//! The encoding is canonical: a request has one encoding, unknown flag bits and trailing bytes
-//! are errors. Decoding costs memory in proportion to the input, whatever the input claims,
-//! and nests no deeper than [`DEPTH_MAX`].
+//! The encoding is canonical: each request has exactly one encoding, and unknown flag bits and
+//! trailing bytes are errors. Decoding uses memory proportional to the input size, regardless of
+//! the lengths that it declares, and nests no deeper than [`DEPTH_MAX`].
 #![warn(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
 use bytes::Bytes;
@@ -44,9 +44,9 @@ use crate::{
 const VERSION: u8 = 1;
 const BOUNDED_VERSION: u8 = 2;
 
-/// A valid transaction nests at most 129 deep with etcd's default of 128 operations, because
-/// each level has at least one operation less to spend. The rest is room for a larger limit;
-/// the stack has it too.
+/// The maximum nesting depth. With etcd's default limit of 128 operations, a valid transaction
+/// nests at most 129 levels, because each level uses up at least one operation. The rest allows for
+/// a larger limit and still fits on the stack.
 const DEPTH_MAX: usize = 256;
 
 const PUT: u8 = 1;
@@ -226,7 +226,7 @@ impl Request {
         input.finish(request)
     }
 
-    /// About the length of the encoding; exact enough that a put takes one allocation.
+    /// Estimates the encoded length, closely enough that a put needs only one allocation.
     fn encoded_len_hint(&self) -> usize {
         let content = match self {
             Self::Put(put) => put.key.len().saturating_add(put.value.len()),
@@ -342,7 +342,7 @@ fn encode_range(range: &RangeRequest, out: &mut Vec<u8>) {
     encode_number(range.max_create_revision, out);
 }
 
-/// What is left to decode.
+/// The remaining input.
 struct Input<'a> {
     reader: ByteReader<'a>,
     /// The buffer that `reader` reads, if keys and values may share it.
@@ -390,7 +390,7 @@ impl<'a> Input<'a> {
         Ok(self.shared.map_or_else(|| Bytes::copy_from_slice(bytes), |all| all.slice_ref(bytes)))
     }
 
-    /// A list. Nothing is reserved ahead: the count is a claim, the items are the proof.
+    /// Decodes a list. The count is untrusted, so it is not used to preallocate.
     fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T, DecodeError>,

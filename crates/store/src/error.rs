@@ -1,8 +1,8 @@
-//! Why the store refuses, fails, or cannot be opened.
+//! The store's error types.
 //!
-//! One enum for each thing that a caller does about it: [`RequestError`] before a command is
-//! replicated, [`StoreError`] as an answer to a client, [`Fatal`] to stop the node,
-//! [`OpenError`] at the start. etcd's texts and codes live in the server.
+//! There is one enum for each way that a caller reacts: [`RequestError`] rejects a command before
+//! replication, [`StoreError`] is returned to the client, [`Fatal`] stops the node, and
+//! [`OpenError`] fails startup. The server maps them to etcd's messages and codes.
 
 use std::{
     error::Error,
@@ -92,7 +92,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// The error of something that cannot be refused: a command is applied whatever it takes.
+    /// Unwraps the error of an operation that cannot be rejected, which can only be fatal.
     pub(crate) fn only_fatal(self) -> Fatal {
         match self {
             Self::Fatal(fatal) => fatal,
@@ -130,7 +130,7 @@ pub enum Fatal {
 }
 
 impl Fatal {
-    /// A frame whose checksum fits holds what none of ours does.
+    /// Creates the error for a frame with a valid checksum but invalid contents.
     pub(crate) fn unsound(frame_seq: u64, what: &str) -> Self {
         let what = format!("frame {frame_seq}: {what}");
         Self::Corrupt { file: PathBuf::new(), offset: 0, what }
@@ -190,12 +190,12 @@ impl OpenError {
         Self::Damaged { path: path.to_owned(), offset, what: what.into() }
     }
 
-    /// Bytes that the disk does not give back are as damaged as any.
+    /// Creates the error for unreadable data, which counts as corruption.
     pub(crate) fn unreadable(path: &Path, offset: u64, error: &io::Error) -> Self {
         Self::damaged(path, offset, format!("read failed: {error}"))
     }
 
-    /// What went wrong while the store at `path` was opened.
+    /// Converts a fatal error that occurred while opening the store at `path`.
     pub(crate) fn from_fatal(path: &Path, fatal: Fatal) -> Self {
         match fatal {
             Fatal::Corrupt { file, offset, what } => Self::damaged(&file, offset, what),

@@ -1,4 +1,4 @@
-//! Keys that leave a snapshot for a backup, and snapshots that are made of one.
+//! Exports keys from a snapshot for a backup, and builds snapshots from backups.
 
 use std::io::{self, Seek, SeekFrom, Write};
 
@@ -15,17 +15,18 @@ use crate::{
     tables::Tables,
 };
 
-/// A frame is closed when its records take this much, and a segment when its frames do.
+/// The target size of a frame.
 const FRAME_BYTES: usize = 1 << 20;
+/// The target size of a segment.
 const SEGMENT_BYTES: usize = 64 << 20;
 
 /// The limit for one record, and for the leases. It keeps every segment below 4 GiB.
 const ITEM_BYTES_MAX: u64 = 1 << 30;
 
-/// The seed of the checksums in a segment. Its file gets one of its own where it is restored.
+/// The checksum seed of each segment. A restore assigns a new salt to each file.
 const SALT: u32 = 1;
 
-/// Where in the log a state is that was made of a backup.
+/// The log index and term of a state that is built from a backup.
 const BEGIN: (u64, u64) = (1, 1);
 
 impl StoreSnapshot {
@@ -83,7 +84,7 @@ impl StoreSnapshot {
 pub struct SnapshotBuilder<W> {
     out: W,
     position: Position,
-    /// Of what was written after the header.
+    /// The checksum of the data written after the header.
     crc: u32,
     len: usize,
     frame: Vec<u8>,

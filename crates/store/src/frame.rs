@@ -1,4 +1,4 @@
-//! The frame: what one applied batch has written, and how far the log is applied with it.
+//! Frames. A frame holds the writes of one applied batch, and the log position after it.
 //!
 //! ```text
 //!    0     4            8     12     13        14     16    24            32       40     48         56
@@ -7,40 +7,40 @@
 //!   │ count │ trailer len │ records, padded with zeros to a multiple of 8 │ trailer │
 //! ```
 //!
-//! Integers are little-endian. `crc` is the CRC-32C of everything from byte 8 on, `header crc`
-//! of the bytes from 8 to 72, both seeded with the salt of the segment: neither a frame of
-//! another file nor what a client stores in a value passes for one. `seq` counts frames
-//! through all segments; `durable seq` is the last one that was known to be on disk when this
-//! one was made, by which a torn tail and damage are told apart. `docs/store-format.md` has
-//! every byte, with its golden hex.
+//! Integers are little-endian. `crc` is the CRC-32C of everything from byte 8 on, and `header crc`
+//! covers bytes 8 to 72. Both are seeded with the segment's salt, so that neither a frame from
+//! another file nor a client's value can be mistaken for a frame. `seq` numbers frames across all
+//! segments. `durable seq` is the last frame known to be durable when this one was created, which
+//! lets recovery distinguish a torn tail from corruption. `docs/store-format.md` specifies every
+//! byte, with golden examples.
 //!
-//! Position and data are one frame with one checksum: they cannot come apart (pitfall D9).
+//! The position and the data share one frame and one checksum, so they are atomic (pitfall D9).
 #![cfg_attr(not(test), warn(clippy::indexing_slicing, clippy::arithmetic_side_effects))]
 
 use kontiki_disk::ByteReader;
 
 use crate::record::Records;
 
-/// The bytes before the records.
+/// The size of the header that precedes the records.
 pub(crate) const FRAME_HEADER_BYTES: usize = 72;
 
-/// Frames begin at multiples of this.
+/// The alignment of frames.
 pub(crate) const FRAME_ALIGN: usize = 8;
 
-/// The newest version of the frame that can be read.
+/// The latest supported frame version.
 pub(crate) const FRAME_VERSION: u8 = 1;
 
-/// How far the state goes, in the log and in revisions. Always written in one frame with the
-/// events themselves: a position stored apart from its data was etcd's worst bug (#13766).
+/// The log position and revisions of the state. It is always written in the same frame as the
+/// events, because storing it separately caused data inconsistency in etcd (#13766).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
-    /// The last command that is applied, as the host counts.
+    /// The log index of the last applied command.
     pub(crate) applied_index: u64,
-    /// Its term.
+    /// The term of that command.
     pub(crate) applied_term: u64,
-    /// The current revision. Kept, for compaction may have removed the last event.
+    /// The current revision. It is stored because compaction may have removed the last event.
     pub(crate) revision: i64,
-    /// Below this no history is readable, whether it is still there or not. -1 at first.
+    /// The oldest readable revision, even if older events are still on disk. Initially -1.
     pub(crate) compact_revision: i64,
 }
 
@@ -51,50 +51,51 @@ impl Default for Position {
     }
 }
 
-/// Why a frame was written.
+/// The reason a frame was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// A batch was applied, or the position moved.
+    /// A batch was applied, or the position advanced.
     Batch,
-    /// Compaction has copied what is left of older frames.
+    /// Compaction copied the live records of older frames.
     Rewritten,
 }
 
-/// A frame without its records.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
-    /// The whole frame, padding included.
+    /// The length of the whole frame, including padding.
     pub(crate) len: u32,
     pub(crate) kind: FrameKind,
-    /// One more than that of the frame before; rewritten frames leave gaps.
+    /// The frame's sequence number. Numbers are consecutive, except where rewriting leaves gaps.
     pub(crate) seq: u64,
     /// The last frame that was known to be durable.
     pub(crate) durable_seq: u64,
     /// The state after this frame.
     pub(crate) position: Position,
-    /// Of records.
+    /// The number of records.
     pub(crate) count: u32,
     /// The length of the trailer, which holds entries of the [tables](crate::tables).
     trailer_len: u32,
     crc: u32,
 }
 
-/// What the bytes at the place of a frame can be.
+/// The result of decoding a frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderAt {
     Intact(FrameHeader),
-    /// An intact header of a version that is not known here.
+    /// An intact header with an unsupported version.
     Version(u8),
-    /// No header of this segment.
+    /// Not a valid header for this segment.
     Broken,
 }
 
 impl FrameHeader {
-    /// Makes a frame out of `frame`, which holds the room of a header and then the records.
+    /// Completes the frame that begins at `start`, which has space for a header followed by the
+    /// records.
     ///
     /// # Panics
     ///
-    /// If the frame is as long as 4 GiB: [`capacity`](crate::capacity) prevents that.
+    /// Panics if the frame is 4 GiB or larger, which [`capacity`](crate::capacity) prevents.
     pub(crate) fn seal(
         frame: &mut Vec<u8>,
         start: usize,
@@ -106,7 +107,7 @@ impl FrameHeader {
         Self::seal_with(frame, start, salt, what, position, (count, &[]));
     }
 
-    /// As [`seal`](Self::seal), with a trailer.
+    /// Like [`seal`](Self::seal), but appends a trailer.
     pub(crate) fn seal_with(
         frame: &mut Vec<u8>,
         start: usize,
@@ -149,7 +150,7 @@ impl FrameHeader {
         second.copy_from_slice(&header_crc.to_le_bytes());
     }
 
-    /// Reads a header without looking at the records.
+    /// Decodes a header without verifying the records.
     pub(crate) fn read(bytes: &[u8], salt: u32) -> HeaderAt {
         Self::decode(bytes, salt).unwrap_or(HeaderAt::Broken)
     }
@@ -190,31 +191,31 @@ impl FrameHeader {
         is_sane.then_some(HeaderAt::Intact(header))
     }
 
-    /// The length of the frame in memory.
+    /// Returns the length of the frame as a `usize`.
     pub(crate) fn frame_len(&self) -> usize {
         usize::try_from(self.len).unwrap_or(usize::MAX)
     }
 
-    /// Whether the whole frame, which begins with this header, is what was written.
+    /// Verifies the length and checksum of the whole frame that begins with this header.
     pub(crate) fn covers(&self, frame: &[u8], salt: u32) -> bool {
         frame.get(8..).is_some_and(|covered| crc32c::crc32c_append(salt, covered) == self.crc)
             && frame.len() == self.frame_len()
     }
 
-    /// The trailer of a whole frame.
+    /// Returns the trailer of a complete frame.
     pub(crate) fn trailer<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
         let len = usize::try_from(self.trailer_len).unwrap_or(usize::MAX);
         frame.len().checked_sub(len).and_then(|at| frame.get(at..)).unwrap_or_default()
     }
 
-    /// The records of a whole frame.
+    /// Returns the records of a complete frame.
     pub(crate) fn records<'a>(&self, frame: &'a [u8]) -> Records<'a> {
         Records::new(frame.get(FRAME_HEADER_BYTES..).unwrap_or_default(), self.count)
     }
 }
 
-/// An intact header behind the beginning of `bytes` which says that the frame after `frame_seq`
-/// was durable: where it is, and what it says.
+/// Searches `bytes`, excluding offset 0, for an intact header that proves that the frame after
+/// `frame_seq` was durable. Returns its offset and the header.
 pub(crate) fn find_proof(bytes: &[u8], salt: u32, frame_seq: u64) -> Option<(usize, FrameHeader)> {
     (0..bytes.len()).step_by(FRAME_ALIGN).skip(1).find_map(|at| {
         match FrameHeader::read(bytes.get(at..)?, salt) {

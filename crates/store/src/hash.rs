@@ -1,5 +1,5 @@
-//! The checksums of the state, by which replicas find that they differ: one of all that history
-//! holds, which takes long, and one that is kept up to date with each change.
+//! State hashes for detecting divergence between replicas: a slow hash of the retained history, and
+//! a quick one that is updated with each change.
 
 use crate::{
     error::{Fatal, StoreError},
@@ -75,7 +75,8 @@ impl Store {
     }
 }
 
-/// Of a key and its newest version. Replicas of different versions compare it: it stays as it is.
+/// Hashes a key and its latest version. Replicas compare the result, so it must not change between
+/// releases.
 pub(crate) fn key_hash(key: &[u8], version: &Version) -> u64 {
     let Version { at, create_revision, version, lease } = *version;
     let numbers = [bits(at.main), bits(create_revision), bits(version), bits(lease)];
@@ -90,7 +91,7 @@ pub(crate) fn key_hash(key: &[u8], version: &Version) -> u64 {
     mix(terms.fold(mix(start), u64::wrapping_add))
 }
 
-/// Of a record, with its value.
+/// Hashes a record, including its value.
 pub(crate) fn record_hash(record: &[u8]) -> u64 {
     mix(u64::from(crc32c::crc32c(record)))
 }
@@ -118,8 +119,8 @@ fn mix(value: u64) -> u64 {
 }
 
 impl Shared {
-    /// Whether history needs an event that is not after `compact_revision`. `None` if history
-    /// was compacted further meanwhile: then nobody knows any more.
+    /// Returns whether an event at or before `compact_revision` must be retained. Returns `None` if
+    /// the compact revision has changed, because the index can then no longer tell.
     pub(crate) fn retains(
         &self,
         event: &Event<'_>,
@@ -139,7 +140,7 @@ struct Hasher<'a> {
     crc: u32,
     upto: i64,
     compact_revision: i64,
-    /// History was compacted meanwhile.
+    /// Whether a compaction was applied during the scan.
     is_late: bool,
 }
 
@@ -162,8 +163,7 @@ impl Hasher<'_> {
                     .get(event.key)
                     .is_some_and(|key| key.retains(at, self.compact_revision));
             if is_retained {
-                // A record holds lengths and numbers too: no two events hash alike because
-                // their bytes follow each other alike.
+                // Records include their field lengths, so the concatenation is unambiguous.
                 self.crc = crc32c::crc32c_append(self.crc, record);
             }
         }

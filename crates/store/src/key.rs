@@ -1,15 +1,15 @@
-//! A key as the index holds it: short ones in place.
+//! The index's key type, which stores short keys inline.
 //!
-//! A search in the tree compares with a few keys in each node that it passes. With every key
-//! behind a pointer each comparison is a cache miss; in place they lie side by side. Measured
-//! with a million keys of 24 bytes: lookups take half the time, and memory is less too.
+//! A tree search compares against several keys in each node. With heap-allocated keys, each
+//! comparison is a cache miss, whereas inline keys are contiguous. With a million 24-byte keys,
+//! this halves the lookup time and also uses less memory.
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, hint::black_box, ops::Deref};
 
-/// The longest key that is held in place: what fits beside tag and length into 32 bytes.
+/// The longest inline key: 32 bytes minus the enum tag and the length.
 const INLINE_BYTES: usize = 30;
 
-/// A key. Compares as its bytes do.
+/// A key, ordered bytewise.
 #[derive(Clone)]
 pub(crate) struct Key(Repr);
 
@@ -77,10 +77,10 @@ impl Ord for Key {
     }
 }
 
-/// A key to be looked for, in the shape in which comparing it with many is fast.
+/// A search key, preprocessed for fast repeated comparisons.
 ///
-/// Four integers stand for a short key: its bytes, filled up with zeros, and last its length,
-/// which tells `a` from `a\0`. Integers compare as the bytes do when the first byte weighs most.
+/// A short key is represented as four big-endian integers: its zero-padded bytes, followed by its
+/// length to distinguish `a` from `a\0`. Big-endian integers have the same order as their bytes.
 #[derive(Debug)]
 pub(crate) struct Probe<'a> {
     words: [u64; 4],
@@ -99,7 +99,7 @@ impl Key {
     }
 }
 
-/// Stands for the length of a key that is too long to be held in place: greater than others.
+/// The length marker of a key that is too long to be inline. It exceeds every inline length.
 const LONG: u8 = u8::MAX;
 
 impl<'a> Probe<'a> {
@@ -111,7 +111,7 @@ impl<'a> Probe<'a> {
         Self { words: words(&bytes, len.unwrap_or(LONG)), key }
     }
 
-    /// How the key that is looked for compares with one of the map.
+    /// Compares the search key with a key in the map.
     #[inline]
     pub(crate) fn compare(&self, key: &Key) -> Ordering {
         match &key.0 {
@@ -122,8 +122,8 @@ impl<'a> Probe<'a> {
 
     /// A binary search of ascending `keys`.
     ///
-    /// A plain one waits for a cache miss at each step. This loads one key of each block first, and
-    /// then the keys of one block, so that the misses overlap.
+    /// A plain binary search stalls on a cache miss at each step. This one first prefetches one key
+    /// of each block, and then the keys of one block, so that the misses overlap.
     pub(crate) fn search(&self, keys: &[Key]) -> Result<usize, usize> {
         let (blocks, _) = keys.as_chunks::<BLOCK_KEYS>();
         if blocks.len() <= PREFETCHED_BLOCKS_MAX {

@@ -1,8 +1,8 @@
-//! What a command returns is read when the lock is free again, if it is large or on disk, and only
-//! by whoever wants it: of a cluster one server has a client that waits.
+//! Deferred reads. Response data that is large or on disk is read after the lock is released, and
+//! only if it is needed: in a cluster, only one server has a client waiting for it.
 //!
-//! A command is applied under the lock, which must not be held for as long as somebody wants to
-//! read. So it notes down what it would have read, and before which of its own writes:
+//! A command is applied under the lock, and a client must not be able to hold that lock for a large
+//! read. The command therefore records each read, and its position among the command's own writes:
 //!
 //! ```text
 //!   put a     writes 7.0
@@ -10,7 +10,7 @@
 //!   put b     writes 7.1
 //! ```
 //!
-//! Until the answer is dropped, compaction removes no version that it names.
+//! Compaction retains the versions that a response refers to until the response is dropped.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -25,19 +25,19 @@ use crate::{
     store::{ReadBounds, Shared},
 };
 
-/// What one command may copy under the lock, with what rows take beside it: as much as a step of a
-/// read does.
+/// The maximum data that one command copies under the lock, including per-row overhead. It equals
+/// the size of one step of a read.
 pub(crate) const AT_ONCE_BYTES: usize = 256 << 10;
 
-/// A part of an answer that is still to be read.
+/// A deferred part of a response.
 #[derive(Debug)]
 pub(crate) struct Late {
-    /// Which operation of the command it answers, nested ones counted in place.
+    /// The index of the operation within the command, with nested transactions flattened.
     pub(crate) op: usize,
     pub(crate) request: RangeRequest,
-    /// The revision that the answer shows.
+    /// The revision to report in the response.
     pub(crate) current: i64,
-    /// Versions from here on are not seen.
+    /// Only versions before this revision are visible.
     pub(crate) before: Revision,
 }
 
@@ -62,12 +62,12 @@ struct Inner {
     pin: i64,
 }
 
-/// Revisions from which on versions are still to be read, with by how many.
+/// Reference counts of the revisions that deferred reads have pinned.
 #[derive(Debug, Default)]
 pub(crate) struct Pins(Mutex<BTreeMap<i64, usize>>);
 
 impl Pins {
-    /// What a compaction that is due at `revision` may remove now.
+    /// Returns the revision up to which a compaction at `revision` may currently proceed.
     pub(crate) fn limit(&self, revision: i64) -> i64 {
         let oldest = self.0.lock().first_key_value().map(|(oldest, _)| *oldest);
         oldest.map_or(revision, |oldest| revision.min(oldest - 1))
@@ -75,7 +75,7 @@ impl Pins {
 }
 
 impl Unread {
-    /// To be called while the state is locked, before anything else is applied.
+    /// Must be called with the state locked, before any further command is applied.
     pub(crate) fn new(response: Response, parts: Vec<Late>, shared: &Arc<Shared>) -> Self {
         let pin = parts.iter().map(|part| part.before.main).min().unwrap_or(i64::MAX);
         *shared.pins.0.lock().entry(pin).or_default() += 1;
@@ -125,7 +125,7 @@ impl fmt::Debug for Unread {
     }
 }
 
-/// Two are the same if they are copies of each other.
+/// Two values are equal if one is a clone of the other.
 impl PartialEq for Unread {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -134,7 +134,7 @@ impl PartialEq for Unread {
 
 impl Eq for Unread {}
 
-/// Puts what was read for an operation in its place.
+/// Stores the result of a deferred read in its operation's response.
 fn complete(response: &mut Response, op: usize, read: RangeResponse) {
     match response {
         Response::Put(put) => put.prev_kv = read.kvs.into_iter().next(),
@@ -149,8 +149,8 @@ fn complete(response: &mut Response, op: usize, read: RangeResponse) {
     }
 }
 
-/// The answer to an operation, if so many are `left` before it. Transactions are not counted, but
-/// what is in them.
+/// Returns the response of the operation at flattened index `left`. Nested transactions do not
+/// count, but their operations do.
 fn nth<'a>(ops: &'a mut [ResponseOp], left: &mut usize) -> Option<&'a mut ResponseOp> {
     for op in ops {
         if let ResponseOp::Txn(txn) = op {

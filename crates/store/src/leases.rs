@@ -1,16 +1,17 @@
-//! Leases: keys that live for as long as somebody renews them.
+//! Leases, which delete their attached keys unless they are renewed in time.
 //!
-//! The store knows which leases there are, which keys are theirs, and with which command each was
-//! renewed last. It knows no time. Whoever says that a lease has ended names that command, and is
-//! right if there was no later one:
+//! The store tracks the leases, their keys, and the log index of each lease's last renewal. It has
+//! no clock. An expiry command includes the last renewal that its proposer observed, and takes
+//! effect only if there has been no later one:
 //!
 //! ```text
 //!   log      7 grant      12 renew               31 expire, renewed at 12
-//!              │            │◄── a whole TTL ──►│  by the clock of whoever says so
+//!              │            │◄── a full TTL ───►│  on the proposer's clock
 //! ```
 //!
-//! He has applied command 12 no earlier than it was committed, so the time is over, whether he leads or
-//! not, and however late he is. If somebody renews it at 30, nothing ends at 31.
+//! The proposer applied command 12 after it was committed, so the TTL has elapsed, even if the
+//! proposer is no longer the leader or its command is delayed. A renewal at index 30 would make the
+//! expiry at 31 a no-op.
 //!
 //! [`tables`](crate::tables) holds the leases and persists them.
 
@@ -122,7 +123,7 @@ impl LeaseKeys {
         from.take_while(move |(lease, _)| *lease == id).map(|(_, key)| key)
     }
 
-    /// A key goes from one lease to another. 0 is none.
+    /// Moves a key from one lease to another. An ID of 0 means no lease.
     pub(crate) fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
         if from == to {
             return;
@@ -149,13 +150,13 @@ impl LeaseKeys {
 }
 
 impl State {
-    /// Refuses a put to a lease that does not exist.
+    /// Rejects a put with a lease that does not exist.
     pub(crate) fn check_lease(&self, put: &PutRequest) -> Result<(), StoreError> {
         let is_there = put.lease == 0 || self.tables.leases().contains_key(&put.lease);
         if is_there { Ok(()) } else { Err(StoreError::LeaseNotFound) }
     }
 
-    /// Applies the command of this index.
+    /// Applies a lease command at log index `index`.
     pub(crate) fn apply_lease(
         &mut self,
         index: u64,

@@ -1,14 +1,14 @@
-//! How large the answer to one command may become.
+//! The limit on the response size of one command.
 //!
-//! A command is applied by every replica, under the lock, and its answer is built in memory by
-//! each. Without a bound one deletion of everything with `prev_kv`, or a transaction that reads
-//! everything a hundred times, would take down all of them, and again at every restart.
+//! Every replica applies a command under the lock and builds its response in memory. Without a
+//! limit, deleting all keys with `prev_kv`, or reading all keys a hundred times in a transaction,
+//! would crash every replica, and again after every restart.
 //!
-//! So what ranges would return is added up before the first write, and too much is refused. All
-//! replicas must decide alike: only keys and the lengths of values count, never where a value
-//! happens to be, and the bound is the same for all. Ranges are measured on the state before the
-//! command. Operations on one key do not count: the limits of a request bound how many there are
-//! and how large each value is.
+//! The size of the range results is therefore computed before the first write, and an oversized
+//! command is rejected. The decision must be deterministic: it depends only on keys and value
+//! lengths, never on what is cached, and the limit is the same on all replicas. Ranges are measured
+//! on the state before the command. Single-key operations do not count, because request limits
+//! already bound their number and their value sizes.
 
 use crate::{
     error::StoreError,
@@ -21,23 +21,22 @@ use crate::{
     state::State,
 };
 
-/// What the ranges of one command may return, in bytes: far more than a client reads at one go,
-/// and little enough for any server. It is part of what a command means: replicas with another
-/// number would come to another state, so it is no setting.
+/// The maximum size in bytes of one command's range results. It is far above typical reads, and
+/// fits in any server's memory. It is not configurable, because replicas with different limits
+/// would diverge.
 pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// What a key costs beyond its bytes and those of its value: about what it takes in memory. The
-/// same number on every platform.
+/// The approximate in-memory overhead of a key-value pair. It must be the same on every platform.
 const KEY_OVERHEAD: usize = 128;
 
-/// What is left for the answer to one command.
+/// The remaining size budget for one command's response.
 pub(crate) struct Measure<'a> {
     state: &'a State,
     left: usize,
 }
 
 impl State {
-    /// Refuses operations, which run one after the other, that would return too much.
+    /// Rejects a sequence of operations whose combined response would be too large.
     pub(crate) fn check_answer<'a>(
         &self,
         ops: impl IntoIterator<Item = &'a RequestOp>,
@@ -112,7 +111,7 @@ impl<'a> Measure<'a> {
         Ok(())
     }
 
-    /// The length of a value follows from that of its record, wherever it is.
+    /// Counts a value. Its length follows from the record length, so it need not be read.
     fn value(&mut self, key: &[u8], hit: Hit<'_>) -> Result<(), StoreError> {
         self.take_bytes(hit.place.record_len().saturating_sub(HEADER_BYTES + key.len()))
     }
@@ -127,7 +126,7 @@ impl<'a> Measure<'a> {
     }
 }
 
-/// The span, unless it is of one key.
+/// Returns the span, unless it is a single key.
 fn several<'a>(key: &'a [u8], range_end: &'a [u8]) -> Option<Span<'a>> {
     let span = Span::new(key, range_end);
     (!matches!(span, Span::One(_))).then_some(span)

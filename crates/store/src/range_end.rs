@@ -1,16 +1,16 @@
-//! etcd's way to name a range of keys: a key and a range end.
+//! etcd's key ranges, which are given as a key and a range end.
 
 use std::ops::Bound;
 
 /// The bounds of keys in an ordered map.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The keys that a `key` and a `range_end` stand for.
+/// The set of keys that a `key` and a `range_end` select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Span<'a> {
     /// No range end: the key itself.
     One(&'a [u8]),
-    /// From the first to just before the second, which is greater.
+    /// A nonempty half-open range.
     Until(&'a [u8], &'a [u8]),
     /// The range end is one zero byte: every key from this one on.
     From(&'a [u8]),
@@ -28,8 +28,8 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// The bounds for an ordered map, or none for the empty span: `BTreeMap::range` panics on
-    /// bounds that cross.
+    /// Returns the bounds for an ordered map, or `None` for the empty span, because
+    /// `BTreeMap::range` panics on inverted bounds.
     pub(crate) fn bounds(self) -> Option<Bounds<'a>> {
         match self {
             Self::One(key) => Some((Bound::Included(key), Bound::Included(key))),
@@ -39,7 +39,7 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// Whether `key` is one of them.
+    /// Returns whether the span contains `key`.
     pub(crate) fn contains(self, key: &[u8]) -> bool {
         match self {
             Self::One(only) => key == only,

@@ -1,29 +1,29 @@
-//! One event as bytes.
+//! The record format, which encodes one event.
 //!
 //! ```text
 //!    0      4      8      9     12     16     24         32        40      48        52    52+k
 //!   │ crc │ len │ kind │ zero │ sub │ main │ create │ version │ lease │ key_len │ key │ value │
 //! ```
 //!
-//! Integers are little-endian. `len` counts the whole record, `crc` is the CRC-32C of all that
-//! follows it. `kind` is 1 for a put and 2 for a deletion, of which create, version, lease and
-//! value are zero and empty. Records lie in frames, one after the other, in the order of their
-//! revisions (see `frame`); each has a checksum of its own, for most reads are of one record.
+//! Integers are little-endian. `len` is the length of the whole record, and `crc` is the CRC-32C of
+//! everything after that field. `kind` is 1 for a put and 2 for a deletion, in which create,
+//! version and lease are zero and the value is empty. Records are stored in frames, in revision
+//! order (see `frame`). Each has its own checksum, because most reads access a single record.
 #![warn(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
-/// The place of a write in history: the transaction, and the write in it.
+/// The position of a write in history: its transaction, and its index within the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Revision {
-    /// What clients call the revision. Positive.
+    /// The revision that clients see. Always positive.
     pub(crate) main: i64,
     /// Counts the writes of one transaction from zero.
     pub(crate) sub: u32,
 }
 
-/// What is known of one version of a key, without its value.
+/// The metadata of one version of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Version {
-    /// The write that made it.
+    /// The write that created this version.
     pub(crate) at: Revision,
     /// The main revision that created the key; zero in a tombstone.
     pub(crate) create_revision: i64,
@@ -52,13 +52,13 @@ pub(crate) struct Event<'a> {
     pub(crate) value: &'a [u8],
 }
 
-/// The bytes before the key.
+/// The size of the header that precedes the key.
 pub(crate) const HEADER_BYTES: usize = 52;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 
 impl Event<'_> {
-    /// The bytes that [`encode`](Self::encode) will add.
+    /// Returns the number of bytes that [`encode`](Self::encode) appends.
     pub(crate) fn encoded_len(&self) -> usize {
         HEADER_BYTES.saturating_add(self.key.len()).saturating_add(self.value.len())
     }
@@ -67,7 +67,7 @@ impl Event<'_> {
     ///
     /// # Panics
     ///
-    /// If key and value together take 4 GiB: requests are a thousand times smaller.
+    /// Panics if the record would be 4 GiB or larger, which request limits prevent.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let len = u32::try_from(self.encoded_len()).expect("requests are far below 4 GiB");
         let key_len = u32::try_from(self.key.len()).expect("shorter than the record");
@@ -102,16 +102,16 @@ impl Event<'_> {
     }
 }
 
-/// What is wrong with a record.
+/// A description of why a record is invalid.
 pub(crate) type Flaw = &'static str;
 
 const SHORT: Flaw = "record is truncated";
 
-/// The records of a frame whose checksum fits, in order. Ends after the first flaw.
+/// An iterator over the records of a verified frame. It ends after the first invalid record.
 #[derive(Clone, Debug)]
 pub(crate) struct Records<'a> {
     rest: &'a [u8],
-    /// How many there should be; what follows them is padding.
+    /// The number of remaining records. Any bytes after them are not records.
     left: u32,
 }
 
@@ -120,7 +120,7 @@ impl<'a> Records<'a> {
         Self { rest: bytes, left: count }
     }
 
-    /// Takes one record off the front without looking into it.
+    /// Splits off the next record without parsing it.
     fn split(&mut self) -> Result<&'a [u8], Flaw> {
         let len = u32_at(self.rest, 4).ok_or(SHORT)?;
         let len = usize::try_from(len).map_err(|_| SHORT)?;
@@ -136,7 +136,7 @@ impl<'a> Records<'a> {
 impl<'a> Iterator for Records<'a> {
     type Item = Result<(Event<'a>, &'a [u8]), Flaw>;
 
-    /// The next event, with its record as it lies there. The checksum of the frame covers it.
+    /// Returns the next event and its raw record, which the frame's checksum has already verified.
     fn next(&mut self) -> Option<Self::Item> {
         self.left = self.left.checked_sub(1)?;
         let item = self.split().and_then(|record| parse(record).map(|event| (event, record)));
@@ -159,7 +159,7 @@ fn revision_of(record: &[u8]) -> Option<Revision> {
     Some(Revision { main: i64_at(record, 16)?, sub: u32_at(record, 12)? })
 }
 
-/// Reads a whole record, if its checksum fits.
+/// Verifies a record's length and checksum, and decodes it.
 pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, Flaw> {
     let covered = record.get(4..).ok_or(SHORT)?;
     if u32_at(record, 4).and_then(|len| usize::try_from(len).ok()) != Some(record.len()) {
@@ -171,7 +171,7 @@ pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, Flaw> {
     parse(record)
 }
 
-/// Reads a record that something else vouches for.
+/// Decodes a record that has already been verified.
 fn parse(record: &[u8]) -> Result<Event<'_>, Flaw> {
     let version = Version {
         at: revision_of(record).ok_or(SHORT)?,

@@ -1,9 +1,8 @@
-//! What may be asked of the store: etcd's requests as plain values, with etcd's field names.
+//! Request types: etcd's requests as plain Rust values.
 //!
-//! The documentation of a field tells what it means here; the names and defaults are those of
-//! etcd's protocol. Enumerations carry an `Unknown` where a client of the protocol can send a
-//! number that nobody has defined, so that the conversion at the edge cannot fail and
-//! [`validate`](crate::validate()) is the one place that refuses.
+//! Field names and defaults are those of etcd's protocol. An enum has an `Unknown` variant wherever
+//! a client can send an undefined value, so that conversion from protobuf is infallible and
+//! [`validate`](crate::validate()) is the only place that rejects requests.
 
 use bytes::Bytes;
 

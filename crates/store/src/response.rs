@@ -1,7 +1,7 @@
-//! What the store answers, with etcd's field names.
+//! Response types, with etcd's field names.
 //!
-//! `revision` is that of the response's header. Cluster, member and term are the server's to
-//! add: the store does not know that it is replicated.
+//! `revision` corresponds to the revision in etcd's response header. The server adds the cluster
+//! ID, member ID and term, because the store is unaware of replication.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! Reading all files again, a piece at a time. Damage where nobody reads is found by it, while
-//! the data can still be had elsewhere.
+//! Scrubbing: incrementally rereads all segments, to detect corruption in cold data while peers
+//! still have an intact copy.
 
 use crate::{
     error::Fatal,
@@ -10,9 +10,9 @@ use crate::{
 /// The position at which [`Store::scrub`] continues. The default is the first segment.
 #[derive(Clone, Debug, Default)]
 pub struct ScrubCursor {
-    /// The place of the next segment in history.
+    /// The sequence number of the next segment.
     seq: u64,
-    /// The segment that is half read, and how far.
+    /// The partially scrubbed segment, and the offset reached.
     half_read: Option<(SegmentHeader, u64)>,
 }
 
@@ -34,7 +34,7 @@ impl Store {
         let mut read = 0;
         for (_, held) in segments {
             let Some(segment) = held.segment else { continue };
-            // One that was rewritten meanwhile is read from its beginning.
+            // A segment that has since been rewritten is scrubbed from the start.
             let half_read = cursor.half_read.take().filter(|(header, _)| *header == held.header);
             let offset = half_read.map_or(0, |(_, offset)| offset);
             cursor.seq = held.header.last_seq + 1;
@@ -63,8 +63,8 @@ impl Store {
 }
 
 impl Segment {
-    /// Verifies about `bytes_max` from `offset` on, at least one frame. Returns where it has come
-    /// to. At 0 is the header.
+    /// Verifies about `bytes_max` bytes from `offset`, and returns the offset reached. An offset of
+    /// 0 includes the header.
     fn verify(&self, offset: u64, end: u64, bytes_max: u64) -> Result<u64, Fatal> {
         let first = SEGMENT_HEADER_BYTES as u64;
         if offset < first {
@@ -74,7 +74,7 @@ impl Segment {
                 return Err(self.damaged(0, "segment header is invalid"));
             }
         }
-        // What the system has in memory proves nothing about the disk.
+        // Evict the range from the page cache, so that it is read from disk.
         self.file.uncache(offset, bytes_max.min(end - offset));
         let mut upto = offset.max(first);
         let mut scan = self.scan(upto, end);

@@ -1,5 +1,5 @@
-//! A segment: a file of frames that grows until it is sealed, and then only shrinks by being
-//! rewritten under another name.
+//! Segments. A segment is a file of frames that is append-only until it is sealed. After that, it
+//! can only be replaced by a compacted copy under another name.
 //!
 //! ```text
 //!   0        8         12     16      24    32         40    44     48               56     60
@@ -8,9 +8,10 @@
 //!   │ frame │ frame │ …
 //! ```
 //!
-//! `seq` is its place in history, counted from 1. A segment that compaction has rewritten takes
-//! the place of those from `seq` to `last seq`, and its `gen` is higher than theirs.
-//! `prev frame seq` is the number of the last frame before it: a segment that is missing shows.
+//! `seq` is the segment's sequence number, starting at 1. A segment that compaction has rewritten
+//! replaces the segments from `seq` to `last seq`, and has a higher `gen` than they do.
+//! `prev frame seq` is the number of the last frame before the segment, which lets recovery detect
+//! a missing segment.
 
 use std::{
     io,
@@ -27,41 +28,41 @@ use crate::{
     record::{Event, decode},
 };
 
-/// Where the first frame begins.
+/// The size of the segment header, which is also the offset of the first frame.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
 
 const MAGIC: [u8; 8] = *b"KTKEVNT1";
 const VERSION: u32 = 1;
 
-/// How much of a segment is read at a time.
+/// The size of the read buffer for scans.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// Where a record lies.
+/// The location of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
-    /// The number that the segment has in this process.
+    /// The segment's in-process number.
     pub(crate) segment: u32,
-    /// Of the record in its file.
+    /// The record's offset in the file.
     pub(crate) offset: u32,
-    /// Of the record.
+    /// The record's length.
     pub(crate) len: u32,
 }
 
 impl Place {
-    /// The record's length in memory.
+    /// Returns the record's length as a `usize`.
     pub(crate) fn record_len(self) -> usize {
         usize::try_from(self.len).unwrap_or(usize::MAX)
     }
 }
 
-/// What a segment says of itself.
+/// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// Seeds its checksums.
+    /// The seed of the segment's frame checksums.
     pub(crate) salt: u32,
     pub(crate) epoch: u64,
     pub(crate) seq: u64,
-    /// The last of the segments in whose place it is.
+    /// The last of the segments that this one replaces.
     pub(crate) last_seq: u64,
     pub(crate) generation: u32,
     pub(crate) prev_frame_seq: u64,
@@ -92,7 +93,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads a header; `Err` with a version that is not known here, or none for damage.
+    /// Decodes a header. The error is the version if that is unsupported, or `None` for corruption.
     pub(crate) fn decode(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Self, Option<u32>> {
         let (covered, crc) = bytes.split_at(SEGMENT_HEADER_BYTES - 4);
         if crc != crc32c::crc32c(covered).to_le_bytes() {
@@ -124,11 +125,11 @@ pub(crate) struct Segment {
     pub(crate) marks: Marks,
 }
 
-/// How far apart they are, at least.
+/// The minimum distance between marks.
 const MARK_BYTES: u64 = 64 << 10;
 
-/// Where some of the frames end, and the revision after each. Whoever reads on from a revision need not
-/// begin at the front. Noted by those who read.
+/// A sparse index of frame end offsets and the revision after each. Readers populate it, so that
+/// later scans from a revision need not start at the beginning of the segment.
 #[derive(Debug, Default)]
 pub(crate) struct Marks(Mutex<Vec<(i64, u64)>>);
 
@@ -140,7 +141,7 @@ impl Marks {
         }
     }
 
-    /// Where to begin for all frames that end at `revision` or later.
+    /// Returns the offset from which to scan for all frames that end at `revision` or later.
     pub(crate) fn before(&self, revision: i64) -> Option<u64> {
         let marks = self.0.lock();
         let count = marks.partition_point(|&(after, _)| after < revision);
@@ -154,13 +155,13 @@ impl Marks {
 }
 
 impl Segment {
-    /// Makes the file, with its header. Neither is durable yet.
+    /// Creates the file and writes its header, without syncing.
     pub(crate) fn create(
         disk: &dyn Disk,
         path: PathBuf,
         header: SegmentHeader,
     ) -> io::Result<Self> {
-        // An attempt that found the disk full may have left a part of it.
+        // An earlier attempt may have left a partial file when the disk was full.
         match disk.remove(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
@@ -170,7 +171,7 @@ impl Segment {
         Ok(Self { file, path, header, marks: Marks::default() })
     }
 
-    /// Opens a file that has a header. `Ok(None)` if it has none that is whole.
+    /// Opens a segment file. Returns `Ok(None)` if it has no intact header.
     pub(crate) fn open(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, OpenError> {
         let unreadable = |error| OpenError::unreadable(path, 0, &error);
         let io = |error| OpenError::Io { path: path.to_owned(), source: Arc::new(error) };
@@ -199,57 +200,58 @@ impl Segment {
         decode(buf).map_err(|what| self.damaged(offset, what))
     }
 
-    /// The error for bytes that are not what was written.
+    /// Creates a corruption error.
     pub(crate) fn damaged(&self, offset: u64, what: impl Into<String>) -> Fatal {
         Fatal::Corrupt { file: self.path.clone(), offset, what: what.into() }
     }
 
-    /// The error for bytes that the disk does not give back: as damaged as any.
+    /// Creates the error for unreadable data, which counts as corruption.
     pub(crate) fn unreadable(&self, offset: u64, error: &io::Error) -> Fatal {
         self.damaged(offset, format!("read failed: {error}"))
     }
 
-    /// Walks its frames from `offset` to `end`, where it ends or is to be read to.
+    /// Scans the frames from `offset` to `end`.
     pub(crate) fn scan(&self, offset: u64, end: u64) -> Scan<'_> {
         Scan { segment: self, offset, end, window: Vec::new(), window_offset: 0 }
     }
 }
 
-/// Where a frame is, its header, and all its bytes.
+/// A frame's offset, header and complete bytes.
 pub(crate) type IntactFrame<'w> = (u64, FrameHeader, &'w [u8]);
 
-/// Walks the frames of a segment, and verifies each.
+/// Iterates over the frames of a segment, verifying each.
 #[derive(Debug)]
 pub(crate) struct Scan<'a> {
     segment: &'a Segment,
-    /// Of the next frame.
+    /// The offset of the next frame.
     offset: u64,
     end: u64,
     window: Vec<u8>,
     window_offset: u64,
 }
 
-/// As broken as any frame. At the end it may be one in which the power failed: some drives do not
-/// give such a sector back before it is written again.
+/// An unreadable frame is treated like any other broken frame. At the end of a segment it may be a
+/// torn write, because some drives cannot read a sector after a power failure until it is
+/// rewritten.
 pub(crate) const UNREADABLE: &str = "read failed";
 
-/// What stands at one place of a segment.
+/// The result of one step of a scan.
 #[derive(Debug)]
 pub(crate) enum Step<'w> {
-    /// A frame, at this offset, with all its bytes.
+    /// An intact frame, with its offset and complete bytes.
     Frame(u64, FrameHeader, &'w [u8]),
-    /// Nothing more.
+    /// The end of the scan.
     End,
-    /// Something that is no intact frame.
+    /// Bytes that are not an intact frame, with their offset and the reason.
     Broken(u64, &'static str),
 }
 
 impl Scan<'_> {
-    /// The next frame.
+    /// Reads the next frame.
     ///
     /// # Errors
     ///
-    /// If the bytes are of a newer version.
+    /// Fails if the frame has an unsupported version.
     pub(crate) fn step(&mut self) -> Result<Step<'_>, Fatal> {
         let (offset, left) = (self.offset, self.end.saturating_sub(self.offset));
         if left == 0 {
@@ -284,7 +286,7 @@ impl Scan<'_> {
         Ok(Step::Frame(offset, header, frame))
     }
 
-    /// The next frame, with its offset, where none may be broken.
+    /// Reads the next frame and its offset, treating a broken frame as corruption.
     pub(crate) fn next_intact(&mut self) -> Result<Option<IntactFrame<'_>>, Fatal> {
         let segment = self.segment;
         match self.step()? {
@@ -301,7 +303,8 @@ impl Scan<'_> {
             self.window.resize(len.max(WINDOW_BYTES).min(rest), 0);
             self.window_offset = offset;
             if let Err(error) = self.segment.file.read_at(offset, &mut self.window) {
-                // What cannot be read may lie behind what is asked for.
+                // The unreadable part may be in the read-ahead, so retry with only the requested
+                // bytes.
                 self.window.resize(len, 0);
                 let again = self.segment.file.read_at(offset, &mut self.window);
                 again.map_err(|_| self.segment.unreadable(offset, &error))?;

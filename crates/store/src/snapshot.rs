@@ -1,4 +1,5 @@
-//! The whole state as a stream of bytes: taken at once, written while others write on.
+//! Snapshots: the whole state as a byte stream. A snapshot is taken instantly, and written out
+//! concurrently with further writes.
 //!
 //! ```text
 //!   0        8         12      20     28         36                 44         48
@@ -7,12 +8,12 @@
 //!   │ 0 u8   │ frames u64 │ crc u32                                                 │   end
 //! ```
 //!
-//! Integers are little-endian. Segments are those of the files, frame by frame (see `segment`
-//! and `frame`), so nothing is taken apart to be sent. The crc of the header covers the header;
-//! that of the end all bytes before it.
+//! Integers are little-endian. Segments are copied frame by frame in their on-disk format (see
+//! `segment` and `frame`), so nothing is re-encoded. The header's CRC covers the header, and the
+//! final CRC covers all preceding bytes.
 //!
-//! What compaction has not removed yet is written like the rest; whoever reads it knows from
-//! the compact revision what is dead.
+//! Events that compaction has not removed yet are included. The reader identifies them from the
+//! compact revision.
 
 use std::{fmt, io};
 
@@ -29,7 +30,7 @@ pub(crate) const HEADER_BYTES: usize = 52;
 pub(crate) const END: u8 = 0;
 pub(crate) const SEGMENT: u8 = 1;
 
-/// Frames are handed on when this much has come together.
+/// The amount of frame data that is buffered before each write.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// An immutable point-in-time view of a [`Store`].
@@ -91,13 +92,14 @@ impl StoreSnapshot {
     }
 }
 
-/// Writes, and keeps the checksum of what is written.
+/// A buffered writer that maintains a running checksum.
 struct Writer<'a> {
     out: &'a mut dyn io::Write,
     crc: u32,
     waiting: Vec<u8>,
     frames: u64,
-    /// Why `out` refused: a walk over frames can only end with an error of the store.
+    /// The error from `out`. It is saved here because a frame callback can only return a store
+    /// error.
     failure: Option<io::Error>,
 }
 

@@ -1,4 +1,4 @@
-//! An ordered map of keys that takes little more memory than its items.
+//! A memory-efficient ordered map of keys.
 //!
 //! ```text
 //!   map     │ branch                │ branch       │ …      separators between them
@@ -6,22 +6,21 @@
 //!   leaf    │ key key key key … │  │ value value value … │
 //! ```
 //!
-//! The map has three levels, never more: the uppermost may be of any length. It changes only
-//! when a branch splits, once in thousands of insertions, so moving what comes behind costs
-//! nothing even with a hundred million keys. Leaves and branches hold up to `N` things, split
-//! when full and merge with a neighbour when both together would be at most half full.
+//! The map is a B+ tree with exactly three levels, and a top level of unbounded length. That level
+//! changes only when a branch splits, once in thousands of insertions, so shifting its elements is
+//! negligible even with a hundred million keys. Leaves and branches hold up to `N` elements. They
+//! split when full, and merge with a neighbor when the two together are at most half full.
 //!
-//! Std's `BTreeMap` reserves eleven places in each node and fills eight of them on average. A
-//! leaf grows in small steps instead (see [`Leaf`]), so that however full it is, hardly any
-//! memory is idle. The keys of a leaf lie side by side: a search touches few cache lines, and
-//! walking a range is walking slices.
+//! The standard `BTreeMap` allocates eleven slots per node and uses eight on average. A leaf
+//! instead grows in small steps (see [`Leaf`]), so it has little unused capacity at any size. Its
+//! keys are contiguous, so a search touches few cache lines and a range scan iterates over slices.
 //!
 //! Invariants, which the tests check after each operation:
 //!
-//! - a child's keys are at or after the separator before it, and before the one behind it;
-//! - no leaf is empty, and no branch, except in a map without any key;
-//! - two leaves side by side in a branch hold more than `N / 2` keys, and two branches side by
-//!   side more than `N / 2` leaves.
+//! - A child's keys are at least the preceding separator, and less than the following one.
+//! - No leaf or branch is empty, unless the map is.
+//! - Two adjacent leaves of a branch hold more than `N / 2` keys, and two adjacent branches more
+//!   than `N / 2` leaves.
 
 mod leaf;
 mod range;
@@ -41,9 +40,9 @@ use self::{
     run::{Node, Run},
 };
 
-/// How many keys a leaf holds at most, and how many leaves a branch. Measured with a million
-/// keys: half of it makes insertion little faster and lookups little slower, twice of it
-/// insertion much slower.
+/// The maximum number of keys per leaf, and of leaves per branch. With a million keys, halving it
+/// makes insertion slightly faster and lookups slightly slower, and doubling it makes insertion
+/// much slower.
 const FANOUT: usize = 96;
 
 /// An ordered map from [`Key`] to `V`.
@@ -53,15 +52,15 @@ pub(crate) struct SortedMap<V, const N: usize = FANOUT> {
     len: usize,
 }
 
-/// Some leaves in a row.
+/// A sequence of leaves.
 #[derive(Debug)]
 struct Branch<V, const N: usize> {
     leaves: Run<Leaf<V, N>>,
-    /// How many keys are in the leaves.
+    /// The total number of keys in the leaves.
     len: usize,
 }
 
-/// A place in the map: before the key at `at`, which may be the end of the leaf.
+/// A position in the map: before the key at `at`, which may be the end of the leaf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Spot {
     branch: usize,
@@ -69,7 +68,7 @@ struct Spot {
     at: usize,
 }
 
-/// What [`SortedMap::entry`] found.
+/// The result of [`SortedMap::entry`].
 #[derive(Debug)]
 pub(crate) enum Entry<'a, V, const N: usize = FANOUT> {
     /// The value of the key.
@@ -77,7 +76,7 @@ pub(crate) enum Entry<'a, V, const N: usize = FANOUT> {
     Vacant(Vacant<'a, V, N>),
 }
 
-/// The place where a key belongs that is not in the map.
+/// The insertion point of a key that is not in the map.
 #[derive(Debug)]
 pub(crate) struct Vacant<'a, V, const N: usize = FANOUT> {
     map: &'a mut SortedMap<V, N>,
@@ -99,8 +98,8 @@ impl<V, const N: usize> SortedMap<V, N> {
         Self { branches: Run::new(Branch::new(Leaf::new())), len: 0 }
     }
 
-    /// Builds a map from keys that ascend strictly, without a search for each. Leaves are left
-    /// with some room, lest each of the next insertions should split one.
+    /// Bulk-loads a map from strictly ascending keys. Leaves keep some free capacity, so that the
+    /// next insertions do not each split one.
     pub(crate) fn from_sorted(items: impl IntoIterator<Item = (Key, V)>) -> Self {
         let mut map = Self::new();
         let mut items = items.into_iter();
@@ -113,7 +112,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         }
     }
 
-    /// Adds a leaf behind all others.
+    /// Appends a leaf.
     fn push_leaf(&mut self, leaf: Leaf<V, N>) {
         self.len += leaf.len();
         let branch = self.branches.last_mut();
@@ -143,7 +142,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         Some(self.value_mut(spot))
     }
 
-    /// Finds the value of a key, or the place for it, in one search.
+    /// Finds a key's value or its insertion point, in one search.
     pub(crate) fn entry(&mut self, key: &[u8]) -> Entry<'_, V, N> {
         match self.search(&Probe::new(key)) {
             Ok(spot) => Entry::Occupied(self.value_mut(spot)),
@@ -151,9 +150,9 @@ impl<V, const N: usize> SortedMap<V, N> {
         }
     }
 
-    /// Shows up to `keys_max` keys of a range, from its beginning, to `keep`, which may change
-    /// the values, and removes those that it does not keep. Returns the last key that was
-    /// shown, if any: what comes after it is for the next call.
+    /// Passes the first `keys_max` entries of a range to `keep`, which may modify the values, and
+    /// removes those that it rejects. Returns the last key visited, after which the next call
+    /// should resume.
     pub(crate) fn retain_range(
         &mut self,
         bounds: Bounds<'_>,
@@ -162,7 +161,7 @@ impl<V, const N: usize> SortedMap<V, N> {
     ) -> Option<Key> {
         let (start, end) = self.spots(bounds)?;
         let (mut spot, mut keys_left, mut last) = (start, keys_max, None);
-        // What gets small is merged when all is done: until then the places stay valid.
+        // Small nodes are merged afterwards, so that positions stay valid during the loop.
         while spot < end && 0 < keys_left {
             let branch = &mut self.branches[spot.branch];
             let leaf = &mut branch.leaves[spot.leaf];
@@ -190,12 +189,12 @@ impl<V, const N: usize> SortedMap<V, N> {
         last
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// How many keys lie between two bounds. Costs little more than the search for the bounds.
+    /// Counts the keys between two bounds, at little more than the cost of finding the bounds.
     pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
         let Some((start, end)) = self.spots(bounds) else { return 0 };
         let in_branch_before = |spot: Spot| {
@@ -206,7 +205,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         between.sum::<usize>() + in_branch_before(end) - in_branch_before(start)
     }
 
-    /// Where two bounds lie, or none if there is nothing between them, as when they cross.
+    /// Returns the positions of two bounds, or `None` if the range is empty or inverted.
     fn spots(&self, (start, end): Bounds<'_>) -> Option<(Spot, Spot)> {
         let start = match start {
             Bound::Included(key) => self.search(&Probe::new(key)).unwrap_or_else(|spot| spot),
@@ -225,7 +224,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         (start < end).then_some((start, end))
     }
 
-    /// The place behind a key, whether it is there or not.
+    /// Returns the position after `key`, whether or not it exists.
     fn after(&self, key: &[u8]) -> Spot {
         match self.search(&Probe::new(key)) {
             Ok(spot) => Spot { at: spot.at + 1, ..spot },
@@ -233,7 +232,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         }
     }
 
-    /// Where a key is, or else where it belongs.
+    /// Returns the position of a key, or its insertion point as the error.
     fn search(&self, probe: &Probe<'_>) -> Result<Spot, Spot> {
         let branch = self.branches.find(probe);
         let leaves = &self.branches[branch].leaves;
@@ -256,13 +255,14 @@ impl<V, const N: usize> SortedMap<V, N> {
         branch.leaves[spot.leaf].insert(spot.at, key, value)
     }
 
-    /// Splits the leaf of a spot if it is full. Returns where `key` belongs after that.
+    /// Splits the leaf at `spot` if it is full, and returns the resulting insertion point for
+    /// `key`.
     fn make_room(&mut self, mut spot: Spot, key: &Key) -> Spot {
         let branch = &self.branches[spot.branch];
         if branch.leaves[spot.leaf].len() < N {
             return spot;
         }
-        // Who adds key after key at the end never comes back to fill the lower halves.
+        // Sequential insertions at the end never fill the lower half, so split unevenly.
         let is_end = spot.branch + 1 == self.branches.len()
             && spot.leaf + 1 == branch.leaves.len()
             && spot.at == N;
@@ -279,7 +279,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         let left = &mut leaves[spot.leaf];
         let right = left.split_off(half);
         let separator = separator(left, &right);
-        // At the seam only the separator knows on which side of it the key is.
+        // At the split point, only the separator determines which leaf gets the key.
         let is_right = separator <= *key;
         leaves.insert_after(spot.leaf, separator, right);
         match is_right {
@@ -289,12 +289,12 @@ impl<V, const N: usize> SortedMap<V, N> {
     }
 }
 
-/// Where a full node is split, or how far it is filled, when only its end will grow.
+/// Returns the split point and fill level for a node that is expected to grow only at its end.
 const fn split_last(fanout: usize) -> usize {
     fanout * 7 / 8
 }
 
-/// The shortest key that separates two leaves: all of the first are before it.
+/// Returns the shortest key that is greater than all of `left` and at most the first of `right`.
 fn separator<V, const N: usize>(left: &Leaf<V, N>, right: &Leaf<V, N>) -> Key {
     let (Some(left), Some(right)) = (left.keys().last(), right.keys().first()) else {
         unreachable!("adjacent leaves are never empty");

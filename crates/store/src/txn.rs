@@ -1,8 +1,9 @@
-//! Transactions: guards first, then the checks that need the state, then the operations.
+//! Transactions: evaluates the comparisons, runs the state-dependent checks, then executes the
+//! operations.
 //!
-//! Guards of nested transactions are evaluated on the state before the outermost one, and so
-//! is everything that can refuse the transaction. So when the first operation runs, nothing
-//! but a failing disk can stop the rest, and a refused transaction has changed nothing.
+//! Nested comparisons, and all checks that can reject the transaction, are evaluated on the state
+//! before the outermost transaction. Once the first operation runs, only a disk failure can stop
+//! the rest, so a rejected transaction has changed nothing.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -16,7 +17,7 @@ use crate::{
     state::{State, Write, complete},
 };
 
-/// The way that a transaction takes.
+/// The branches that a transaction takes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) succeeded: bool,
@@ -32,11 +33,11 @@ impl Plan {
 }
 
 impl State {
-    /// Evaluates the guards and checks what will run.
+    /// Evaluates the comparisons and validates the operations that will run.
     pub(crate) fn plan(&self, txn: &TxnRequest) -> Result<Plan, StoreError> {
         let plan = self.evaluate(txn)?;
         let path = Self::path(txn, &plan);
-        // etcd checks all puts before all ranges, and the first error is the answer.
+        // etcd checks all puts before all ranges, and returns the first error.
         self.check_puts(&path)?;
         for op in &path {
             if let RequestOp::Range(range) = op {
@@ -46,7 +47,7 @@ impl State {
         Ok(plan)
     }
 
-    /// The operations of a planned transaction that will run, nested ones in place.
+    /// Returns the operations that will run, with nested transactions flattened.
     pub(crate) fn path<'a>(txn: &'a TxnRequest, plan: &Plan) -> Vec<&'a RequestOp> {
         let mut path = Vec::new();
         flatten(txn, plan, &mut path);
@@ -88,7 +89,7 @@ impl State {
         if !is_empty {
             return Ok(true);
         }
-        // One missing key: its numbers are zero, and its value compares with nothing.
+        // Treat it as one missing key: numeric fields are zero, and value comparisons are false.
         Ok(match &guard.target {
             CompareTarget::Version(operand)
             | CompareTarget::Create(operand)
@@ -152,7 +153,7 @@ impl State {
     }
 }
 
-/// Adds the operations that will run to `path`, in order, nested ones in place.
+/// Appends the operations that will run to `path`, flattening nested transactions.
 fn flatten<'a>(txn: &'a TxnRequest, plan: &Plan, path: &mut Vec<&'a RequestOp>) {
     let mut nested = plan.nested.iter();
     for op in plan.branch(txn) {

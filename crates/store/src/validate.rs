@@ -1,6 +1,6 @@
-//! What can be refused without looking at the state: done before a command is proposed.
+//! Stateless request validation, which runs before a command is proposed.
 //!
-//! The order of the checks is etcd's, because the first one that fails decides the answer.
+//! The checks run in etcd's order, because the first failure determines the error.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,14 +106,14 @@ fn check_key(key: &[u8]) -> Result<(), RequestError> {
     if key.is_empty() { Err(RequestError::EmptyKey) } else { Ok(()) }
 }
 
-/// What a branch may write: the keys it puts and the spans it deletes.
+/// The possible writes of a branch: the keys that it puts and the spans that it deletes.
 type Writes<'a> = (BTreeSet<&'a [u8]>, Deleted<'a>);
 
-/// Refuses a branch that puts a key twice, or puts a key that it also deletes.
+/// Rejects a branch that puts a key twice, or puts a key that it also deletes.
 ///
-/// The order of the nested transactions does not matter, unlike in etcd. One gap of etcd's rules
-/// stays, for clients replace all keys by it: a deletion with the range end `\0` passes, whatever is
-/// put. The store gives each write its own sub revision, so it is well defined.
+/// Unlike in etcd, the order of nested transactions does not matter. One gap in etcd's rules is
+/// preserved, because clients use it to replace all keys: a deletion with the range end `\0` never
+/// conflicts with a put. The result is well defined, because each write has its own sub revision.
 fn check_writes(ops: &[RequestOp]) -> Result<Writes<'_>, RequestError> {
     let mut puts = BTreeSet::new();
     let mut deleted = Deleted::default();
@@ -148,18 +148,18 @@ fn check_writes(ops: &[RequestOp]) -> Result<Writes<'_>, RequestError> {
     Ok((puts, deleted))
 }
 
-/// The keys that a branch deletes, as disjoint spans: start to end.
+/// The keys that a branch deletes, as a map of disjoint spans from start to end.
 ///
-/// Joined when they touch, so that a request full of overlapping deletions costs n log n.
+/// Overlapping spans are merged, so that validation takes O(n log n) time.
 #[derive(Default)]
 struct Deleted<'a>(BTreeMap<&'a [u8], End<'a>>);
 
-/// Where a span ends. The order is by position.
+/// The end of a span.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum End<'a> {
     /// Just before this key.
     Before(&'a [u8]),
-    /// Just after this key, which is before every other key that is greater.
+    /// Just after this key, and before every greater key.
     After(&'a [u8]),
 }
 
@@ -168,7 +168,7 @@ impl<'a> Deleted<'a> {
         match Span::new(&delete.key, &delete.range_end) {
             Span::One(key) => self.insert(key, End::After(key)),
             Span::Until(key, end) => self.insert(key, End::Before(end)),
-            // The gap that `check_writes` keeps.
+            // The gap in etcd's rules that `check_writes` preserves.
             Span::From(_) | Span::Empty => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Numbers that take as many bytes as they need: seven bits each, the lowest first.
+//! Variable-length integers (LEB128): seven bits per byte, least significant first.
 #![cfg_attr(not(test), warn(clippy::indexing_slicing, clippy::arithmetic_side_effects))]
 
 use kontiki_disk::ByteReader;
@@ -52,7 +52,7 @@ pub(crate) fn take(reader: &mut ByteReader<'_>) -> Option<u64> {
     decode(reader).ok()
 }
 
-/// Takes a number that fits into less.
+/// Like [`take`], but converts to a narrower type.
 pub(crate) fn take_as<T: TryFrom<u64>>(reader: &mut ByteReader<'_>) -> Option<T> {
     T::try_from(take(reader)?).ok()
 }

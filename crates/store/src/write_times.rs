@@ -1,11 +1,11 @@
-//! How long it takes to make what was applied durable, as a histogram.
+//! A histogram of flush latencies.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
-/// The upper bound of the first bucket. Each of the next has twice that of the one before.
+/// The upper bound of the first bucket. Each later bound doubles.
 const FIRST: Duration = Duration::from_millis(1);
 
 const BUCKETS: usize = 14;
@@ -23,7 +23,7 @@ pub struct WriteTimes {
     pub total: Duration,
 }
 
-/// The counts.
+/// The histogram's counters.
 #[derive(Debug, Default)]
 pub(crate) struct WriteTimer {
     counts: [AtomicU64; BUCKETS + 1],
@@ -40,7 +40,7 @@ impl WriteTimer {
         Instant::now()
     }
 
-    /// A write that began then is done.
+    /// Records a write that started at `began` and has just completed.
     pub(crate) fn done(&self, began: Instant) {
         self.record(Self::now() - began);
     }
@@ -54,7 +54,7 @@ impl WriteTimer {
         self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
     }
 
-    /// Goes on where another one has ended.
+    /// Adds the counts of an earlier timer.
     pub(crate) fn follow(&self, former: &Self) {
         for (count, former) in self.counts.iter().zip(&former.counts) {
             count.fetch_add(former.load(Ordering::Relaxed), Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Reading a checkpoint of the index. Whatever is wrong with it: there is none then.
+//! Loads an index checkpoint. A checkpoint that is invalid for any reason is ignored.
 
 use std::{collections::BTreeMap, path::Path, thread};
 
@@ -16,26 +16,26 @@ use crate::{
     varint,
 };
 
-/// No block is longer than this: what claims to be is damaged.
+/// The maximum block size. A larger length indicates corruption.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
 
-/// Segments by their place in history: the generation and the end of each.
+/// The generation and end offset of each segment, keyed by sequence number.
 type SegmentEnds = BTreeMap<u64, (u32, u64)>;
 
-/// The index, and how far history is in it.
+/// A loaded index, and the position in history that it covers.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) mark: DurableMark,
     pub(crate) position: Position,
-    /// Those that it points to.
+    /// The segments that the index refers to.
     pub(crate) segments: SegmentEnds,
-    /// Blocks of entries, in the order of keys. Places name segments by `seq`.
+    /// Blocks of entries in key order.
     pub(crate) entries: Vec<Vec<(Key, KeyEntry)>>,
 }
 
 impl Loaded {
-    /// What was durable before the checkpoint got its name: all that it points to, which goes
-    /// beyond what is surely in it.
+    /// Returns the data that was durable before the checkpoint was renamed into place. This covers
+    /// everything that the index refers to, which may extend beyond `mark`.
     pub(crate) fn rests_on(&self) -> DurableMark {
         let last = self.segments.last_key_value().map(|(&segment_seq, &(_, offset))| DurableMark {
             segment_seq,
@@ -46,7 +46,7 @@ impl Loaded {
     }
 }
 
-/// Where a block is.
+/// The location of a block.
 #[derive(Clone, Copy, Debug)]
 struct BlockAt {
     offset: u64,
@@ -55,9 +55,9 @@ struct BlockAt {
     crc: u32,
 }
 
-/// Reads the checkpoint at `path`. `number` turns the place of a segment in history, its
-/// generation and its length into its number here, or into 0 if it is not here. `None` if the
-/// checkpoint is not whole, or not of these files.
+/// Loads the checkpoint at `path`. `number` maps a segment's sequence number, generation and length
+/// to its in-process number, or to 0 if it is missing. Returns `None` if the checkpoint is corrupt
+/// or belongs to another epoch.
 pub(crate) fn load(
     files: &Files,
     path: &Path,
@@ -129,7 +129,7 @@ fn decode_header(header: &[u8; HEADER_BYTES]) -> Option<(u64, DurableMark, Posit
     Some((epoch, mark, position))
 }
 
-/// The blocks, and the footer, which must be the last thing in the file.
+/// Locates the blocks and the footer, which must end the file.
 fn find_blocks(file: &dyn DiskFile, len: u64) -> Option<(Vec<BlockAt>, BlockAt)> {
     let (mut blocks, mut at) = (Vec::new(), HEADER_BYTES as u64);
     loop {
@@ -150,7 +150,7 @@ fn find_blocks(file: &dyn DiskFile, len: u64) -> Option<(Vec<BlockAt>, BlockAt)>
     }
 }
 
-/// The content of a block, if it is what was written.
+/// Reads a block and verifies its checksum.
 fn read_block(file: &dyn DiskFile, block: &BlockAt) -> Option<Vec<u8>> {
     let mut content = vec![0; block.len];
     file.read_at(block.offset, &mut content).ok()?;

@@ -1,8 +1,8 @@
-//! When leases end, by the clock of one server.
+//! Lease deadlines on one server's clock.
 //!
-//! A server that has applied a renewal knows that the time of the lease is not over before a whole TTL
-//! has passed: the command was committed before. So each server has an account of its own, none is
-//! early, and whoever leads next goes on with his.
+//! A renewal is committed before it is applied, so a deadline of one TTL after it was applied
+//! locally is never early. Every server tracks its own deadlines, and a new leader continues with
+//! the ones it has.
 
 use std::{
     cmp::Reverse,
@@ -18,11 +18,11 @@ use super::Lease;
 /// command, because the pending deadline already guarantees them a full TTL.
 pub const RENEWAL_SLACK: Duration = Duration::from_millis(500);
 
-/// When leases end. Times are those of any clock that only goes forward.
+/// The deadline of each lease, measured on any monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct LeaseDeadlines {
     leases: BTreeMap<i64, Deadline>,
-    /// When to look at a lease. What is not that time any more does not count.
+    /// The times at which to check leases. An entry is stale if its lease has another check time.
     queue: BinaryHeap<Reverse<(Duration, i64)>>,
 }
 
@@ -30,13 +30,13 @@ pub(super) struct LeaseDeadlines {
 struct Deadline {
     renewed_at: u64,
     ends: Duration,
-    /// When it is told of next, if it is not renewed.
+    /// When the lease is next reported as expired, unless it is renewed.
     look_at: Duration,
 }
 
 impl LeaseDeadlines {
-    /// A lease is so, or is gone. To be told whenever a command may have changed it, when that is
-    /// applied.
+    /// Updates a lease's deadline, or removes it. Call this after applying any command that may
+    /// have changed the lease.
     pub(super) fn follow(&mut self, now: Duration, id: i64, lease: Option<Lease>) {
         let Some(lease) = lease else {
             self.leases.remove(&id);
@@ -77,18 +77,18 @@ impl LeaseDeadlines {
         self.leases.is_empty()
     }
 
-    /// Forgets all leases but these.
+    /// Retains only the leases for which the predicate returns `true`.
     pub(super) fn keep(&mut self, is_there: impl Fn(i64) -> bool) {
         self.leases.retain(|id, _| is_there(*id));
     }
 
-    /// How long a lease lives on.
+    /// Returns the remaining time of a lease.
     pub(super) fn remaining(&self, now: Duration, id: i64) -> Option<Duration> {
         self.leases.get(&id).map(|deadline| deadline.ends.saturating_sub(now))
     }
 
-    /// Leases whose time is over, `count_max` at most, each with the command that has renewed it last.
-    /// They are told of again after `pause`, unless they are gone by then.
+    /// Returns up to `count_max` expired leases, each with the index of its last renewal. A lease
+    /// that still exists after `pause` is returned again.
     pub(super) fn due(
         &mut self,
         now: Duration,
@@ -135,7 +135,7 @@ mod tests {
             "it may have been renewed without a command"
         );
         assert_eq!(deadlines.due(at(11) + RENEWAL_SLACK, 9, at(2)), [(2, 6)]);
-        // Nobody has carried it out, so it is told of again.
+        // The lease was not removed, so it is reported again.
         assert_eq!(deadlines.due(at(12), 9, at(2)), []);
         assert_eq!(deadlines.due(at(20), 1, at(2)), [(2, 6)]);
         deadlines.follow(at(20), 2, None);

@@ -1,14 +1,14 @@
-//! Which leases a server ends, and when: what each does, whoever leads.
+//! Decides when to expire leases. Every server tracks deadlines, but only the leader acts on them.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{LeaseCommand, LeaseDeadlines};
 use crate::store::Store;
 
-/// Leases that end with one command.
+/// The maximum number of leases in one expiry command.
 const EXPIRED_MAX: usize = 1_000;
 
-/// What has not ended by then is tried again.
+/// The delay before an expiry is retried.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Tracks the deadlines of a store's leases and produces expiry commands on the leader.
@@ -103,7 +103,7 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// Looks every 100 ms, as a server does. When a lease was ended, if one was.
+    /// Polls every 100 ms, like a server. Returns the time of the first expiry, if any.
     fn look_for(expiry: &mut LeaseExpiry, from: u64, upto: u64, leads: bool) -> Option<u64> {
         let is_over = |&at: &u64| expiry.look(millis(at), leads, millis(1_000)).is_some();
         (from..upto).step_by(100).find(is_over)
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(look_for(&mut elected, 0, 15_000, false), None);
         assert_eq!(look_for(&mut elected, 15_000, 20_000, true), Some(17_000));
 
-        // The machine was suspended, and its lease is long over.
+        // The machine was suspended until long after the lease's deadline.
         let mut suspended = expiry();
         assert_eq!(look_for(&mut suspended, 0, 5_000, true), None);
         assert_eq!(look_for(&mut suspended, 60_000, 70_000, true), Some(62_100));

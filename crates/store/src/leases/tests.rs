@@ -1,4 +1,4 @@
-//! Leases against a simple account of them, through compaction, restarts and snapshots.
+//! Checks leases against a reference model, across compaction, restarts and snapshots.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -45,7 +45,7 @@ impl World {
     }
 
     fn lease(&mut self, command: &LeaseCommand) -> Result<LeaseResponse, StoreError> {
-        // As it comes out of the log.
+        // Round-trip the command through the log encoding.
         let command = StoreCommand::decode(&command.encode()).unwrap();
         self.apply(command).map(|outcome| match outcome {
             Outcome::Lease(response) => response,
@@ -107,7 +107,7 @@ fn leases_are_what_they_were_whatever_becomes_of_the_files() {
                     }
                 }
                 5 => {
-                    // Half of them come too late.
+                    // Half of the expiry commands are stale.
                     let late = world.below(2);
                     let renewed_at = known.map_or(0, |it| it.1).saturating_sub(late);
                     let revision = world.store.revision();
@@ -154,7 +154,7 @@ fn leases_are_what_they_were_whatever_becomes_of_the_files() {
     assert!(0 < restarts);
 }
 
-/// All keys of a lease go in one revision, and who watches them is told so.
+/// All keys of a lease are deleted in one revision, and watchers see them together.
 #[test]
 fn the_keys_of_a_lease_go_together() {
     let mut world = World::new(1);
@@ -173,7 +173,7 @@ fn the_keys_of_a_lease_go_together() {
     assert_eq!(told, [("a".into(), revision + 1), ("b".into(), revision + 1)]);
 }
 
-/// Nor does a checkpoint, for which all leases are written again, bring about the next.
+/// A checkpoint rewrites all leases, which must not trigger another checkpoint.
 #[test]
 fn many_leases_leave_a_quiet_store_in_peace() {
     let options =
@@ -190,8 +190,8 @@ fn many_leases_leave_a_quiet_store_in_peace() {
     assert!(0 < steps && steps < 1_000, "{steps} steps, and more to do");
 }
 
-/// All leases are written at the beginning of each segment: where they fill one, the next must not
-/// follow at once.
+/// Every segment starts with all leases. If they fill it, that must not trigger another segment
+/// immediately.
 #[test]
 fn many_leases_leave_room_in_a_segment() {
     let options = StoreOptions { background: false, segment_bytes: 300, ..StoreOptions::default() };

@@ -1,4 +1,4 @@
-//! A leaf: some keys in order, side by side, and beside them their values.
+//! Leaves, which store sorted keys and their values in parallel arrays.
 
 use std::{iter, ops::Range, slice};
 
@@ -8,25 +8,24 @@ use super::run::Node;
 
 /// Up to `N` keys and their values.
 ///
-/// Memory for more of them is taken in steps of [`STEP`](Self::STEP), and given back when there
-/// is room for more than two steps: so about half a step is idle where keys come, and one and
-/// a half where they go.
+/// Capacity grows by [`STEP`](Self::STEP) and shrinks when more than two steps are unused. On
+/// average, a growing leaf has half a step of unused capacity, and a shrinking leaf one and a half.
 #[derive(Debug)]
 pub(super) struct Leaf<V, const N: usize> {
     keys: Vec<Key>,
-    /// As many as there are keys.
+    /// One value per key.
     values: Vec<V>,
 }
 
 impl<V, const N: usize> Leaf<V, N> {
-    /// How much a leaf grows by. Larger steps waste memory, smaller ones time.
+    /// The capacity increment. Larger steps waste memory, and smaller ones reallocate more often.
     pub(super) const STEP: usize = N.div_ceil(16);
 
     pub(super) fn new() -> Self {
         Self { keys: Vec::new(), values: Vec::new() }
     }
 
-    /// A leaf of at most `N` items, which ascend strictly.
+    /// Creates a leaf from at most `N` strictly ascending items.
     pub(super) fn from_sorted(items: impl Iterator<Item = (Key, V)>) -> Self {
         let mut leaf = Self { keys: Vec::with_capacity(N), values: Vec::with_capacity(N) };
         leaf.extend(items);
@@ -62,23 +61,23 @@ impl<V, const N: usize> Leaf<V, N> {
         &mut self.values
     }
 
-    /// Some of the items.
+    /// Iterates over the items in an index range.
     pub(super) fn part(&self, part: Range<usize>) -> Items<'_, V> {
         self.keys[part.clone()].iter().zip(&self.values[part])
     }
 
-    /// Some of the items.
+    /// Like [`part`](Self::part), with mutable values.
     pub(super) fn part_mut(&mut self, part: Range<usize>) -> ItemsMut<'_, V> {
         self.keys[part.clone()].iter().zip(&mut self.values[part])
     }
 
-    /// How many items would fit into the memory that the leaf has.
+    /// Returns the number of items that fit without reallocating.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
         self.keys.capacity().max(self.values.capacity())
     }
 
-    /// Where a key is, or else where it belongs.
+    /// Returns the index of a key, or its insertion point as the error.
     pub(super) fn search(&self, probe: &Probe<'_>) -> Result<usize, usize> {
         probe.search(&self.keys)
     }
@@ -93,7 +92,7 @@ impl<V, const N: usize> Leaf<V, N> {
         &mut self.values[at]
     }
 
-    /// Removes those in `part` that `keep` does not want. Returns how many.
+    /// Removes the items in `part` that `keep` rejects, and returns their number.
     pub(super) fn retain(
         &mut self,
         part: Range<usize>,
@@ -121,8 +120,7 @@ impl<V, const N: usize> Leaf<V, N> {
         right
     }
 
-    /// Gives memory back if much of it is idle. One step is left, lest the next insertion
-    /// should ask for it again.
+    /// Releases excess capacity. One step is kept, so that the next insertion does not reallocate.
     fn shrink(&mut self) {
         if 2 * Self::STEP < self.keys.capacity() - self.keys.len() {
             self.keys.shrink_to(self.keys.len() + Self::STEP);

@@ -1,4 +1,4 @@
-//! Walking the map from either end.
+//! Double-ended iteration over the map.
 
 use std::{ops::Bound, slice};
 
@@ -6,9 +6,8 @@ use crate::{key::Key, range_end::Bounds};
 
 use super::{Branch, SortedMap, leaf::Leaf};
 
-/// The items of what the front holds, then those of each thing in the middle, then those of the
-/// back. The front takes what the middle yields, and at last from the back; so does the back
-/// the other way round.
+/// Yields the items of `front`, then those of each element of `middle`, then those of `back`. Each
+/// end refills itself from `middle`, and finally drains the other end.
 #[derive(Debug)]
 struct Chain<I, M> {
     front: I,
@@ -57,13 +56,13 @@ where
 }
 
 impl<V, const N: usize> SortedMap<V, N> {
-    /// All items, in order.
+    /// Iterates over all items in order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Key, &V)> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    /// The items between two bounds, in order; none if the bounds cross. Who has to let go of
-    /// the map in between goes on behind the last key seen.
+    /// Iterates over the items between two bounds, or over none if they are inverted. A caller that
+    /// releases the map partway through resumes after the last key that it saw.
     pub(crate) fn range<'a>(
         &'a self,
         bounds: Bounds<'_>,
@@ -89,7 +88,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         Chain { front, middle: leaves, back }
     }
 
-    /// Like [`range`](Self::range), with values that can be changed.
+    /// Like [`range`](Self::range), with mutable values.
     pub(crate) fn range_mut<'a>(
         &'a mut self,
         bounds: Bounds<'_>,

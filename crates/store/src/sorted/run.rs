@@ -1,23 +1,23 @@
-//! Children of a node and what separates them.
+//! The children of a node and their separator keys.
 
 use std::ops::{Deref, DerefMut, Range};
 
 use crate::key::{Key, Probe};
 
-/// One child or more, in order. Reads as a slice of them.
+/// One or more children in order. Dereferences to a slice of them.
 #[derive(Debug)]
 pub(super) struct Run<T> {
     children: Vec<T>,
-    /// The keys of child `i` are before `separators[i]`, those of child `i + 1` are not.
+    /// The keys of child `i` are less than `separators[i]`, and those of child `i + 1` are not.
     separators: Vec<Key>,
 }
 
-/// What a run can merge when it has become small.
+/// A child that can be merged with its neighbor when it becomes small.
 pub(super) trait Node {
-    /// Whether this node and the one to the right of it should be one.
+    /// Returns whether this node should be merged with its right neighbor.
     fn is_small_with(&self, right: &Self) -> bool;
 
-    /// Takes all that the node to the right holds.
+    /// Merges the right neighbor into this node.
     fn absorb(&mut self, separator: Key, right: Self);
 }
 
@@ -26,7 +26,7 @@ impl<T> Run<T> {
         Self { children: vec![child], separators: Vec::new() }
     }
 
-    /// The child that holds a key, if any does.
+    /// Returns the index of the child whose range contains the key.
     pub(super) fn find(&self, probe: &Probe<'_>) -> usize {
         probe.search(&self.separators).map_or_else(|after| after, |equal| equal + 1)
     }
@@ -50,7 +50,7 @@ impl<T> Run<T> {
         self.children.insert(at + 1, child);
     }
 
-    /// Takes the children from the one at `at` on, which is not the first.
+    /// Splits off the children from index `at` on, which must not be 0.
     pub(super) fn split_off(&mut self, at: usize) -> (Key, Self) {
         let children = self.children.split_off(at);
         let separators = self.separators.split_off(at);
@@ -66,7 +66,7 @@ impl<T> Run<T> {
 }
 
 impl<T: Node> Run<T> {
-    /// Merges those of the changed children that have become small with their neighbours.
+    /// Merges any changed children that have become small with their neighbors.
     pub(super) fn merge_small(&mut self, changed: Range<usize>) {
         let first = changed.start.saturating_sub(1);
         for left in (first..changed.end).rev() {

@@ -1,4 +1,4 @@
-//! The map does what std's does, and holds its invariants after each operation.
+//! Compares the map with `BTreeMap`, and checks its invariants after each operation.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 use super::{Entry, Leaf, Run, SortedMap, split_last};
 use crate::{key::Key, range_end::Bounds};
 
-/// What only tests want.
+/// Test helpers.
 impl<const N: usize> SortedMap<u64, N> {
     fn is_empty(&self) -> bool {
         self.len == 0
@@ -35,11 +35,11 @@ impl<const N: usize> SortedMap<u64, N> {
     }
 }
 
-/// Splits and merges happen all the time.
+/// A tiny fanout, which causes frequent splits and merges.
 type Small = SortedMap<u64, 4>;
 type Model = BTreeMap<Key, u64>;
 
-/// SplitMix64: a seed tells the whole run.
+/// A seeded PRNG (SplitMix64).
 struct Random(u64);
 
 impl Random {
@@ -59,7 +59,8 @@ impl Random {
         usize::try_from(self.below(limit)).unwrap()
     }
 
-    /// A key out of a few hundred: with a common prefix or none, in place or too long for it.
+    /// Returns one of a few hundred keys, with or without a common prefix, and inline or on the
+    /// heap.
     fn key(&mut self) -> Vec<u8> {
         let prefix: &[u8] = match self.below(4) {
             0 => b"",
@@ -128,7 +129,7 @@ fn assert_separated<T>(run: &Run<T>, keys: impl Fn(&T) -> &[Key]) {
     }
 }
 
-/// What std's map has between two bounds, which may cross.
+/// Returns the model's entries between two bounds, which may be inverted.
 fn expected(model: &Model, bounds: Bounds<'_>) -> Vec<(Key, u64)> {
     let within = model.iter().filter(|(key, _)| RangeBounds::<[u8]>::contains(&bounds, &***key));
     within.map(|(key, value)| (key.clone(), *value)).collect()
@@ -146,7 +147,7 @@ fn assert_range<const N: usize>(map: &mut SortedMap<u64, N>, model: &Model, boun
     assert_eq!(map.range_mut(bounds).rev().map(owned_mut).collect::<Vec<_>>(), expected);
 }
 
-/// Both ends walk towards each other, in any order, until they meet.
+/// Iterates from both ends in random order until they meet.
 fn assert_meeting<const N: usize>(
     map: &mut SortedMap<u64, N>,
     model: &Model,
@@ -167,7 +168,7 @@ fn take_turns<T>(mut items: impl DoubleEndedIterator<Item = T>, turns: &[bool]) 
     turns.iter().map(take).collect()
 }
 
-/// Does the same with both maps.
+/// Applies one random operation to both maps.
 fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, random: &mut Random) {
     let (key, other, value) = (random.key(), random.key(), random.next());
     match random.below(100) {
@@ -193,7 +194,7 @@ fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, random: 
         }
         _ => {
             let bounds = (random.bound(&key), random.bound(&other));
-            // Now and then nothing stays.
+            // Sometimes removes every visited key.
             let (keys_max, kept) = (random.size(40), random.below(4));
             retain(map, model, bounds, keys_max, |value| value % 4 < kept);
         }
@@ -302,7 +303,7 @@ fn a_map_is_built_from_sorted_items_in_full_leaves() {
         assert!(map.iter().map(|(_, value)| *value).eq(0..len));
         let leaves: usize = map.branches.iter().map(|branch| branch.leaves.len()).sum();
         assert_eq!(leaves, map.len().div_ceil(split_last(8)).max(1));
-        // There is room for more.
+        // The map still accepts insertions.
         map.insert(b"", 0);
         map.assert_invariants();
     }
