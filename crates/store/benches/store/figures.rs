@@ -1,8 +1,8 @@
-//! Figures, and how they are printed.
+//! Benchmark results and their formatting.
 
 use std::time::{Duration, Instant};
 
-/// How long each of many calls took.
+/// Latency samples.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies(Vec<Duration>);
 
@@ -17,7 +17,7 @@ impl Latencies {
         self.0.iter().sum()
     }
 
-    /// Adds the rows of `what`; the target, if any, is for the 99.9th percentile.
+    /// Adds percentile rows for `what`. The target, if any, applies to the 99.9th percentile.
     pub(crate) fn report(
         mut self,
         name: &'static str,
@@ -37,7 +37,7 @@ impl Latencies {
     }
 }
 
-/// One row for each figure, one column for each subject.
+/// One row per measurement, and one column per subject.
 #[derive(Debug, Default)]
 pub(crate) struct Table(Vec<Row>);
 
@@ -45,7 +45,7 @@ pub(crate) struct Table(Vec<Row>);
 struct Row {
     what: String,
     unit: &'static str,
-    /// At least this; negative: at most its amount.
+    /// A lower bound, or if negative, an upper bound of its absolute value.
     target: Option<f64>,
     figures: Vec<(&'static str, f64)>,
 }

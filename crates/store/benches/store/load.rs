@@ -1,4 +1,4 @@
-//! The puts and deletions that are applied.
+//! The workload of puts and deletions.
 
 use kontiki_store::Bytes;
 
@@ -19,7 +19,7 @@ impl Batch {
     }
 }
 
-/// Every key once, in an order that looks random, as often as it is restarted.
+/// Yields every key once per pass, in a pseudorandom order.
 #[derive(Debug)]
 pub(crate) struct Load {
     keys: u64,
@@ -38,7 +38,7 @@ impl Load {
         self.position = 0;
     }
 
-    /// The next batch, with `deletes` deletions in a hundred writes. None at the end.
+    /// Returns the next batch, with `deletes` percent deletions, or `None` at the end of the pass.
     pub(crate) fn next(&mut self, deletes: u64) -> Option<Batch> {
         self.next_of(BATCH, deletes)
     }
@@ -62,7 +62,7 @@ impl Load {
         self.seed
     }
 
-    /// Half of it can be compressed.
+    /// Returns a value that is 50% compressible.
     fn value(&mut self) -> Bytes {
         let mut value = vec![0; self.value_bytes];
         for chunk in value.chunks_mut(16) {

@@ -1,16 +1,16 @@
-//! Measures the state machine alone, on a real disk, beside the same layout on redb.
+//! Benchmarks the store in isolation on a real disk, compared with the same layout on redb.
 //!
 //! ```text
-//! cargo bench -p kontiki-store                        all figures, 1 million keys
+//! cargo bench -p kontiki-store                        all benchmarks, 1 million keys
 //! cargo bench -p kontiki-store -- --ours-only         without redb
-//! cargo bench -p kontiki-store -- --ranges            ranges of hot values alone
-//! cargo bench -p kontiki-store -- --open 10000000     how long ten million keys take to open
+//! cargo bench -p kontiki-store -- --ranges            only ranges of cached values
+//! cargo bench -p kontiki-store -- --open 10000000     startup time with ten million keys
 //! ```
 //!
-//! Keys of 24 bytes in random order, values of 256 bytes of which half can be compressed,
-//! batches of 128 puts, each of which reads the version before it; 3 % deletions while keys are
-//! overwritten. The load is generated outside of what is timed. The directory is made under
-//! `target/tmp` and removed at the end.
+//! The workload has 24-byte keys in random order, and 256-byte values that are 50% compressible.
+//! Puts are applied in batches of 128, and each reads the previous version. The overwrite phase has
+//! 3% deletions. Workload generation is not timed. The directory is created under `target/tmp` and
+//! removed at the end.
 #![expect(clippy::print_stdout, reason = "that is what it is for")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock and waits")]
 #![expect(clippy::unwrap_used, reason = "a benchmark stops at the first error")]
@@ -37,21 +37,21 @@ use load::{Batch, Load};
 use ours::Ours;
 use rival::Redb;
 
-/// What is measured.
+/// A store under test.
 trait Subject: Sync {
     const NAME: &'static str;
-    /// `cache` values in memory, or none.
+    /// Opens the store, with or without a value cache.
     fn open(dir: &Path, cache: bool) -> Self;
     fn apply(&self, batch: &Batch);
     /// Whether the key has a value.
     fn get(&self, key: &[u8]) -> bool;
-    /// How many keys with their values a range returns.
+    /// Reads a range with values, and returns the number of keys.
     fn range(&self, from: &[u8], end: &[u8]) -> usize;
-    /// How many events there are.
+    /// Scans all events and returns their number.
     fn scan(&self) -> u64;
-    /// Hands all of the state to `take`.
+    /// Streams the whole state to `take`.
     fn snapshot(&self, take: &mut dyn FnMut(&[u8]));
-    /// Drops history up to the newest half of the revisions, and waits until that is done.
+    /// Compacts about half of the events, and waits for completion.
     fn compact_half(&self);
     fn flush(&self);
     fn close(self);
@@ -118,8 +118,8 @@ fn run<S: Subject>(dir: &Path, keys: u64, table: &mut Table) {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
-/// Prints what ranges of hot values reach, ten times: the noise of a machine is larger than most
-/// changes of the code.
+/// Prints the range throughput for cached values ten times, because machine noise exceeds the
+/// effect of most code changes.
 fn ranges(dir: &Path) {
     const KEYS: u64 = 1_000_000;
     let subject = Ours::open(&dir.join("ranges"), true);
@@ -142,7 +142,7 @@ fn ten_ranges(subject: &Ours, keys: u64) {
     }
 }
 
-/// Prints the memory for a key when no value is in memory, in a process of its own.
+/// Prints the memory use per key without a value cache. Runs in a separate process.
 fn memory<S: Subject>(dir: &Path, keys: u64) {
     let idle = resident_bytes();
     let subject = S::open(dir, false);
@@ -194,10 +194,10 @@ fn reads<S: Subject>(subject: &S, keys: u64, what: &str, table: &mut Table) {
     table.add(S::NAME, &name, rates[RANGE_PASSES / 2], "M keys/s", Some(target));
 }
 
-/// A thousand ranges; the median of so many passes is told, for a machine that others use.
+/// The number of passes of a thousand ranges. The median is reported, to tolerate noisy machines.
 const RANGE_PASSES: usize = 5;
 
-/// How many million keys a second a thousand ranges of a thousand keys get.
+/// Reads a thousand ranges of a thousand keys, and returns millions of keys per second.
 fn ranges_of_1000<S: Subject>(subject: &S, keys: u64) -> f64 {
     let (before, mut read) = (Instant::now(), 0);
     for n in 0..1000 {
@@ -207,7 +207,7 @@ fn ranges_of_1000<S: Subject>(subject: &S, keys: u64) -> f64 {
     read as f64 / before.elapsed().as_secs_f64() / 1e6
 }
 
-/// A snapshot while another thread writes as fast as it can.
+/// Measures a snapshot while another thread writes at full speed.
 fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     load.restart();
     let is_over = std::sync::atomic::AtomicBool::new(false);
@@ -236,7 +236,7 @@ fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     });
 }
 
-/// Half of the revisions go while a writer puts 16 keys every 0.6 ms.
+/// Measures a compaction while a writer puts 16 keys every 0.6 ms.
 fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     load.restart();
     let is_over = std::sync::atomic::AtomicBool::new(false);
@@ -262,7 +262,7 @@ fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     });
 }
 
-/// How long a store takes to open, after it was closed and after its process was killed.
+/// Measures the startup time after a clean shutdown and after a kill.
 fn opening(dir: &Path, keys: u64, value_bytes: usize) {
     let place = dir.join("opening");
     std::fs::create_dir_all(&place).unwrap();
@@ -294,14 +294,14 @@ fn opening(dir: &Path, keys: u64, value_bytes: usize) {
     std::fs::remove_dir_all(&place).unwrap();
 }
 
-/// This program, to do something else in a directory.
+/// Returns a command that runs this program in a helper mode.
 fn this_program(flag: &str, dir: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.arg(flag).arg(dir);
     command
 }
 
-/// The other end of [`opening`]: writes until somebody ends it.
+/// The child process of [`opening`], which writes until it is killed.
 fn write_until_killed(dir: &Path) {
     let store = Ours::open(dir, true);
     let mut load = Load::new(100_000, VALUE_BYTES);

@@ -1,4 +1,4 @@
-//! The store, as the benchmark sees it.
+//! The benchmark adapter for Kontiki's store.
 
 use std::{io, ops::ControlFlow, path::Path, time::Duration};
 
@@ -31,7 +31,7 @@ impl Subject for Ours {
     }
 
     fn apply(&self, batch: &Batch) {
-        // Positions of the load are counted anew in each life of the store.
+        // Log indexes continue from the applied index, because the store may have been reopened.
         let before = self.0.applied().0;
         let requests: Vec<(u64, u64, Request)> = (before + 1..)
             .zip(&batch.writes)
@@ -97,7 +97,7 @@ impl Subject for Ours {
     }
 
     fn compact_half(&self) {
-        // Of two versions of each key one goes.
+        // This removes about half of the events.
         let revision = self.0.revision() / 4 * 3;
         self.apply_one(Request::Compact(CompactRequest { revision, physical: true }));
         assert!(self.0.wait_compacted(revision, Duration::from_secs(600)));

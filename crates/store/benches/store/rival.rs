@@ -1,5 +1,5 @@
-//! The same layout on redb: keys in memory, an event a row in the order of revisions. Durable
-//! every 8 MiB or 100 ms.
+//! The same layout on redb: keys in memory, and one row per event in revision order. It syncs every
+//! 8 MiB or 100 ms.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ const DURABLE_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Redb {
     database: Database,
     index: RwLock<Index>,
-    /// Bytes since the last durable commit, and when that was.
+    /// The bytes written since the last durable commit, and the time of that commit.
     waiting: Mutex<(usize, Instant)>,
 }
 
@@ -39,7 +39,7 @@ impl Redb {
     }
 
     fn each(&self, take: &mut dyn FnMut(&[u8])) {
-        // A long read transaction would keep the pages of all that is removed.
+        // A long read transaction would prevent freed pages from being reused.
         let mut from = 0;
         loop {
             let read = self.database.begin_read().unwrap();

@@ -1,5 +1,5 @@
-//! Every byte of every file of a small store is damaged once while no process has it open, and
-//! the last segment is cut at every length.
+//! Corrupts every byte of every file of a small store while it is closed, and truncates its
+//! segments at every length.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -12,26 +12,26 @@ use crate::support::{
     truth::{Question, Truth},
 };
 
-/// What has to become of damage.
+/// The expected outcome of a corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fate {
-    /// The store says so when it is opened.
+    /// Opening the store fails.
     Refused,
-    /// Nobody was promised what was there: the store is at this command, the log has the rest.
+    /// The data was not known to be durable, so the store truncates it and opens at this index.
     Cut(u64),
-    /// A checkpoint stands for what was there: the store says so when somebody asks for it.
+    /// A checkpoint covers the data, so the corruption is detected when it is read.
     Found,
-    /// Nobody needs what was there.
+    /// The data is not needed.
     Harmless,
 }
 
-/// What is known of the files before they are damaged, read with nothing of the store.
+/// The layout of the files before the corruption, parsed independently of the store.
 #[derive(Debug)]
 struct Map {
-    /// The last segment, and how far `STATE` says that it is durable.
+    /// The last segment. `STATE` records it as durable up to `durable_end`.
     last: std::path::PathBuf,
     durable_end: usize,
-    /// The segment and the place in it up to which a checkpoint has all.
+    /// The segment and offset up to which the checkpoint covers the history.
     checkpoint: Option<(u64, usize)>,
     frames: BTreeMap<std::path::PathBuf, Vec<Frame>>,
 }
@@ -51,7 +51,7 @@ impl Map {
         Self { last, durable_end: if seq == last_seq { offset } else { 0 }, checkpoint, frames }
     }
 
-    /// What has to become of damage to a byte.
+    /// Returns the expected outcome of corrupting a byte.
     fn fate(&self, disk: &SimDisk, path: &Path, byte: usize) -> Fate {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("seg") => {}
@@ -75,7 +75,7 @@ impl Map {
         Fate::Cut(self.before(frame.seq))
     }
 
-    /// What has to become of damage to the header of a segment.
+    /// Returns the expected outcome of corrupting a segment header.
     fn fate_of_header(&self, frames: &[Frame], path: &Path) -> Fate {
         let first = frames.first().unwrap().seq;
         let is_proven = frames.iter().any(|later| first <= later.durable_seq);
@@ -85,19 +85,19 @@ impl Map {
         Fate::Refused
     }
 
-    /// The command that the frame before `seq` brings the store to.
+    /// Returns the applied index after the frame that precedes `seq`.
     fn before(&self, seq: u64) -> u64 {
         let all = self.frames.values().flatten().filter(|frame| frame.seq < seq);
         all.max_by_key(|frame| frame.seq).unwrap().index
     }
 }
 
-/// What is written over a byte, other than what is there.
+/// Returns the corrupt values to try for a byte.
 fn damages(byte: u8, at: usize) -> impl Iterator<Item = u8> {
     [byte ^ (1 << ((at * 7 + 3) % 8)), 0x00, 0xFF].into_iter().filter(move |new| *new != byte)
 }
 
-/// Opens a damaged store, and compares what becomes of it with what should.
+/// Opens a corrupt store, and checks that the outcome is the expected one.
 fn judge(small: &Small, disk: &SimDisk, (path, byte): (&Path, usize), fate: Fate, turn: usize) {
     let place = || format!("{} byte {byte}: {fate:?}", path.display());
     let store = match (open(disk), fate) {
@@ -126,7 +126,7 @@ fn judge(small: &Small, disk: &SimDisk, (path, byte): (&Path, usize), fate: Fate
     }
 }
 
-/// What was cut takes writes, and is found again with them.
+/// Checks that a truncated store accepts writes, and recovers them after a crash.
 fn goes_on(store: Store, disk: &SimDisk) {
     apply_put(&store, "b", "after all");
     store.flush().unwrap();
@@ -136,7 +136,7 @@ fn goes_on(store: Store, disk: &SimDisk) {
     assert!(Truth::of(&open(disk).unwrap()).unwrap() == truth);
 }
 
-/// Damages every byte of every file. Returns how often what became of it.
+/// Corrupts every byte of every file, and returns the count of each outcome.
 fn sweep(small: &Small, disk: &SimDisk) -> BTreeMap<&'static str, u32> {
     let map = Map::of(disk);
     let mut fates = BTreeMap::new();
@@ -165,7 +165,7 @@ fn assert_seen(fates: &BTreeMap<&'static str, u32>, expected: &[&str]) {
     assert_eq!(often.collect::<Vec<_>>(), expected, "{fates:?}");
 }
 
-/// After a kill: what nobody was promised is cut, and nothing else.
+/// After a kill, only data that was not known to be durable may be truncated.
 #[test]
 fn every_damaged_byte_of_a_killed_store_is_refused_found_or_provably_torn() {
     let small = Small::new(End::Killed);
@@ -177,14 +177,14 @@ fn every_damaged_byte_of_a_killed_store_is_refused_found_or_provably_torn() {
     assert_seen(&fates, &["cut", "found", "harmless", "refused"]);
 }
 
-/// The same where nothing stands for what lies in the segments.
+/// The same, without a checkpoint that covers the segments.
 #[test]
 fn every_damaged_byte_is_refused_or_provably_torn_without_a_checkpoint() {
     let small = Small::new(End::Killed);
     assert_seen(&sweep(&small, &small.without_checkpoint()), &["cut", "refused"]);
 }
 
-/// The same where the last segment is younger than what `STATE` says of durability.
+/// The same, when the last segment is newer than the durable mark in `STATE`.
 #[test]
 fn every_damaged_byte_of_a_segment_that_was_begun_lately_is_refused_or_provably_torn() {
     let small = Small::new(End::KilledLater);
@@ -197,7 +197,7 @@ fn every_damaged_byte_of_a_segment_that_was_begun_lately_is_refused_or_provably_
     assert_seen(&fates, &["cut", "refused"]);
 }
 
-/// After a clean stop nothing can be torn, so nothing is cut.
+/// After a clean shutdown, no write can be torn, so nothing is truncated.
 #[test]
 fn every_damaged_byte_of_a_closed_store_is_refused_or_found() {
     let small = Small::new(End::Closed);
@@ -205,7 +205,7 @@ fn every_damaged_byte_of_a_closed_store_is_refused_or_found() {
     assert_seen(&sweep(&small, &small.without_checkpoint()), &["refused"]);
 }
 
-/// Cuts every segment at every length. `fate` says what has to become of the last one.
+/// Truncates every segment at every length. Only an unsynced tail of the last one may be lost.
 fn cut_everywhere(small: &Small, disk: &SimDisk) {
     let map = Map::of(disk);
     for (path, frames) in &map.frames {
@@ -223,8 +223,8 @@ fn cut_everywhere(small: &Small, disk: &SimDisk) {
                     assert!(truth == small.truths[&applied], "{}", place());
                     goes_on(store, &disk);
                 }
-                // Nobody needs to look there: what is left of it is all that is asked for, or
-                // it is said when somebody asks.
+                // The checkpoint covers the truncated part. A read either does not need it, or
+                // reports the corruption.
                 (Ok(store), None) if map.checkpoint.is_some() && *path != map.last => {
                     let question = Question::ALL[len % Question::ALL.len()];
                     if let Err(error) = small.truth().check(&store, question) {
@@ -251,14 +251,14 @@ fn a_cut_segment_is_missed_unless_nobody_was_promised_what_is_gone() {
     }
 }
 
-/// A checkpoint may hold all that is asked for; what was durable is missed all the same, for
-/// whoever takes the state over needs it.
+/// Losing durable data is an error even if the checkpoint can serve all reads, because a snapshot
+/// needs the segments.
 #[test]
 fn a_cut_is_missed_even_where_no_key_lies() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_put(&store, "a", &"v".repeat(1000)); // as long as a segment
-    // A position alone: entries of the log that are none of the store's.
+    // Advance only the position, as for log entries without a store command.
     store.apply(&[], (6, 1)).unwrap();
     store.close().unwrap();
     disk.kill();
@@ -273,8 +273,8 @@ fn a_cut_is_missed_even_where_no_key_lies() {
     }
 }
 
-/// What a compaction has removed is gone, so the frame that says that it was compacted is not
-/// taken for torn: the state before it would promise history that nobody has (etcd #17780).
+/// The frame that records a completed compaction must not be treated as torn. The state before it
+/// would claim history that has been removed (etcd #17780).
 #[test]
 fn a_compaction_that_was_carried_out_is_not_cut_off_with_a_damaged_end() {
     let disk = SimDisk::new();
@@ -298,8 +298,8 @@ fn a_compaction_that_was_carried_out_is_not_cut_off_with_a_damaged_end() {
     assert!(matches!(&opened, Err(OpenError::Damaged { path, .. }) if path == last), "{opened:?}");
 }
 
-/// Segments that were copied, and checkpoints, are without leases: the frame that has all of them is
-/// not taken for torn.
+/// Rewritten segments and checkpoints contain no leases, so the frame that lists all leases must
+/// not be treated as torn.
 #[test]
 fn leases_are_not_cut_off_with_a_damaged_end() {
     for has_checkpoint in [false, true] {
@@ -336,7 +336,7 @@ fn leases_are_not_cut_off_with_a_damaged_end() {
     }
 }
 
-/// A store opens with this segment, where it was `applied`, and not without it.
+/// Asserts that the store opens at `applied` with this segment, and fails to open without it.
 fn assert_missed(disk: &SimDisk, segment: &Path, applied: (u64, u64)) {
     assert_eq!(open(&disk.fork()).unwrap().applied(), applied);
     disk.lose(segment);
@@ -345,8 +345,8 @@ fn assert_missed(disk: &SimDisk, segment: &Path, applied: (u64, u64)) {
     assert!(is_told, "{opened:?}");
 }
 
-/// Only segments that others follow are copied. So a copy that nothing follows tells of a lost
-/// file, be it that `STATE` was written before that was begun.
+/// The last segment is never rewritten. A rewritten segment without a successor therefore proves
+/// that a file was lost, even if `STATE` predates that file.
 #[test]
 fn a_copy_that_nothing_follows_tells_of_a_lost_segment() {
     for (puts_before, puts_after) in [(7, 0), (1, 2)] {
@@ -372,7 +372,7 @@ fn a_copy_that_nothing_follows_tells_of_a_lost_segment() {
     }
 }
 
-/// Of two frames that are broken the later may have said that the earlier was durable.
+/// Of two broken frames, the later one may have recorded that the earlier one was durable.
 #[test]
 fn what_cannot_be_read_behind_a_broken_frame_may_prove_that_it_was_durable() {
     let disk = SimDisk::new();
@@ -398,8 +398,8 @@ fn what_cannot_be_read_behind_a_broken_frame_may_prove_that_it_was_durable() {
     }
 }
 
-/// A checkpoint gets its name before `STATE` hears of it. What is in it was durable all the
-/// same: it is no reason to go on with less that the file is gone where it ends.
+/// A checkpoint is renamed into place before `STATE` is updated. The data that it covers was still
+/// durable, so losing its last segment must be an error and not a silent rollback.
 #[test]
 fn a_lost_segment_is_missed_if_only_a_checkpoint_knows_of_it() {
     let disk = SimDisk::new();
@@ -418,7 +418,7 @@ fn a_lost_segment_is_missed_if_only_a_checkpoint_knows_of_it() {
     assert_missed(&disk, last, (2, 1));
 }
 
-/// From the moment on in which a segment is begun, the one before is known to be complete.
+/// Starting a segment records the previous one as complete.
 #[test]
 fn a_segment_that_is_begun_says_how_far_the_one_before_goes() {
     let disk = SimDisk::new();
@@ -433,8 +433,8 @@ fn a_segment_that_is_begun_says_how_far_the_one_before_goes() {
     }
 }
 
-/// The power may fail while two sectors are written: then the first is as it was, and the disk does not
-/// give back the second.
+/// A power failure during a two-sector write can leave the first sector unwritten and the second
+/// unreadable.
 #[test]
 fn an_unreadable_sector_behind_one_that_was_never_written_is_torn() {
     let disk = SimDisk::new();

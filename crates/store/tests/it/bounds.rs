@@ -1,4 +1,4 @@
-//! Reads that are large, or take long, or are not wanted any more.
+//! Reads that are large, slow or canceled.
 
 use std::cell::Cell;
 
@@ -10,7 +10,7 @@ use crate::support::{apply_put, quiet, range, read, store};
 
 const LARGE: usize = 1 << 20;
 
-/// A store with values of a mebibyte, in memory or not.
+/// Returns a store with 1 MiB values and the given cache size.
 fn large_values(count: usize, value_cache_bytes: usize) -> Store {
     let store = Store::in_memory(StoreOptions { value_cache_bytes, ..quiet() }).unwrap();
     for number in 0..count {
@@ -24,13 +24,13 @@ fn all() -> RangeRequest {
     range("\0", "\0")
 }
 
-/// A transaction that reads all keys so many times.
+/// Returns a transaction that reads all keys `times` times.
 fn often(times: usize) -> TxnRequest {
     TxnRequest { success: vec![RequestOp::Range(all()); times], ..TxnRequest::default() }
 }
 
-/// Writers get the lock between two steps: a step copies no more than one of these values, though it
-/// may look at hundreds of keys.
+/// Writers can take the lock between steps. A step copies at most one of these values, although it
+/// may visit hundreds of keys.
 #[test]
 fn a_step_is_measured_in_bytes() {
     let store = large_values(20, usize::MAX);
@@ -68,7 +68,7 @@ fn an_answer_that_has_no_room_says_how_much_it_needs() {
     }
 }
 
-/// In memory or on disk: it ends after the step at which nobody wants it.
+/// A canceled read stops after the current step, whether its values are cached or on disk.
 #[test]
 fn nobody_works_for_a_client_that_has_gone() {
     for value_cache_bytes in [0, usize::MAX] {

@@ -1,4 +1,4 @@
-//! The encoding of commands: faithful, canonical, and safe against any bytes.
+//! The command encoding is lossless and canonical, and rejects arbitrary input safely.
 
 use kontiki_store::{
     CompactRequest, Compare, CompareResult, CompareTarget, DecodeError, DeleteRangeRequest,
@@ -11,7 +11,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// These bytes are in logs: they must never change.
+/// These bytes are stored in existing logs, so they must never change.
 #[test]
 fn the_encoding_is_as_it_was() {
     let put = PutRequest { lease: -2, prev_kv: true, ignore_lease: true, ..put("key", "v") };
@@ -76,8 +76,8 @@ fn every_cut_is_an_error() {
     }
 }
 
-/// Pitfall D15, for commands: no bytes make the decoder panic, and what it accepts it writes
-/// the same way again.
+/// Pitfall D15, applied to commands: the decoder never panics, and any input that it accepts
+/// re-encodes to the same bytes.
 #[test]
 fn arbitrary_bytes_are_refused_or_canonical() {
     let mut rng = Rng::new(7);
@@ -104,12 +104,12 @@ fn arbitrary_bytes_are_refused_or_canonical() {
 
 #[test]
 fn claims_of_size_cost_nothing() {
-    // A transaction that claims 2^60 guards, and a key of 2^60 bytes.
+    // A transaction that declares 2^60 comparisons, and a key that declares 2^60 bytes.
     let huge = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x10];
     for head in [&[1, 3][..], &[1, 1, 0]] {
         assert_eq!(Request::decode(&[head, &huge].concat()), Err(DecodeError::Truncated));
     }
-    // One that nests deeper than the stack could bear.
+    // A transaction nested deeply enough to overflow the stack.
     let mut deep = vec![1];
     deep.extend([3, 0, 1].repeat(1_000_000));
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Compaction: what may be asked for, what is kept, and what is given back.
+//! Compaction: valid revisions, retained events and space reclamation.
 
 use std::{ops::ControlFlow, path::Path, sync::Arc};
 
@@ -40,7 +40,7 @@ fn what_is_alive_stays_and_the_rest_goes() {
     apply_compact(&store, 5).unwrap();
     assert_eq!(store.size_in_use_bytes(), before, "compaction waits for its turn");
     compact_fully(&store);
-    // a@3, the tombstone b@5 and a@6 are left of five.
+    // Of the five events, a@3, the tombstone b@5 and a@6 remain.
     assert_eq!(before - store.size_in_use_bytes(), 2 * (52 + 2));
     assert_eq!(read(&store, &RangeRequest { revision: 5, ..range("a", "z") }).kvs[0].value, "2");
     assert_eq!(read_refusal(&store, &RangeRequest { revision: 4, ..range("a", "") }), "Compacted");
@@ -50,8 +50,8 @@ fn what_is_alive_stays_and_the_rest_goes() {
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["a"]);
 }
 
-/// Whoever reads events at the compact revision itself is told when history was compacted
-/// further meanwhile, and skips nothing in silence.
+/// A scan from the compact revision fails if another compaction overtakes it, instead of silently
+/// skipping events.
 #[test]
 fn a_scan_that_is_overtaken_says_so() {
     let scan = |is_overtaken: bool| {
@@ -76,8 +76,8 @@ fn a_scan_that_is_overtaken_says_so() {
     assert_eq!(scan(true), (false, vec![(b'a', 2)]));
 }
 
-/// etcd #18089, #19179: a watch that starts at the compact revision must see the deletion.
-/// The hash covers every event that is kept, so it tells whether the tombstone is.
+/// etcd #18089, #19179: a watch that starts at the compact revision must see the deletion. The hash
+/// covers every retained event, so it shows whether the tombstone is retained.
 #[test]
 fn a_tombstone_exactly_at_the_compact_revision_is_kept() {
     let sizes = [4, 5].map(|compact_revision| {
@@ -96,7 +96,7 @@ fn a_tombstone_exactly_at_the_compact_revision_is_kept() {
     assert_eq!(sizes, [tombstone + other, other]);
 }
 
-/// Compaction removes the newest event of all; the revision must not fall with it.
+/// The revision must not decrease when compaction removes the latest event.
 #[test]
 fn the_revision_survives_the_events() {
     let disk = MemoryDisk::default();
@@ -119,8 +119,8 @@ fn the_revision_survives_the_events() {
     assert_eq!(read(&store, &range("k", "")).kvs[0].version, 1);
 }
 
-/// etcd #17780: nothing is removed before the revision that allows it is on disk, or a crash
-/// would bring back a store that promises history it has lost.
+/// etcd #17780: nothing is removed until the compact revision is durable. Otherwise, a crash would
+/// restore a store that claims history it has lost.
 #[test]
 fn nothing_is_removed_before_the_promise_is_durable() {
     let disk = MemoryDisk::default();
@@ -137,7 +137,7 @@ fn nothing_is_removed_before_the_promise_is_durable() {
     assert_eq!(before - store.size_in_use_bytes(), 52 + 2);
 }
 
-/// Many segments, each with survivors, and the space of the dead is given back.
+/// The space of compacted events is reclaimed even when every segment has live events.
 #[test]
 fn segments_are_rewritten_and_space_is_given_back() {
     let disk = MemoryDisk::default();
@@ -172,14 +172,15 @@ fn segments_are_rewritten_and_space_is_given_back() {
     assert!(sizes[5] < needed * 10 / 7 + 3 * (16 << 10), "{sizes:?} bytes for {needed}");
 }
 
-/// A segment that is worn, and as short as it can be, is left alone: frames are padded, and
-/// what padding takes is nothing that a copy would give back.
+/// A segment that cannot shrink further must not be rewritten again. Frame padding looks like
+/// garbage, but a rewrite would not reclaim it.
 #[test]
 fn compaction_comes_to_an_end_whatever_the_lengths() {
     for len in 0..8 {
         let options = StoreOptions { segment_bytes: 200, ..quiet() };
         let store = Store::in_memory(options).unwrap();
-        // Of the first segment a few bytes are left, and the next is too long to take them.
+        // A few bytes of the first segment stay live, and the next segment is too large to merge
+        // with.
         apply_put(&store, "k", &"v".repeat(len));
         for n in 0..6 {
             apply_put(&store, &format!("other-{}", n % 2), &"x".repeat(300));
@@ -209,7 +210,7 @@ fn waiting_for_compaction_ends_when_it_is_done() {
     assert!(!quiet.wait_compacted(2, std::time::Duration::from_millis(1)), "nobody does it");
 }
 
-/// The segment that grows is as large as a small disk, and after the last deletion nobody writes.
+/// The active segment may be as large as a small disk, and no write may follow the last deletion.
 #[test]
 fn a_segment_that_nobody_needs_is_given_back_though_it_still_grows() {
     let store = store();

@@ -1,4 +1,4 @@
-//! Power failures, failing disks and damaged files.
+//! Power failures, disk errors and corrupt files.
 
 use std::{path::Path, sync::Arc};
 
@@ -29,8 +29,8 @@ fn open(disk: &MemoryDisk) -> Result<Store, OpenError> {
     Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options)
 }
 
-/// Runs commands with flushes and compaction in between, until the disk fails or the end.
-/// Returns the last position that was promised to be durable.
+/// Applies commands, interleaved with flushes and compaction, until they end or the disk fails.
+/// Returns the last index reported as durable.
 fn run(store: &Store, commands: &[Request]) -> u64 {
     let mut rng = Rng::new(9);
     for (position, command) in commands.iter().enumerate() {
@@ -48,9 +48,8 @@ fn run(store: &Store, commands: &[Request]) -> u64 {
     store.durable_applied()
 }
 
-/// Pitfall D9, etcd #13766: the position in the log and the data are one. Power fails after
-/// every single write and sync of a workload; whatever comes back is exactly the state after
-/// the command that it claims to be at.
+/// Pitfall D9, etcd #13766: the applied index and the data are atomic. The power fails after each
+/// write and sync of a workload, and the recovered state must match its applied index exactly.
 #[test]
 fn apply_atomicity_whenever_the_power_fails() {
     let mut rng = Rng::new(3);
@@ -85,8 +84,8 @@ fn apply_atomicity_whenever_the_power_fails() {
     }
 }
 
-/// Pitfall D4: after a failed sync nothing is promised and nothing is tried again, even if the
-/// disk says that it is well.
+/// Pitfall D4: after a failed sync, the store neither retries nor reports more data as durable,
+/// even if the disk recovers.
 #[test]
 fn a_failed_sync_closes_the_store_for_good() {
     let disk = MemoryDisk::default();
@@ -106,7 +105,7 @@ fn a_failed_sync_closes_the_store_for_good() {
     assert_eq!(read(&store, &range("a", "")).count, 1);
 }
 
-/// The writer thread meets the error; whoever applies next hears of it.
+/// An error on the writer thread is returned by the next apply.
 #[test]
 fn an_error_of_the_background_reaches_the_next_apply() {
     let disk = MemoryDisk::default();
@@ -122,8 +121,8 @@ fn an_error_of_the_background_reaches_the_next_apply() {
     assert_eq!(store.durable_applied(), 0);
 }
 
-/// Every bit of a record is covered: damage is found when the store opens, or when the record
-/// is read, and said to be in which file and where.
+/// The checksum covers every bit of a record. Corruption is detected at startup or on read, and is
+/// reported with its file and offset.
 #[test]
 fn a_flipped_bit_in_an_event_is_never_served() {
     let disk = MemoryDisk::default();
@@ -139,7 +138,7 @@ fn a_flipped_bit_in_an_event_is_never_served() {
         let is_refused = match open(&disk) {
             Err(OpenError::Damaged { .. }) => true,
             Err(other) => panic!("{other:?}"),
-            // A start reads what a checkpoint does not have; this is found when it is read.
+            // Startup skips data that the checkpoint covers, so the read detects it.
             Ok(store) => match store.range(&range("key-of-the-record", "")) {
                 Err(StoreError::Fatal(Fatal::Corrupt { file, offset, .. })) => {
                     assert_eq!(file, Path::new(FILE));
@@ -156,7 +155,7 @@ fn a_flipped_bit_in_an_event_is_never_served() {
     let mut in_use = 0;
     for place in places {
         let start = place - 52;
-        // There may be copies of the page that are not in use any more.
+        // The file may contain stale copies of the record.
         if is_refused_with(place, 0) {
             in_use += 1;
             for bit in 0..len * 8 {
@@ -167,7 +166,7 @@ fn a_flipped_bit_in_an_event_is_never_served() {
     assert_eq!(in_use, 1);
 }
 
-/// A whole file is lost, and what is left looks sound.
+/// A whole file is lost, and the remaining files look valid.
 #[test]
 fn lost_files_are_noticed() {
     let dir = tempfile::tempdir().unwrap();
@@ -209,7 +208,7 @@ fn a_store_is_open_once() {
     assert!(open(&disk).is_ok());
 }
 
-/// Pitfall D5: the name of the file is durable before anything in it is promised.
+/// Pitfall D5: a file's directory entry is synced before its contents are reported as durable.
 #[test]
 fn a_new_store_survives_the_first_crash() {
     let disk = MemoryDisk::default();
@@ -223,7 +222,7 @@ fn a_new_store_survives_the_first_crash() {
     }
 }
 
-/// A crash while the store is being made leaves nothing that would be taken for one.
+/// A crash during creation leaves nothing that could be mistaken for a valid store.
 #[test]
 fn a_store_that_was_never_finished_is_made_again() {
     let reference = MemoryDisk::default();
@@ -241,7 +240,7 @@ fn a_store_that_was_never_finished_is_made_again() {
     }
 }
 
-/// Dropping without closing is the same as a crash of the process: on a real file.
+/// Dropping a store without closing it is equivalent to a process crash. Uses real files.
 #[test]
 fn a_dropped_store_opens_at_what_was_flushed() {
     let dir = tempfile::tempdir().unwrap();
@@ -267,8 +266,8 @@ fn a_dropped_store_opens_at_what_was_flushed() {
     assert_eq!(read(&store, &old).count, 99);
 }
 
-/// The first failure may leave a new segment without its first frame, which was to repeat all leases. The
-/// second comes after compaction has run, and before anything is flushed.
+/// The first failure may leave a new segment without its first frame, which lists all leases. The
+/// second occurs after compaction has run, and before anything is flushed.
 #[test]
 fn leases_survive_two_power_failures_with_compaction_between() {
     let lease = |store: &Store, command| {

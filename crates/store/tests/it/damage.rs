@@ -1,4 +1,4 @@
-//! What is damaged is told from what a crash has torn, and neither is ever served.
+//! Recovery distinguishes corruption from torn writes, and never serves either.
 
 use std::{path::Path, sync::Arc};
 
@@ -22,7 +22,7 @@ fn segment(seq: u64) -> std::path::PathBuf {
     Path::new(DIR).join(format!("00000001-{seq:016x}-00000000.seg"))
 }
 
-/// Where each frame of a segment begins, and where the last one ends.
+/// Returns the offset of each frame in a segment, followed by the end of the last one.
 fn frames(bytes: &[u8]) -> Vec<usize> {
     let mut at = vec![64];
     while let Some(len) = bytes[at[at.len() - 1]..].get(8..12) {
@@ -32,8 +32,7 @@ fn frames(bytes: &[u8]) -> Vec<usize> {
     at
 }
 
-/// A store of three puts, each durable before the next, that fit into one segment; its process
-/// is gone without a word.
+/// Returns the disk of a killed store, with three individually flushed puts in one segment.
 fn killed() -> MemoryDisk {
     let disk = MemoryDisk::default();
     let store = open(&disk).unwrap();
@@ -45,7 +44,7 @@ fn killed() -> MemoryDisk {
     disk
 }
 
-/// The same after a clean stop, and without the checkpoint of the index.
+/// The same, after another put and a clean shutdown, and without the index checkpoint.
 fn stopped() -> MemoryDisk {
     let disk = killed();
     let store = open(&disk).unwrap();
@@ -66,14 +65,14 @@ fn damage(disk: &MemoryDisk) -> (std::path::PathBuf, u64) {
     }
 }
 
-/// A later frame knew that the broken one was durable.
+/// A later frame records that the broken one was durable.
 #[test]
 fn a_frame_that_a_later_one_relied_on_is_damaged() {
     let disk = killed();
     let starts = frames(&disk.bytes(&segment(1)));
     assert_eq!(starts.len(), 4);
     for start in [starts[0], starts[1]] {
-        // The header, or a record: behind either the next frame is found.
+        // Whether the header or a record is corrupt, recovery finds the next frame.
         for byte in [start + 17, start + 90] {
             disk.flip(&segment(1), byte, 3);
             assert_eq!(damage(&disk), (segment(1), u64::try_from(start).unwrap()));
@@ -83,7 +82,7 @@ fn a_frame_that_a_later_one_relied_on_is_damaged() {
     assert_eq!(open(&disk).unwrap().applied().0, 3);
 }
 
-/// Nobody was told of the last frame, for all that is known: the log has it.
+/// Nothing shows that the last frame was durable, so it is truncated and replayed from the log.
 #[test]
 fn the_last_frame_of_a_killed_process_may_be_torn() {
     let disk = killed();
@@ -96,7 +95,7 @@ fn the_last_frame_of_a_killed_process_may_be_torn() {
     assert_eq!(apply_put(&store, "key-3", "again"), 4);
 }
 
-/// After a clean stop everything was durable, the last frame too.
+/// After a clean shutdown, even the last frame is known to be durable.
 #[test]
 fn after_a_clean_stop_nothing_can_be_torn() {
     let disk = stopped();
@@ -108,14 +107,14 @@ fn after_a_clean_stop_nothing_can_be_torn() {
         assert_eq!(damage(&disk), (segment(1), u64::try_from(last).unwrap()));
         disk.flip(&segment(1), byte, 0);
     }
-    // A file that ends at a frame looks sound, and is not.
+    // A file that is truncated at a frame boundary looks valid, but must be rejected.
     let file = disk.open(&segment(1)).unwrap();
     file.set_len(u64::try_from(last).unwrap()).unwrap();
     damage(&disk);
 }
 
-/// A checkpoint gets its name when all that it points to is durable, and that goes beyond the
-/// place from which a start reads on. A crash may come before `STATE` says so.
+/// A checkpoint is renamed into place once everything that it refers to is durable, which extends
+/// beyond the point where replay resumes. A crash may occur before `STATE` records that.
 #[test]
 fn what_a_checkpoint_points_to_cannot_be_torn() {
     let disk = MemoryDisk::default();
@@ -141,7 +140,7 @@ fn what_a_checkpoint_points_to_cannot_be_torn() {
     assert_eq!(offset, u64::try_from(last).unwrap());
 }
 
-/// A segment that another follows was complete.
+/// A segment with a successor is known to have been complete.
 #[test]
 fn a_complete_segment_cannot_be_torn() {
     let fill = || {

@@ -1,8 +1,8 @@
-//! The store against the naive model and against redb: the same commands, the same answers,
-//! whatever is flushed, compacted, crashed, copied and reopened in between.
+//! Differential test of the store against the naive model and redb. The same commands must give the
+//! same responses, across any flushes, compactions, crashes, restores and restarts.
 //!
-//! `KONTIKI_STORE_SEEDS` sets the number of seeds, `KONTIKI_STORE_SEED` the first one, and
-//! `KONTIKI_STORE_STEPS` how much each of them does.
+//! `KONTIKI_STORE_SEEDS` sets the number of seeds, `KONTIKI_STORE_SEED` the first seed, and
+//! `KONTIKI_STORE_STEPS` the number of steps per seed.
 
 use std::{ops::ControlFlow, path::Path, sync::Arc};
 
@@ -41,7 +41,7 @@ struct World {
     options: StoreOptions,
     model: Model,
     oracle: Oracle,
-    /// Every command with what was answered, from index 1.
+    /// Every command and its response, from index 1.
     log: Vec<(Request, Result<Response, &'static str>)>,
 }
 
@@ -98,7 +98,7 @@ impl World {
         self.check_everything();
     }
 
-    /// Applies a few commands as one batch, with blank entries in between.
+    /// Applies a few random commands as one batch.
     fn batch(&mut self) {
         let mut batch = Vec::new();
         let (mut index, _) = self.store().applied();
@@ -143,7 +143,7 @@ impl World {
         self.check_positions();
     }
 
-    /// Another store takes the state over, with whatever it held before, and goes on with it.
+    /// Restores a snapshot into another store with stale contents, and continues with that store.
     fn restore_elsewhere(&mut self) {
         let disk = MemoryDisk::default();
         let other =
@@ -165,7 +165,7 @@ impl World {
         self.check_positions();
     }
 
-    /// The power fails; what is lost is applied again from the log.
+    /// Simulates a power failure, and replays the lost commands from the log.
     fn crash_and_open(&mut self) {
         let durable = self.store().durable_applied();
         let (last, _) = self.store().applied();
@@ -188,7 +188,7 @@ impl World {
         assert_eq!(self.store().compact_revision(), self.model.compact_revision);
     }
 
-    /// A fresh store that gets the same commands in one piece has the same hash.
+    /// Checks that a fresh store that applies the same commands has the same hash.
     fn check_hash(&self) {
         let fresh = Store::in_memory(quiet()).unwrap();
         for (request, expected) in &self.log {
@@ -203,8 +203,8 @@ impl World {
         }
     }
 
-    /// What watchers are told is what redb holds, be it that the store has not removed all that
-    /// it may.
+    /// Checks that the events visible to watchers match redb's, even while compaction is
+    /// incomplete.
     fn check_history(&self) {
         let first = self.model.compact_revision.max(1);
         for revision in [first, (first + self.model.revision) / 2, self.model.revision] {
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Every revision that can be read is as the model has it, and redb.
+    /// Checks every readable revision against the model and redb.
     fn check_everything(&self) {
         self.check_hash();
         self.check_history();

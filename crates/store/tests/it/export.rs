@@ -1,4 +1,4 @@
-//! What leaves a store for a backup, and comes back.
+//! Exporting a store to a backup, and restoring it.
 
 use std::io::Cursor;
 

@@ -1,6 +1,6 @@
-//! One operation of the disk fails, each in turn, under a store that does everything that stores
-//! do. Either the store says that this was its end, or it goes on rightly; what it said to be
-//! durable is there after a crash, and what is there is the state after one of the commands.
+//! Fails each disk operation in turn, under a workload that uses every feature of the store. The
+//! store must either report a fatal error or continue correctly. After a crash, it must have all
+//! data that it reported as durable, and match the state after some command.
 
 use std::{
     collections::BTreeMap,
@@ -30,16 +30,16 @@ fn open(disk: &SimDisk) -> Result<Store, OpenError> {
     Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options)
 }
 
-/// Something that a store is asked to do.
+/// One step of the workload.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Apply(u64),
     Flush,
-    /// Compaction and checkpoints, until there is nothing more to do.
+    /// Runs compaction and checkpoints to completion.
     Upkeep,
     Read,
     Snapshot,
-    /// The state after this command, from another store.
+    /// Restores a snapshot of another store at this index.
     Restore(u64),
     Close,
     Kill,
@@ -86,12 +86,12 @@ const STEPS: [Step; 36] = [
     Close,
 ];
 
-/// The commands of the log, and what a store that nothing happens to answers after each.
+/// The commands of the log, and the fault-free state after each.
 #[derive(Debug)]
 struct Script {
     commands: Vec<Request>,
     truths: Vec<Truth>,
-    /// States that are restored, by their position.
+    /// The snapshots to restore, keyed by index.
     states: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -130,16 +130,16 @@ impl Script {
     }
 }
 
-/// The store cannot be used any more.
+/// The store has failed permanently.
 #[derive(Debug)]
 struct Over;
 
-/// A store at its work.
+/// A store that is running the workload.
 struct World<'a> {
     script: &'a Script,
     disk: SimDisk,
     store: Option<Store>,
-    /// The last command that was said to be durable, and the last one that may be.
+    /// The last index reported as durable. `last` is the highest index that may be durable.
     promised: u64,
     last: u64,
 }
@@ -164,7 +164,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// What failed while a store was opened may not fail the second time.
+    /// Opens the store. An I/O error ends the run, and a later attempt may succeed.
     fn open(&mut self) -> Result<(), Over> {
         match open(&self.disk) {
             Ok(store) => self.store = Some(store),
@@ -187,7 +187,7 @@ impl<'a> World<'a> {
                 let applied = self.store().applied().0;
                 let closed = self.store.take().unwrap().close();
                 if closed.is_ok() {
-                    // But for a disk that was full.
+                    // The final flush may have found the disk full.
                     self.open()?;
                     self.last = self.last.max(applied);
                 }
@@ -234,7 +234,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// An error before the last step leaves the old state, which goes on.
+    /// Restores a snapshot. After an error before the final step, the old state remains usable.
     fn restore(&mut self, at: u64) -> Result<(), Fatal> {
         self.last = self.last.max(at);
         match self.store().restore((at, 1), &mut &self.script.states[&at][..]) {
@@ -247,7 +247,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// What is served is the state after the last command.
+    /// Checks that the store serves the state after its last applied command.
     fn check(&self) {
         let Some(store) = &self.store else { return };
         store.check().unwrap();
@@ -257,7 +257,7 @@ impl<'a> World<'a> {
         assert_eq!(store.range(&all).unwrap(), *self.script.truth(applied).newest());
     }
 
-    /// What has failed serves nothing, does nothing, and promises nothing more.
+    /// Checks that a failed store rejects all reads and writes.
     fn check_closed(&mut self) {
         let Some(store) = &self.store else { return };
         assert!(store.check().is_err() && store.flush().is_err());
@@ -266,7 +266,7 @@ impl<'a> World<'a> {
         self.promised = self.promised.max(store.durable_applied());
     }
 
-    /// The store is opened again, and goes on.
+    /// Checks that the store reopens with a valid state and accepts further writes.
     fn recovers(&self, disk: &SimDisk, what: &str) {
         let store = open(disk).unwrap_or_else(|error| panic!("{what}: {error}"));
         let applied = store.applied().0;
@@ -290,7 +290,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// Lets every operation fail, one in each run. Returns how often the store went on.
+/// Fails one operation per run. Returns the numbers of fatal runs and of runs that continued.
 fn sweep(fault: Fault) -> (u64, u64) {
     let script = Script::new();
     let disk = SimDisk::new();
@@ -313,7 +313,7 @@ fn sweep(fault: Fault) -> (u64, u64) {
             disk.crash(seed);
             world.recovers(&disk, &format!("{fault:?} at operation {op}, then crash {seed}"));
         }
-        // What the kernel shows to the next process need not be on the disk.
+        // After a process restart, the page cache may show data that is not on disk.
         disk.kill();
         world.recovers(&disk, &format!("{fault:?} at operation {op}, then a restart"));
     }
@@ -327,15 +327,15 @@ fn every_operation_of_the_disk_may_fail() {
     assert!(100 < over && 10 < on, "{over} were the end, after {on} it went on");
 }
 
-/// A disk that is full is the end of nothing, but where a sync says so.
+/// A full disk is fatal only when a sync reports it.
 #[test]
 fn the_disk_may_be_full_at_every_operation() {
     let (over, on) = sweep(Fault::NoSpace);
     assert!(10 < over && 100 < on, "{over} were the end, after {on} it went on");
 }
 
-/// A copy that got its name before the disk was found full must not stand in the way of those
-/// that are made later, of other neighbours.
+/// A rewritten segment that was renamed before the disk filled up must not conflict with later
+/// rewrites that merge different segments.
 #[test]
 fn a_copy_that_found_the_disk_full_is_never_in_the_way() {
     // Each letter fills a segment.

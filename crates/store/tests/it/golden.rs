@@ -1,7 +1,7 @@
-//! Every kind of file of a store, byte for byte, as `docs/store-format.md` shows it, and a
-//! store of each format that was ever released, which has to open for ever.
+//! Checks every kind of store file, byte for byte, against `docs/store-format.md`. Also opens a
+//! fixture of each released format, which must remain readable forever.
 //!
-//! A difference is a change of the format. To show one that is meant:
+//! A difference is a format change. To record an intended one:
 //! `UPDATE_GOLDEN=1 cargo test -p kontiki-store --test it golden`.
 #![expect(clippy::disallowed_methods, reason = "the files are looked at from outside")]
 
@@ -103,7 +103,7 @@ fn open(dir: &Path) -> Store {
     Store::open(dir, options).unwrap()
 }
 
-/// A put, a transaction of a put and a deletion, a compaction; then a clean stop.
+/// Writes a put, a batch with a put and a deletion, a compaction and another put, then closes.
 fn write(dir: &Path) {
     let store = open(dir);
     let put = |key: &'static str, value: &'static str| {
@@ -131,7 +131,7 @@ const SEGMENT_NAME: &str = "00000001-0000000000000001-00000000.seg";
 const CHECKPOINT_NAME: &str = "00000001-0000000000000004.ck";
 const FILES: [&str; 3] = ["STATE", SEGMENT_NAME, CHECKPOINT_NAME];
 
-/// What the format is: a name and the annotated bytes of each example.
+/// Returns the name and annotated bytes of each example.
 fn examples(dir: &Path) -> Vec<(&'static str, String)> {
     let read = |name: &str| fs::read(dir.join(name)).unwrap();
     let record = |key, value| {
@@ -191,7 +191,7 @@ fn every_byte_is_what_the_documentation_says() {
     }
 }
 
-/// The store as an earlier build has left it: with its checkpoint, and from the segments alone.
+/// Opens a store written by an earlier build, with and without its checkpoint.
 #[test]
 fn a_store_of_format_2_opens() {
     for names in [&FILES[..], &FILES[..2]] {

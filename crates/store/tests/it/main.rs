@@ -1,4 +1,4 @@
-//! The store, tested from outside: etcd's rules one by one, and against a naive model.
+//! Integration tests of the store: etcd's semantics, fault injection and differential tests.
 #![expect(
     clippy::unwrap_used,
     reason = "a test stops at the first thing that is not as it should be"

@@ -1,4 +1,4 @@
-//! Puts and deletions, as etcd 3.5.1 answers them.
+//! Puts and deletions, with the behavior of etcd 3.5.1.
 
 use kontiki_store::{DeleteRangeRequest, PutRequest, Request, Response, Store};
 
@@ -92,7 +92,8 @@ fn a_deletion_takes_one_revision_for_all_its_keys() {
     assert_eq!((rest.revision, rest.deleted), (7, 1));
 }
 
-/// Applying twice would corrupt the data: the caller has lost its place in the log.
+/// Applying a command twice would corrupt the data, and means that the caller lost its position in
+/// the log.
 #[test]
 #[should_panic(expected = "command 1 is not after applied index 1")]
 fn a_command_is_not_applied_twice() {
@@ -102,8 +103,7 @@ fn a_command_is_not_applied_twice() {
     store.apply(&batch, (1, 1)).unwrap();
 }
 
-/// What is written between two moments counts the same, however it is batched and whatever was
-/// before; and each thing that is written counts.
+/// The change in the hash covers every write, and does not depend on batching or earlier writes.
 #[test]
 fn changes_are_summed_up() {
     let added = |store: &Store, values: [&str; 2], is_one_batch: bool| {

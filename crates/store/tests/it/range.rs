@@ -1,4 +1,4 @@
-//! Ranges, as etcd 3.5.1 answers them.
+//! Ranges, with the behavior of etcd 3.5.1.
 
 use std::{path::Path, sync::Arc};
 
@@ -110,7 +110,7 @@ fn the_whole_range_is_sorted_and_then_cut() {
         (SortTarget::Key, SortOrder::Ascend, ["a", "b"]),
         (SortTarget::Key, SortOrder::Descend, ["d", "c"]),
         (SortTarget::Mod, SortOrder::Ascend, ["d", "c"]),
-        // As in etcd: one more than the limit are taken by their keys, and then sorted.
+        // As in etcd, `limit + 1` keys are selected in key order, and then sorted.
         (SortTarget::Mod, SortOrder::None, ["c", "a"]),
         (SortTarget::Mod, SortOrder::Descend, ["b", "a"]),
         (SortTarget::Create, SortOrder::Descend, ["a", "b"]),
@@ -157,7 +157,7 @@ fn a_deleted_key_is_there_before_and_not_after() {
     assert_eq!(read(&store, &RangeRequest { revision: 7, ..range("c", "") }).count, 0);
 }
 
-/// More keys than one step looks at, and none of the values in memory.
+/// The range has more keys than one step visits, and no value is cached.
 #[test]
 fn a_large_range_is_read_in_steps_at_one_revision() {
     let options = StoreOptions { value_cache_bytes: 0, ..quiet() };
@@ -179,7 +179,7 @@ fn a_large_range_is_read_in_steps_at_one_revision() {
     assert_eq!(keys(&read(&store, &limited)), ["k00000", "k00001", "k00002"]);
 }
 
-/// What a read had to fetch goes back into memory a little later. By then it may be old.
+/// A value read from disk is cached slightly later, by which time it may be stale.
 #[test]
 fn a_value_that_was_fetched_is_not_shown_for_a_later_one() {
     let disk = MemoryDisk::default();

@@ -1,5 +1,5 @@
-//! Every byte of every file of a small store is damaged once while the store is open. What it
-//! has read is in memory; what it reads from there on, for whomever, is verified.
+//! Bit rot: corrupts every byte of every file of a small store while it is open. Data that is
+//! already in memory is unaffected, and every later disk read must be verified.
 
 use std::{
     ops::ControlFlow,
@@ -15,7 +15,7 @@ use crate::support::{
     truth::{Question, Truth},
 };
 
-/// Goes on with a store: writes, compaction, a checkpoint, a clean stop.
+/// Runs writes, a compaction, a checkpoint and a clean shutdown.
 fn upkeep(store: Store) -> Result<(), Fatal> {
     for n in 0..6 {
         apply_put(&store, ["a", "b"][n % 2], &"later".repeat(n));
@@ -26,7 +26,7 @@ fn upkeep(store: Store) -> Result<(), Fatal> {
     store.close()
 }
 
-/// What comes of a store that is not damaged.
+/// Returns the resulting state of an intact store.
 fn truth_after_upkeep(small: &Small) -> Truth {
     let disk = small.disk.fork();
     upkeep(open(&disk).unwrap()).unwrap();
@@ -34,8 +34,8 @@ fn truth_after_upkeep(small: &Small) -> Truth {
     Truth::of(&open(&disk).unwrap()).unwrap()
 }
 
-/// Goes on with the damaged store, and opens what comes of it. Damage may be found at every
-/// step, and always where it is; it is neither copied nor forgotten.
+/// Runs maintenance on a corrupt store and reopens it. Any step may detect the corruption, but must
+/// report the right file, and must neither copy nor hide it.
 fn upkeep_of(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
     match upkeep(store) {
         Ok(()) => {}
@@ -57,7 +57,7 @@ fn upkeep_of(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
     }
 }
 
-/// Never a wrong answer, and no copy of what is wrong: not for any byte.
+/// No corrupt byte leads to a wrong response or is copied elsewhere.
 #[test]
 fn a_byte_that_rots_under_an_open_store_is_neither_served_nor_copied() {
     let small = Small::new(End::KilledLater);
@@ -89,7 +89,7 @@ fn a_byte_that_rots_under_an_open_store_is_neither_served_nor_copied() {
     assert!(1000 < found && 1000 < harmless, "{found} found, {harmless} harmless");
 }
 
-/// Each byte of each segment is read, however small the pieces are.
+/// Scrubbing reads every byte of every segment, even with a small step size.
 #[test]
 fn scrubbing_finds_every_byte_that_rots() {
     let small = Small::new(End::KilledLater);
@@ -120,7 +120,7 @@ fn scrubbing_finds_every_byte_that_rots() {
     }
 }
 
-/// Compaction replaces what is half read, and new segments come.
+/// Compaction replaces partially scrubbed segments, and new segments are added.
 #[test]
 fn scrubbing_goes_on_while_segments_are_rewritten() {
     let disk = Small::new(End::KilledLater).disk;
@@ -138,7 +138,7 @@ fn scrubbing_goes_on_while_segments_are_rewritten() {
     assert!(10_000 < read, "{read}");
 }
 
-/// Whoever looks after the store has to hear of what only a watcher has met.
+/// Corruption that only a watcher encounters must also be reported to the store's owner.
 #[test]
 fn damage_that_history_meets_closes_the_store() {
     let disk = SimDisk::new();
@@ -154,9 +154,9 @@ fn damage_that_history_meets_closes_the_store() {
     assert!(matches!(store.check(), Err(Fatal::Corrupt { .. })), "{:?}", store.check());
 }
 
-/// What the disk does not give back is as damaged as what it gives back changed, be it that the
-/// store is open or that it is about to be. So the end of the last segment is cut there, as far as
-/// nothing proves that it was durable: the log has the rest.
+/// Unreadable data is treated as corrupt, both while the store is open and at startup. The tail of
+/// the last segment is therefore truncated unless it is known to be durable, and the log supplies
+/// the rest.
 #[test]
 fn what_cannot_be_read_is_refused_or_found_and_never_left_out() {
     let small = Small::new(End::KilledLater);

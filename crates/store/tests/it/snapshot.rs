@@ -1,4 +1,4 @@
-//! Snapshots: frozen when taken, whole when restored, and nothing in between.
+//! Snapshots are point-in-time views, and restores are atomic.
 
 use std::{
     io,
@@ -51,8 +51,7 @@ fn written(store: &Store) -> Vec<u8> {
     bytes
 }
 
-/// What comes after the snapshot was taken is not in it, be it written, flushed or
-/// compacted away.
+/// Later writes, flushes and compactions do not affect a snapshot.
 #[test]
 fn a_snapshot_is_frozen_when_it_is_taken() {
     let store = filled(&MemoryDisk::default(), 1, 200);
@@ -77,7 +76,7 @@ fn a_snapshot_is_frozen_when_it_is_taken() {
     assert_eq!(other.hash_kv(0).unwrap(), hash);
 }
 
-/// The store is written to by all means while snapshots of it are.
+/// Snapshots are consistent during concurrent writes, flushes and compactions.
 #[test]
 fn snapshots_are_written_beside_writes() {
     let options = StoreOptions {
@@ -115,8 +114,8 @@ fn snapshots_are_written_beside_writes() {
     });
 }
 
-/// Pitfall D9: power fails after every single write and sync of a restore. The old state is
-/// there or the new one, and `applied` says which.
+/// Pitfall D9: the power fails after each write and sync of a restore. The store recovers either
+/// the old state or the new one, and `applied` identifies which.
 #[test]
 fn a_crash_leaves_the_old_state_or_the_new() {
     let source = filled(&MemoryDisk::default(), 2, 120);
@@ -161,7 +160,7 @@ fn a_crash_leaves_the_old_state_or_the_new() {
     assert!(0 < olds && 0 < news, "both were seen: {olds} old, {news} new");
 }
 
-/// Whatever byte is missing or wrong: an error, and the old state.
+/// Any missing or corrupt byte causes an error and leaves the old state.
 #[test]
 fn what_is_not_whole_is_refused() {
     let source = filled(&MemoryDisk::default(), 4, 30);
@@ -187,7 +186,7 @@ fn what_is_not_whole_is_refused() {
     store.restore(at, &mut &bytes[..]).unwrap();
 }
 
-/// A version or a frame of the future is told from damage.
+/// An unsupported version and an unknown section kind have specific errors.
 #[test]
 fn a_later_format_is_named() {
     let store = Store::in_memory(quiet()).unwrap();
@@ -202,7 +201,7 @@ fn a_later_format_is_named() {
     assert_eq!(refused.to_string(), "the snapshot is corrupt: unknown section kind");
 }
 
-/// Numbers that nothing could be counted on from are refused, whatever their checksum says.
+/// Numbers that would overflow when incremented are rejected, even with a valid checksum.
 #[test]
 fn the_end_of_the_numbers_is_not_believed() {
     const SEGMENT: usize = 53;
@@ -221,7 +220,7 @@ fn the_end_of_the_numbers_is_not_believed() {
     }
 }
 
-/// The error of the one who is written to comes back as it is.
+/// An error from the output writer is returned unchanged.
 #[test]
 fn a_full_disk_under_the_snapshot_is_named() {
     struct Full(usize);
@@ -244,7 +243,7 @@ fn a_full_disk_under_the_snapshot_is_named() {
     store.check().unwrap();
 }
 
-/// Clients read on while the state is exchanged under them, each in one state or the other.
+/// Reads that run concurrently with a restore see either the old state or the new one.
 #[test]
 fn reads_run_through_a_restore() {
     let source = open(&MemoryDisk::default());
@@ -275,7 +274,7 @@ fn reads_run_through_a_restore() {
             store.restore(at, &mut &bytes[..]).unwrap();
         }
     });
-    // And it is written to as before.
+    // The store still accepts writes.
     apply_put(&store, "after", "all");
     assert_eq!(store.applied().0, at.0 + 1);
     support::apply(&source, &Request::Put(put("after", "all"))).unwrap();

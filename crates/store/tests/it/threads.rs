@@ -1,4 +1,4 @@
-//! The store as the server runs it: reads beside applying, flushing and compaction.
+//! Concurrency as in the server: reads during applies, flushes and compaction.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering},
@@ -12,7 +12,7 @@ use kontiki_store::{
 
 use crate::support::{Ends, PATIENCE, bytes, delete, put, range, read};
 
-/// A little of everything is in memory, so that reads meet disk, pending and index.
+/// Uses small memory limits, so that reads hit the cache, pending writes and the disk.
 fn busy() -> StoreOptions {
     StoreOptions {
         value_cache_bytes: 20_000,
@@ -23,7 +23,7 @@ fn busy() -> StoreOptions {
     }
 }
 
-/// Each transaction writes its number to two keys; nobody ever sees two numbers.
+/// Writes `n` to two keys in one transaction. A reader must never see different values.
 fn pair(n: u64) -> Request {
     let value = format!("{n:05}").repeat(20);
     let op = |key: &str| RequestOp::Put(put(key, &value));
@@ -74,7 +74,7 @@ fn reads_see_whole_transactions_while_everything_moves() {
     assert_eq!(store.hash_kv(0).unwrap(), hash);
 }
 
-/// Reads one pair in three ways. Returns the revision, which never falls.
+/// Reads one pair in three ways. Returns the revision, which must never decrease.
 fn check_pairs(store: &Store, key: u64, last: i64) -> i64 {
     let ops = ["left", "right"].map(|side| RequestOp::Range(range(&format!("{side}{key}"), "")));
     let txn = TxnRequest { success: ops.to_vec(), ..TxnRequest::default() };
@@ -105,8 +105,7 @@ fn check_pairs(store: &Store, key: u64, last: i64) -> i64 {
     response.revision
 }
 
-/// A range in steps whose revision is compacted half-way says so; it does not leave out what
-/// compaction has taken.
+/// A multi-step range whose revision is compacted midway fails, instead of omitting compacted keys.
 #[test]
 fn a_read_that_compaction_overtakes_starts_again_or_is_refused() {
     const KEYS: i64 = 20_000;
@@ -143,7 +142,7 @@ fn a_read_that_compaction_overtakes_starts_again_or_is_refused() {
     });
 }
 
-/// Events are hashed once, though they move from memory to disk meanwhile.
+/// Each event is hashed exactly once, even if it is flushed during the scan.
 #[test]
 fn the_hash_at_a_revision_does_not_depend_on_the_moment() {
     let dir = tempfile::tempdir().unwrap();
@@ -171,7 +170,7 @@ fn the_writer_makes_everything_durable_by_itself() {
     let store = Store::open(dir.path(), busy()).unwrap();
     let batch = [(1, 1, Request::Put(put("k", "v")))];
     assert!(matches!(store.apply(&batch, (5, 2)).unwrap()[0], Ok(Response::Put(_))));
-    // A blank entry alone has to get there too, or the log could not be purged.
+    // A no-op entry alone must also become durable, or the log could not be purged.
     store.apply(&[], (6, 2)).unwrap();
     let mut spins = 0_u32;
     while store.durable_applied() < 6 {
@@ -183,7 +182,7 @@ fn the_writer_makes_everything_durable_by_itself() {
     assert_eq!(Store::open(dir.path(), busy()).unwrap().applied(), (6, 2));
 }
 
-/// `apply` waits for the disk rather than fill the memory.
+/// `apply` blocks on the disk instead of buffering without limit.
 #[test]
 fn what_is_pending_is_bounded() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
-//! What was deleted stays deleted. Compaction forgets a deletion before it has removed all that
-//! was deleted: the deletion may lie in a segment that is worn, and the put in one that is not.
-//! Whoever reads the segments then, after a crash or as a snapshot, must not find the put alone.
+//! Deleted keys must not be resurrected. Compaction may rewrite the segment with a tombstone before
+//! the segment with the put that it deletes. A later reader of the segments, in recovery or from a
+//! snapshot, must not find the put without its tombstone.
 
 use std::{ops::ControlFlow, path::Path};
 
@@ -18,7 +18,7 @@ fn some(letter: &str, from: usize, to: usize) -> Vec<String> {
     (from..to).map(|n| format!("{letter}{n}")).collect()
 }
 
-/// As many bytes as a tenth of a segment.
+/// Returns a put of about a tenth of a segment.
 fn fill(key: &str) -> Request {
     Request::Put(put(key, &"v".repeat(70)))
 }
@@ -27,8 +27,8 @@ fn delete_one(key: &str) -> Request {
     Request::DeleteRange(delete(key, ""))
 }
 
-/// A store of which the first segment is mostly alive and holds two keys that are deleted; the
-/// deletions were in the second, which is worn, and which compaction has copied.
+/// Returns a store whose first segment is mostly live but holds two deleted keys. Their tombstones
+/// were in the second segment, which was mostly garbage and has been rewritten.
 fn compacted(disk: &SimDisk) -> Store {
     let store = open(disk).unwrap();
     apply_batch(&store, &fill, &some("a", 0, 10));
@@ -58,7 +58,7 @@ fn what_was_deleted_stays_so_after_a_restart() {
     assert!(is_copied(&disk), "{:?}", disk.files());
     let store = open(&disk).unwrap();
     assert_eq!(keys(&read(&store, &range("a0", "a2"))), ["a1"]);
-    // Between the deletion and the put that came after it, too.
+    // The key is also absent between its deletion and the later put.
     let before = RangeRequest { revision: store.revision() - 1, ..range("a0", "a2") };
     assert_eq!(read(&store, &before).count, 0);
     assert!(Truth::of(&store).unwrap() == truth);
@@ -73,7 +73,7 @@ fn what_was_deleted_stays_so_in_a_snapshot() {
     assert!(Truth::of(&other).unwrap() == Truth::of(&store).unwrap());
 }
 
-/// A checkpoint from before the deletion knows the key; the segments must know better.
+/// An older checkpoint still contains the key, so the segments must retain its tombstone.
 #[test]
 fn what_was_deleted_stays_so_beside_an_older_checkpoint() {
     let disk = SimDisk::new();
@@ -92,7 +92,7 @@ fn what_was_deleted_stays_so_beside_an_older_checkpoint() {
     assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth);
 }
 
-/// Of the segments before that of the deletion one is clean, and another is not.
+/// Of the segments before the tombstone's, one has been rewritten and another has not.
 #[test]
 fn a_deletion_is_kept_as_long_as_any_older_segment_may_need_it() {
     let disk = SimDisk::new();
@@ -112,8 +112,8 @@ fn a_deletion_is_kept_as_long_as_any_older_segment_may_need_it() {
     assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth);
 }
 
-/// A put and the deletion of the same key may share a revision. Of that revision watchers are
-/// told what is left of it.
+/// A put and a deletion of the same key may share a revision. At the compact revision, watchers
+/// receive only the retained events.
 #[test]
 fn of_the_compact_revision_watchers_are_told_what_is_kept() {
     let store = crate::support::store();
@@ -135,8 +135,8 @@ fn of_the_compact_revision_watchers_are_told_what_is_kept() {
     assert_eq!(versions(2), [0]);
 }
 
-/// Deletions are not kept for ever: when they take much of the space, what they were kept for
-/// is removed, and then they are.
+/// Tombstones are not retained forever. Once they use enough space, the puts that they delete are
+/// removed, and then the tombstones themselves.
 #[test]
 fn deletions_are_given_back_in_the_end() {
     let disk = SimDisk::new();

@@ -1,4 +1,5 @@
-//! Transactions, as etcd 3.5.1 answers them. Each test is one rule; all were asked of it.
+//! Transactions, with the behavior of etcd 3.5.1. Each test covers one rule that was checked
+//! against etcd.
 
 use kontiki_store::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest,
@@ -34,7 +35,7 @@ fn guard(key: &str, result: CompareResult, target: CompareTarget) -> Compare {
     Compare { key: bytes(key), range_end: bytes(""), result, target }
 }
 
-/// Whether the guards hold in `store`, by a transaction that does nothing.
+/// Evaluates comparisons with a transaction that has no operations.
 fn holds(store: &Store, compare: Vec<Compare>) -> bool {
     let request = TxnRequest { compare, ..TxnRequest::default() };
     let read = store.txn_read(&request).unwrap();
@@ -42,7 +43,7 @@ fn holds(store: &Store, compare: Vec<Compare>) -> bool {
     read.succeeded
 }
 
-/// The revisions in the headers of an answer, nested ones in place.
+/// Returns the header revisions of a response, with nested responses flattened.
 fn headers(response: &TxnResponse) -> Vec<i64> {
     let mut revisions = vec![response.revision];
     for op in &response.responses {
@@ -170,7 +171,7 @@ fn nested_guards_see_the_state_before_everything() {
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["k", "then"]);
 }
 
-/// It is refused before it is proposed, but version 0.1.0 took it: its logs are replayed.
+/// Validation now rejects this, but version 0.1.0 accepted it, and its logs must still replay.
 #[test]
 fn a_put_of_one_nested_transaction_may_be_deleted_by_a_later_one() {
     let store = store();

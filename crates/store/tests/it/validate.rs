@@ -1,4 +1,4 @@
-//! What is refused before it is proposed, in etcd's order.
+//! Stateless validation, with errors in etcd's order.
 
 use kontiki_store::{
     Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, Request, RequestError,
@@ -82,7 +82,7 @@ fn each_list_holds_128_and_nested_ones_what_the_parent_leaves() {
     assert_eq!(check(guards), too_many);
     assert_eq!(check(txn(vec![nested(ranges(127), vec![])])), Ok(()));
     assert_eq!(check(txn(vec![nested(ranges(128), vec![])])), too_many);
-    // The longest list of the parent counts, not the one that the child is in.
+    // The parent's longest list counts, even if the child is in another list.
     let parent = TxnRequest { failure: ranges(100), ..txn(vec![nested(ranges(29), vec![])]) };
     assert_eq!(check(parent), too_many);
     assert_eq!(check(txn(vec![nested(vec![], puts(&["a"])); 64])), Ok(()).and(duplicate()));

@@ -1,4 +1,4 @@
-//! Random requests that are valid, from a space so small that they meet often.
+//! Generates random valid requests, from a key space small enough for frequent collisions.
 
 use kontiki_store::{
     Bytes, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
@@ -40,7 +40,7 @@ fn value(rng: &mut Rng) -> Bytes {
     value.into()
 }
 
-/// A revision about the current one, or none.
+/// Returns a revision near the valid range, or usually zero.
 fn revision(rng: &mut Rng, current: i64) -> i64 {
     match rng.below(8) {
         0 => rng.within(current - 5, current + 1),
@@ -133,7 +133,7 @@ fn any_txn(rng: &mut Rng, current: i64, depth: usize) -> TxnRequest {
     }
 }
 
-/// A transaction that may be proposed.
+/// Returns a valid transaction.
 pub(crate) fn txn(rng: &mut Rng, current: i64) -> TxnRequest {
     loop {
         let txn = any_txn(rng, current, 2);
@@ -154,7 +154,7 @@ pub(crate) fn read_only_txn(rng: &mut Rng, current: i64) -> TxnRequest {
     }
 }
 
-/// A command that may be proposed.
+/// Returns a valid command.
 pub(crate) fn command(rng: &mut Rng, current: i64) -> Request {
     let request = match rng.below(20) {
         0..=9 => Request::Put(put(rng)),

@@ -1,4 +1,4 @@
-//! What the tests of the store share.
+//! Shared test helpers.
 
 pub(crate) mod disk;
 pub(crate) mod generate;
@@ -19,7 +19,7 @@ use kontiki_store::{
     TxnResponse,
 };
 
-/// A store in which nothing happens by itself.
+/// Returns options that disable background work.
 pub(crate) fn quiet() -> StoreOptions {
     StoreOptions { background: false, ..StoreOptions::default() }
 }
@@ -35,7 +35,7 @@ pub(crate) fn refusal(error: &StoreError) -> &'static str {
     }
 }
 
-/// Applies one command after all others.
+/// Applies one command at the next index.
 pub(crate) fn apply(store: &Store, request: &Request) -> Result<Response, &'static str> {
     let index = store.applied().0 + 1;
     let batch = [(index, 1, request.clone())];
@@ -59,8 +59,8 @@ pub(crate) fn compact_fully(store: &Store) {
     while store.compact_step().unwrap() {}
 }
 
-/// Tells other threads that a test is over when it goes out of scope: when a test fails, too,
-/// which would wait for them for ever otherwise.
+/// Signals other threads to stop when it is dropped, including on a panic. A failing test would
+/// otherwise wait for them forever.
 pub(crate) struct Ends<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -69,7 +69,7 @@ impl Drop for Ends<'_> {
     }
 }
 
-/// Long enough for anything that ends.
+/// A generous timeout for operations that are expected to complete.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A put of `key`.
@@ -92,12 +92,12 @@ pub(crate) fn txn(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-/// The bytes of a text.
+/// Converts a string to `Bytes`.
 pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// An empty store in memory, in which nothing happens by itself.
+/// Returns an empty in-memory store without background work.
 pub(crate) fn store() -> Store {
     Store::in_memory(quiet()).unwrap()
 }
@@ -110,7 +110,7 @@ pub(crate) fn apply_put(store: &Store, key: &str, value: &str) -> i64 {
     }
 }
 
-/// Applies a deletion, and returns its answer.
+/// Applies a deletion, and returns its response.
 pub(crate) fn apply_delete(store: &Store, request: DeleteRangeRequest) -> DeleteRangeResponse {
     match apply(store, &Request::DeleteRange(request)) {
         Ok(Response::DeleteRange(response)) => response,
@@ -135,17 +135,17 @@ pub(crate) fn apply_compact(store: &Store, revision: i64) -> Result<i64, &'stati
     })
 }
 
-/// Reads a range that can be read.
+/// Reads a range, which must succeed.
 pub(crate) fn read(store: &Store, request: &RangeRequest) -> RangeResponse {
     store.range(request).unwrap()
 }
 
-/// Why a range cannot be read.
+/// Returns the error name for a range, which must fail.
 pub(crate) fn read_refusal(store: &Store, request: &RangeRequest) -> &'static str {
     refusal(&store.range(request).unwrap_err())
 }
 
-/// The keys of an answer, as text.
+/// Returns the keys of a response as strings.
 pub(crate) fn keys(response: &RangeResponse) -> Vec<String> {
     response.kvs.iter().map(|kv| kv.key.escape_ascii().to_string()).collect()
 }

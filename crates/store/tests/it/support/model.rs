@@ -1,6 +1,7 @@
-//! The naive model: the whole state after each revision, and etcd's rules word for word.
+//! The naive reference model: the full state after each revision, and a literal implementation of
+//! etcd's rules.
 //!
-//! Shares no code with the store, and no cleverness: every answer is a walk over a map.
+//! It shares no code with the store and has no optimizations: every request scans a map.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -10,21 +11,21 @@ use kontiki_store::{
     SortOrder, SortTarget, TxnRequest, TxnResponse,
 };
 
-/// All keys that are alive, at one revision.
+/// All live keys at one revision.
 pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// A refusal, by the name of the variant of `StoreError`.
+/// An error, as the name of its `StoreError` variant.
 pub(crate) type Refusal = &'static str;
 
-/// Where the rules find the state of every revision.
+/// Provides the state at each revision.
 pub(crate) trait Past {
     /// The current revision, and the compact revision.
     fn revisions(&self) -> (i64, i64);
 
-    /// All keys at a revision that can be read.
+    /// Returns all keys at a readable revision.
     fn keys(&self, revision: i64) -> Cow<'_, Keys>;
 
-    /// Answers a range.
+    /// Executes a range request.
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
         let (revision, compact_revision) = self.revisions();
         let at = if request.revision <= 0 { revision } else { request.revision };
@@ -81,17 +82,17 @@ impl Model {
     }
 }
 
-/// What a command answers and does.
+/// The response and effects of a command.
 #[derive(Debug)]
 pub(crate) struct Applied {
     pub(crate) response: Response,
-    /// All keys after it.
+    /// All keys after the command.
     keys: Keys,
-    /// What it wrote, in order: nothing where it deleted.
+    /// The command's writes in order, with `None` for a deletion.
     pub(crate) changes: Vec<(Bytes, Option<KeyValue>)>,
 }
 
-/// Runs a command, and changes nothing.
+/// Computes the result of a command without modifying the model.
 pub(crate) fn apply(past: &dyn Past, request: &Request) -> Result<Applied, Refusal> {
     let (revision, compact_revision) = past.revisions();
     let keys = past.keys(revision).into_owned();
@@ -130,7 +131,7 @@ pub(crate) fn apply(past: &dyn Past, request: &Request) -> Result<Applied, Refus
     Ok(Applied { response, keys: run.keys, changes: run.changes })
 }
 
-/// Which branches are taken, in the order of a walk; adds the operations that will run.
+/// Returns the branches taken, in preorder, and appends the operations that will run to `ops`.
 fn choose<'a>(before: &Keys, txn: &'a TxnRequest, ops: &mut Vec<&'a RequestOp>) -> Vec<bool> {
     let succeeded = txn.compare.iter().all(|guard| holds(before, guard));
     let mut tree = vec![succeeded];
@@ -178,7 +179,7 @@ fn check(past: &dyn Past, before: &Keys, ops: &[&RequestOp]) -> Result<(), Refus
     Ok(())
 }
 
-/// A command that is being run.
+/// The state of a command during execution.
 struct Run {
     keys: Keys,
     begin: i64,

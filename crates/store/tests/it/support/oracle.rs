@@ -1,10 +1,10 @@
-//! An oracle that keeps events as many systems do: in a B-tree on disk, redb, by key and
-//! revision. It reads every state from them, removes from them what compaction allows, and is
-//! copied and opened again as the store is. The rules of etcd it has from the naive model; that
-//! has the state after each revision, and no events.
+//! A second reference implementation that stores events conventionally: in a redb B-tree, keyed by
+//! key and revision. It derives every state from the events, compacts them, and is copied and
+//! reopened like the store. It shares etcd's rules with the naive model, which stores states
+//! instead of events.
 //!
-//! Writes of one transaction share the main revision, and a put and a deletion of one key may
-//! be two of them: so the sub revision is a part of the key, too.
+//! The writes of a transaction share the main revision, and may both put and delete one key, so the
+//! row key also includes the sub revision.
 
 use std::{borrow::Cow, io, sync::Arc};
 
@@ -25,7 +25,7 @@ type EventRow = (i64, i64, &'static [u8]);
 const EVENTS: TableDefinition<'_, EventKey, EventRow> = TableDefinition::new("events");
 const REVISIONS: TableDefinition<'_, &str, i64> = TableDefinition::new("revisions");
 
-/// An event, with its place in history first.
+/// An event. Its revision fields come first, so that events sort in history order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Event {
     pub(crate) main: i64,
@@ -39,7 +39,7 @@ pub(crate) struct Event {
 #[derive(Debug)]
 pub(crate) struct Oracle {
     file: File,
-    /// None while it is opened again.
+    /// `None` while the database is being reopened.
     database: Option<Database>,
     revision: i64,
     compact_revision: i64,
@@ -146,8 +146,8 @@ impl Oracle {
         rows.collect()
     }
 
-    /// What nobody may read any more: of each key all up to the compact revision but the newest,
-    /// and that, too, if it is a deletion before that revision.
+    /// Returns the events that compaction removes: all versions of a key up to the compact revision
+    /// except the latest, and the latest too if it is a tombstone before that revision.
     fn dead(&self) -> Vec<Event> {
         let mut dead = Vec::new();
         let mut events = self.by_key();
@@ -170,7 +170,7 @@ impl Oracle {
         events
     }
 
-    /// Closes it, and opens it again.
+    /// Closes and reopens the database.
     pub(crate) fn reopen(&mut self) {
         self.write([], &[], Durability::Immediate);
         self.database = None;
@@ -182,7 +182,7 @@ impl Oracle {
         assert_eq!(found, [self.revision, self.compact_revision]);
     }
 
-    /// Another one with the same events.
+    /// Returns a new oracle with the same events.
     pub(crate) fn copy(&self) -> Self {
         let (revision, compact_revision) = self.revisions();
         let copy = Self { revision, compact_revision, ..Self::new() };
@@ -201,12 +201,12 @@ fn open(file: &File) -> Database {
     database
 }
 
-/// A file in memory. Clones are the same file.
+/// An in-memory file. Clones share the same contents.
 #[derive(Clone, Debug, Default)]
 struct File(Arc<Mutex<Vec<u8>>>);
 
 impl File {
-    /// Hands the bytes from `offset` on to `with`.
+    /// Passes `len` bytes at `offset` to `with`.
     fn with<T>(&self, offset: u64, len: usize, with: impl FnOnce(&mut [u8]) -> T) -> io::Result<T> {
         let mut bytes = self.0.lock();
         let from = usize::try_from(offset).map_err(io::Error::other)?;

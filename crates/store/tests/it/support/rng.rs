@@ -1,4 +1,4 @@
-//! Numbers that look random and follow from a seed alone.
+//! A seeded pseudorandom number generator.
 
 /// SplitMix64.
 #[derive(Clone, Debug)]
@@ -17,19 +17,19 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// One of `0..bound`.
+    /// Returns a number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         let bound = u64::try_from(bound).unwrap();
         usize::try_from(self.next() % bound).unwrap()
     }
 
-    /// One of `low..=high`.
+    /// Returns a number in `low..=high`.
     pub(crate) fn within(&mut self, low: i64, high: i64) -> i64 {
         let span = usize::try_from(high - low + 1).unwrap();
         low + i64::try_from(self.below(span)).unwrap()
     }
 
-    /// True once in `of` times.
+    /// Returns `true` with probability `1 / of`.
     pub(crate) fn one_in(&mut self, of: usize) -> bool {
         self.below(of) == 0
     }

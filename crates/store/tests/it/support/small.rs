@@ -1,6 +1,5 @@
-//! A small store with a little of everything: segments that compaction has rewritten and others
-//! that it has not, a checkpoint of the index, frames after that, some of them alone in a flush
-//! and some together. Small enough to damage each of its bytes.
+//! A fixture that is small enough to corrupt byte by byte. It has rewritten and original segments,
+//! an index checkpoint, and later frames that were flushed both individually and together.
 
 use std::{
     collections::BTreeMap,
@@ -26,22 +25,22 @@ pub(crate) fn open(disk: &SimDisk) -> Result<Store, OpenError> {
     Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options)
 }
 
-/// A store whose process is gone, and what it answered.
+/// The disk of a stopped store, and its expected contents.
 #[derive(Debug)]
 pub(crate) struct Small {
     pub(crate) disk: SimDisk,
-    /// What it answered after each command of its last life, by the position in the log.
+    /// The contents after each command of the last run, keyed by log index.
     pub(crate) truths: BTreeMap<u64, Truth>,
 }
 
-/// How the last process has ended.
+/// How the last process ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum End {
-    /// Killed, with all in the segment that was begun before its last start.
+    /// Killed while still writing to the segment that it started with.
     Killed,
-    /// Killed after it had begun another segment.
+    /// Killed after starting another segment.
     KilledLater,
-    /// Closed in order.
+    /// Closed cleanly.
     Closed,
 }
 
@@ -90,7 +89,7 @@ impl Small {
         Self { disk, truths }
     }
 
-    /// What it answered last.
+    /// Returns the final contents.
     pub(crate) fn truth(&self) -> &Truth {
         self.truths.values().next_back().unwrap()
     }
@@ -105,13 +104,13 @@ impl Small {
     }
 }
 
-/// The files of a kind, in order.
+/// Returns the files with an extension, in order.
 pub(crate) fn files(disk: &SimDisk, extension: &str) -> Vec<PathBuf> {
     let is_it = |path: &PathBuf| path.extension().is_some_and(|found| found == extension);
     disk.files().into_iter().filter(is_it).collect()
 }
 
-/// A frame of a segment, as `docs/store-format.md` has it.
+/// A frame of a segment, as specified in `docs/store-format.md`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame {
     pub(crate) start: usize,
@@ -143,7 +142,7 @@ pub(crate) fn frames(bytes: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// How far `STATE` says that everything is durable: the segment, and where it ends there.
+/// Returns the segment and offset up to which `STATE` records the data as durable.
 pub(crate) fn durable_mark(disk: &SimDisk) -> (u64, usize) {
     let state = disk.content(&Path::new(DIR).join("STATE"));
     (number(&state, 36), usize::try_from(number(&state, 44)).unwrap())

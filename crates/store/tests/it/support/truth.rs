@@ -1,5 +1,5 @@
-//! All that a store answers, so that it can be compared with what another says, or the same one
-//! after something has happened to it.
+//! Captures the observable state of a store, for comparison with another store or with the same
+//! store after a fault.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use kontiki_store::{
 
 use super::quiet;
 
-/// An event of history.
+/// An event from the history.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Seen {
     key: Bytes,
@@ -18,20 +18,20 @@ pub(crate) struct Seen {
     numbers: (i64, i64, i64),
 }
 
-/// All that a store answers.
+/// The observable state of a store.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Truth {
     pub(crate) applied: (u64, u64),
     revision: i64,
     compact_revision: i64,
-    /// All keys, at each revision that can be read.
+    /// All keys at each readable revision.
     states: Vec<RangeResponse>,
     history: Vec<Seen>,
     hash: HashKv,
 }
 
 impl Truth {
-    /// Asks a store everything.
+    /// Reads the whole observable state.
     pub(crate) fn of(store: &Store) -> Result<Self, Fatal> {
         Ok(Self {
             applied: store.applied(),
@@ -43,13 +43,13 @@ impl Truth {
         })
     }
 
-    /// All keys, as they are.
+    /// Returns all keys at the current revision.
     pub(crate) fn newest(&self) -> &RangeResponse {
         self.states.last().expect("a store has a current revision")
     }
 
-    /// Asks one kind of question, and compares the answers. The error is what the store says
-    /// of damage; a wrong answer is the end of the test.
+    /// Runs one kind of query and compares the result. Returns the store's error if it detects
+    /// corruption, and panics on a wrong result.
     pub(crate) fn check(&self, store: &Store, question: Question) -> Result<(), Fatal> {
         assert_eq!(store.applied(), self.applied);
         match question {
@@ -66,7 +66,7 @@ impl Truth {
     }
 }
 
-/// What a store can be asked for.
+/// A kind of query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Question {
     States,
@@ -110,7 +110,8 @@ fn history(store: &Store) -> Result<Vec<Seen>, Fatal> {
     scanned.map_err(fatal).map(|()| seen)
 }
 
-/// Brings the state of one store into another. The error is what the first says of damage.
+/// Copies one store's state into another through a snapshot. Returns any fatal error of either
+/// store.
 pub(crate) fn copy(from: &Store, to: &Store) -> Result<(), Fatal> {
     let mut bytes = Vec::new();
     if let Err(error) = from.snapshot()?.write_to(&mut bytes) {
