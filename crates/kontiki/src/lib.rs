@@ -147,12 +147,16 @@ pub use transport::{
 #[cfg(feature = "serde")]
 pub use typed::{Application, Context, ExecuteError, Typed, TypedResponse, TypedSnapshot};
 
-/// The parts of a [`Host`] that the simulator runs. They have no stability guarantee.
+/// The parts of a node and of a [`Host`] that the simulator runs. They have no stability guarantee.
 #[doc(hidden)]
 pub mod host_parts {
     pub use crate::{
         multi::{Assembled, Executor, FrameSink, HostLane, Job, Network, Pool},
-        runtime::event_loop::{Next, Runnable},
+        runtime::{
+            driver::Resources,
+            event_loop::{Next, Runnable},
+            stepped::{Proposal, SteppedNode},
+        },
     };
 }
 

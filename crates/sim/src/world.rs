@@ -1,7 +1,7 @@
 //! The simulation's event loop: one queue, one seed and virtual time.
 //!
-//! Every node runs the real [`Replica`](kontiki::Replica) and [`Log`](kontiki_log::Log) on a
-//! simulated disk, and messages go through the real codec. Work that a thread does in production
+//! Every node runs the production driver, [`Raft`](kontiki::Raft) handle and
+//! [`Log`](kontiki_log::Log) on a simulated disk, and messages go through the real codec. Work that a thread does in production
 //! (writing the log, applying entries, reading old entries) is an event with a seeded delay. Thread
 //! interleavings thus become reproducible event orders.
 //!

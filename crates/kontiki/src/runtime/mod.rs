@@ -12,3 +12,4 @@ pub(crate) mod mailbox;
 pub(crate) mod scheduler;
 pub(crate) mod standalone;
 pub(crate) mod start;
+pub(crate) mod stepped;

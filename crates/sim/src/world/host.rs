@@ -1,36 +1,35 @@
-//! Executes a node's actions, in place of production's threads and sockets.
+//! Runs a node's production driver, in place of the event loop, worker threads and sockets.
 //!
-//! [`kontiki::host::Node`] chooses the actions, as in production. This module delays and checks
-//! them.
+//! This module delivers the driver's inputs, checks what each turn submits to its resources, and
+//! schedules the results with simulated delays.
 
 pub(crate) mod apply;
+pub(crate) mod calls;
 mod compare;
 #[cfg(feature = "store")]
 mod kv;
 mod log_writer;
 mod members;
+mod outputs;
 pub(crate) mod snapshots;
 mod start;
 
 use std::time::Duration;
 
 use kontiki::{
-    Answer, Event, Fault,
-    host::{ApplyJob, LogJob, NodeAction},
+    Event, Fault,
+    host::{ApplyJob, LogJob},
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 
+use self::outputs::{Output, Outputs};
 use crate::{
-    check::{
-        model::command_of,
-        requests::{Ask, Outcome},
-    },
-    report::trace::{Detail, Fate, How, Note, Summary, Undelivered},
+    check::model::command_of,
+    report::trace::{Detail, Fate, Note, Summary, Undelivered},
     world::{
         Checked, World, encode,
-        machine::SimMachine,
         network::{Arrivals, nanos},
-        node::{Asked, NO_MESSAGE, Node, NodeEvent, Process},
+        node::{NO_MESSAGE, Node, NodeEvent, Process},
         place,
         rng::Stream,
     },
@@ -105,7 +104,9 @@ impl World {
                 }
                 self.recorder.borrow_mut().bytes(&bytes);
                 if let Ok(hashes) = kontiki::codec::decode_hashes(bytes.clone()) {
-                    self.process(id)?.node.on_hashes(from, hashes);
+                    let now = self.now;
+                    let process = self.process(id)?;
+                    process.node.on_hashes(process.clock.at(now), from, hashes);
                     return Ok(());
                 }
                 let message = kontiki::codec::decode(bytes).map_err(|error| {
@@ -149,39 +150,6 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn on_asked(&mut self, id: NodeId, number: u64, asked: Asked) -> Checked {
-        let (now, timeout) = (self.now, self.setup.request_timeout);
-        let process = self.process(id)?;
-        let (now, node) = (process.clock.at(now), &mut process.node);
-        match asked {
-            Asked::Propose { command, is_session } => {
-                node.ask(now, number, |id, deadline| Event::Propose {
-                    id,
-                    command,
-                    is_session,
-                    deadline,
-                });
-            }
-            Asked::ProposeInTerm { command, term } => {
-                node.propose_in_term(now, number, command, term);
-            }
-            Asked::Read(mode) => {
-                node.ask(now, number, |id, deadline| Event::Read { id, mode, deadline });
-            }
-            Asked::Change(change) => {
-                node.ask(now, number, |id, deadline| Event::ChangeMembership {
-                    id,
-                    change,
-                    deadline,
-                });
-            }
-            Asked::ChangeAndWait(change) => {
-                node.change_and_wait(now, number, change, timeout);
-            }
-        }
-        Ok(())
-    }
-
     /// Checks that a node adopts a higher term (§5.1). Only vote requests may be ignored, under
     /// leader stickiness (thesis §4.2.3).
     fn handle_message(&mut self, id: NodeId, from: NodeId, message: Message) -> Checked {
@@ -198,29 +166,29 @@ impl World {
         Ok(())
     }
 
-    /// Polls the node, checks and executes its actions, and sets its timer.
+    /// Runs a turn of the driver, checks and schedules its outputs, and sets its timer.
     pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
         let now = self.now;
-        let mut actions = Vec::new();
+        let mut outputs = Outputs::default();
         let process = self.process(id)?;
-        process.node.poll(process.clock.at(now), &mut actions);
+        process.node.turn(process.clock.at(now), &mut outputs);
         // Record writes before running the checks, so that the trace shows the offending one.
-        for action in &actions {
-            match action {
-                NodeAction::Log(LogJob::Write(LogWrite { batch, .. })) => {
+        for output in &outputs.list {
+            match output {
+                Output::Log(LogJob::Write(LogWrite { batch, .. })) => {
                     let state = self.process(id)?.node.status().soft_state;
                     let leads = (state.role == Role::Leader).then_some(state.term);
                     let note = Note::wrote(id, batch);
                     self.recorder.borrow_mut().note_with(note, Detail::Write(batch));
                     self.invariants.on_write(id, batch, leads)?;
                 }
-                NodeAction::SoftState(state) => self.note(Note::became(id, *state)),
+                Output::SoftState(state) => self.note(Note::became(id, *state)),
                 _ => {}
             }
         }
         self.observe(id)?;
-        for action in actions {
-            self.execute(id, action)?;
+        for output in outputs.list {
+            self.on_output(id, output)?;
         }
         self.assert_answered(id)?;
         self.assert_no_conflict(id)?;
@@ -281,46 +249,41 @@ impl World {
         })
     }
 
-    // ------------------------------------------------------------------------- actions
+    // ------------------------------------------------------------------------- outputs
 
-    fn execute(&mut self, id: NodeId, action: NodeAction<SimMachine, u64>) -> Checked {
-        match action {
-            NodeAction::Send(envelope) => self.send(id, &envelope),
-            NodeAction::ReadStored(read) => {
+    fn on_output(&mut self, id: NodeId, output: Output) -> Checked {
+        match output {
+            Output::Send(envelope) => self.send(id, &envelope),
+            Output::ReadStored(read) => {
                 let delay = self.stored_read_delay(id);
                 let (incarnation, read) = (self.incarnation(id), Box::new(read));
                 self.schedule(self.now + delay, id, NodeEvent::StoredRead { incarnation, read });
                 Ok(())
             }
-            NodeAction::Log(job) => {
+            Output::Log(job) => {
                 if let LogJob::Purge(upto) = &job {
                     self.process(id)?.purge_asked = upto.index;
                 }
                 self.submit_log(id, job)
             }
-            NodeAction::Apply(job) => {
+            Output::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
                     self.check_apply(id, what, waiters)?;
                 }
                 self.submit_apply(id, job)
             }
-            NodeAction::SendSnapshot(transfer) => self.begin_transfer(id, transfer),
-            NodeAction::CancelSnapshot { to, session } => self.cancel_transfer(id, to, session),
-            NodeAction::TellHashes(hashes) => self.send_hashes(id, &hashes),
-            NodeAction::SettleSnapshots(durable) => {
+            Output::SendSnapshot(transfer) => self.begin_transfer(id, transfer),
+            Output::CancelSnapshot(to, session) => self.cancel_transfer(id, to, session),
+            Output::SendHashes(hashes) => self.send_hashes(id, &hashes),
+            Output::SettleSnapshots(durable) => {
                 self.process(id)?.snapshots.settle(durable);
                 Ok(())
             }
-            NodeAction::Membership(at, membership) => self.on_membership(id, at, membership),
-            NodeAction::SoftState(_) => Ok(()), // noted before anything was judged
-            NodeAction::Respond { waiter, at, reply, .. } => self.on_reply(id, waiter, at, &reply),
-            NodeAction::Answer { waiter, answer, .. } => self.answer(id, waiter, answer),
-            NodeAction::Unfinished { waiter, at, .. } => {
-                self.answer(id, waiter, Answer::Unknown { at: Some(at) })
-            }
-            NodeAction::SnapshotMade { .. } => Ok(()),
+            Output::Membership(at, membership) => self.on_membership(id, at, membership),
+            Output::SoftState(_) => Ok(()), // recorded before the checks ran
+            Output::Completed(changed_at) => self.on_completed(id, changed_at),
             // The process exits soon.
-            NodeAction::Stop(Fault::Log(error)) if self.process(id)?.log.has_failed() => {
+            Output::Stop(Fault::Log(error)) if self.process(id)?.log.has_failed() => {
                 if !self.node(id).disk.has_failed() {
                     return Err(format!(
                         "{id} reported a disk failure, but none was injected: {error}"
@@ -329,8 +292,8 @@ impl World {
                 self.note(Note::WriteFailed { node: id });
                 Ok(())
             }
-            NodeAction::Stop(Fault::Diverged { at }) => self.check_diverged(id, at),
-            NodeAction::Stop(fault) => self.on_apply_fault(id, &fault),
+            Output::Stop(Fault::Diverged { at }) => self.check_diverged(id, at),
+            Output::Stop(fault) => self.on_apply_fault(id, &fault),
         }
     }
 
@@ -387,50 +350,6 @@ impl World {
             self.given_back += 1;
             self.schedule(self.now + delay, id, NodeEvent::Event { incarnation, event });
         }
-    }
-
-    fn answer(&mut self, id: NodeId, number: u64, answer: Answer) -> Checked {
-        let now = self.now();
-        let how = match answer {
-            Answer::ReadReady { index } => {
-                let ask = self.requests.get(number).map(|request| &request.ask);
-                let Some(&Ask::Read { key }) = ask else {
-                    return Err(format!(
-                        "{id} returned a read result for non-read request #{number}: {ask:?}"
-                    ));
-                };
-                let process = self.process(id)?;
-                let applied = process.applied();
-                let value = match process.applier.machine().value(key) {
-                    Ok(value) => value,
-                    Err(fatal) => {
-                        self.requests.close(id, now, number, Outcome::Unknown)?;
-                        return self.fail_kv(id, &fatal);
-                    }
-                };
-                self.model.assert_read(applied, key, value.as_deref())?;
-                self.requests.on_read(id, now, number, (index, applied), value)?
-            }
-            Answer::MembershipChanged { at, membership } => {
-                self.requests.on_changed(id, now, number, (at, &membership))?;
-                self.invariants.assert_committed_membership(id, at, &membership)?;
-                How::Applied(at)
-            }
-            Answer::Rejected(why) => {
-                self.requests.close(id, now, number, Outcome::Rejected(why))?;
-                How::Rejected
-            }
-            Answer::Superseded { .. } => {
-                self.requests.close(id, now, number, Outcome::Superseded)?;
-                How::Superseded
-            }
-            Answer::Unknown { .. } => {
-                self.requests.close(id, now, number, Outcome::Unknown)?;
-                How::Unknown
-            }
-        };
-        self.note(Note::Answered { node: id, request: number, how });
-        Ok(())
     }
 
     pub(crate) fn small_delay(&mut self, id: NodeId, stream: Stream) -> u64 {

@@ -8,8 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Event,
+    Event, RequestId,
     host::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
+    host_parts::SteppedNode,
 };
 use kontiki_log::{LogReader, Snapshots, SpareMaker};
 use kontiki_raft::{
@@ -22,6 +23,7 @@ use crate::{
         disk::SimDisk,
         host::{
             apply::WatchedReader,
+            calls::Calls,
             snapshots::{Bulk, SnapshotTransfers},
         },
         kv::Kv,
@@ -100,8 +102,9 @@ pub struct Counts {
 pub(crate) struct Process {
     pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
-    /// Its requests are named by their numbers in the world.
-    pub(crate) node: kontiki::host::Node<SimMachine, u64>,
+    /// The production driver and handle.
+    pub(crate) node: SteppedNode<SimMachine>,
+    pub(crate) calls: Calls,
     pub(crate) log: LogWorker<WatchedLog>,
     pub(crate) reader: LogReader,
     pub(crate) spares: SpareMaker,
@@ -117,7 +120,7 @@ pub(crate) struct Process {
     /// Queued apply jobs.
     pub(crate) to_apply: VecDeque<ApplyJob<SimMachine>>,
     /// The index and request of each submitted entry that has a waiter.
-    pub(crate) handed: Vec<(Index, u64)>,
+    pub(crate) handed: Vec<(Index, RequestId)>,
     /// A retry of a snapshot installation is scheduled.
     pub(crate) is_retrying: bool,
     /// A retry of a log write is scheduled.

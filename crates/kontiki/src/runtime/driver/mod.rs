@@ -63,16 +63,40 @@ impl<R> From<io::Result<SnapshotMeta>> for WorkerEvent<R> {
 
 /// The log, state machine and transport that a host provides to one group. No method may block.
 /// Each corresponds to a [`NodeAction`].
-pub(crate) trait Resources<S> {
+pub trait Resources<S: StateMachine> {
+    /// Sends a message, or drops it.
     fn send(&mut self, envelope: Envelope);
+
+    /// Queues a job for the log.
+    ///
+    /// # Errors
+    ///
+    /// Returns the fault that stops the node if the log has panicked.
     fn log(&mut self, job: LogJob) -> Result<(), Fault>;
+
+    /// Queues a job for the state machine.
     fn apply(&mut self, job: ApplyJob<S>);
+
+    /// Queues a read of entries that are no longer cached.
     fn read_stored(&mut self, read: StoredRead);
+
+    /// Starts a snapshot transfer.
     fn send_snapshot(&mut self, transfer: SnapshotTransfer);
+
+    /// Cancels a snapshot transfer.
     fn cancel_snapshot(&mut self, to: NodeId, session: Session);
+
+    /// Lets received snapshots up to `durable` replace older ones.
     fn settle_snapshots(&mut self, durable: Index);
+
+    /// Sends state hashes to the peers.
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>);
+
+    /// Announces the current membership to the transport.
     fn set_members(&mut self, membership: Arc<Membership>);
+
+    /// Called before each action is executed. The simulator's checkers use it.
+    fn observe<W>(&mut self, _action: &NodeAction<S, W>) {}
 }
 
 pub(crate) struct Driver<S: StateMachine> {
@@ -183,19 +207,25 @@ impl<S: StateMachine> Driver<S> {
         let now = self.now();
         self.record(|meters| meters.on_turn(now));
         take_inputs(self, now);
-        for _ in 0..requests.min(TURN_MAX) {
-            let Ok(request) = self.requests.try_recv() else { break };
-            self.on_request(now, request);
-        }
+        self.accept_requests(now, requests.min(TURN_MAX));
 
         let mut actions = std::mem::take(&mut self.actions);
         self.node.poll(now, &mut actions);
         for action in actions.drain(..) {
+            resources.observe(&action);
             self.execute(now, action, resources);
         }
         self.actions = actions;
         self.maybe_publish(now);
         now
+    }
+
+    /// Passes up to `count` queued requests to the node.
+    pub(super) fn accept_requests(&mut self, now: Timestamp, count: usize) {
+        for _ in 0..count {
+            let Ok(request) = self.requests.try_recv() else { break };
+            self.on_request(now, request);
+        }
     }
 
     pub(crate) fn now(&self) -> Timestamp {

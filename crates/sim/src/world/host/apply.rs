@@ -8,10 +8,10 @@ use std::{
 
 use kontiki::{
     Fault, LogFailure, LogReader, RequestId,
-    host::{ApplyEvent, ApplyJob, Frozen, Reply},
+    host::{ApplyEvent, ApplyJob, Frozen},
     with_causes,
 };
-use kontiki_raft::{Apply, Entry, EntryId, Index, NodeId, SnapshotMeta};
+use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};
 
 use crate::{
     report::trace::Note,
@@ -20,7 +20,7 @@ use crate::{
         kv::Fatal,
         machine::{MachineKind, SimMachine, SimSnapshot, Step},
         network::nanos,
-        node::{NodeEvent, Saved},
+        node::{NodeEvent, Process, Saved},
         rng::Stream,
     },
 };
@@ -76,9 +76,7 @@ impl World {
             Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
             Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
         }
-        let process = self.process(id)?;
-        let (node, handed) = (&process.node, &mut process.handed);
-        handed.extend(waiters.iter().filter_map(|(at, id)| Some((*at, *node.waiter(*id)?))));
+        self.process(id)?.handed.extend(waiters);
         Ok(())
     }
 
@@ -202,26 +200,6 @@ impl World {
         }
     }
 
-    pub(super) fn on_reply(
-        &mut self,
-        id: NodeId,
-        request: u64,
-        at: EntryId,
-        reply: &Reply<u64>,
-    ) -> Checked {
-        let now = self.now();
-        let how = match *reply {
-            Reply::Response(effect) => {
-                self.requests.on_applied(id, now, request, (at, Index(effect)))?
-            }
-            Reply::Opened(session) => self.requests.on_opened(id, now, request, session, at)?,
-            Reply::Refused(why) => self.requests.on_refused(id, now, request, why, at)?,
-            Reply::Closed => return Err(format!("{id} closed a session without a request")),
-        };
-        self.note(Note::Answered { node: id, request, how });
-        Ok(())
-    }
-
     /// Checks that every applied request has a response.
     pub(super) fn assert_answered(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
@@ -230,14 +208,9 @@ impl World {
         }
         let upto = process.applied();
         let count = process.handed.partition_point(|(index, _)| *index <= upto);
-        let done: Vec<_> = process.handed.drain(..count).collect();
-        let is_open = |(_, request): &&(Index, u64)| {
-            self.requests.get(*request).is_none_or(|request| request.outcome.is_none())
-        };
-        match done.iter().find(is_open) {
-            Some((index, request)) => {
-                Err(format!("{id} applied {index}, but did not respond to #{request}"))
-            }
+        let Process { handed, node, .. } = process;
+        match handed.drain(..count).find(|(_, request)| node.is_pending(*request)) {
+            Some((index, _)) => Err(format!("{id} applied {index}, but did not respond to it")),
             None => Ok(()),
         }
     }

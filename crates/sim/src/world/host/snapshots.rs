@@ -25,7 +25,7 @@ use crate::{
         Checked, World,
         machine::{MachineKind, SimSnapshot},
         network::nanos,
-        node::{NodeEvent, Process},
+        node::NodeEvent,
         place,
         rng::Stream,
     },
@@ -52,9 +52,6 @@ impl SnapshotTransfers {
         Self { commands_at, ..Self::default() }
     }
 }
-
-/// The waiter of snapshots that the simulator requests.
-const NOBODY: u64 = u64::MAX;
 
 #[derive(Debug)]
 struct Outgoing {
@@ -147,14 +144,14 @@ impl World {
         };
         let applied = self.process(id)?.applied();
         let commands = self.invariants.commands_at(applied);
-        let Process { transfers, node, .. } = self.process(id)?;
+        let transfers = &mut self.process(id)?.transfers;
         transfers.applied_bytes += bytes;
         let is_due = |count, max| 0 < max && max <= count;
         if is_due(transfers.applied_bytes, bytes_max)
             || is_due(commands.saturating_sub(transfers.commands_at), commands_max)
         {
             (transfers.commands_at, transfers.applied_bytes) = (commands, 0);
-            node.save(NOBODY);
+            self.request_snapshot(id)?;
         }
         Ok(())
     }
@@ -165,7 +162,7 @@ impl World {
         if process.applied() == Index::ZERO {
             return Ok(()); // there is no state yet
         }
-        process.node.save(NOBODY);
+        self.request_snapshot(id)?;
         self.finish(id)
     }
 

@@ -8,17 +8,18 @@ use std::{
 };
 
 use kontiki::{
-    LogReader, Replica, StartError,
+    LogReader, NodeIdentity, Replica, StartError,
     host::{
         Applier, ApplierParts, LogWorker, NodeSettings, Position, SessionCodec, Sessions,
         SpaceSources, recover,
     },
+    host_parts::SteppedNode,
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
 use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
-use super::{apply::WatchedReader, compare::WINDOW, snapshots::SnapshotTransfers};
+use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
     check::watched_log::WatchedLog,
     report::trace::{Detail, Note},
@@ -36,7 +37,7 @@ use crate::{
 struct Found {
     incarnation: u64,
     clock: Clock,
-    node: kontiki::host::Node<SimMachine, u64>,
+    node: SteppedNode<SimMachine>,
     log: Log,
     snapshots: Snapshots,
     transfers: SnapshotTransfers,
@@ -76,6 +77,7 @@ impl Found {
             incarnation,
             clock,
             node,
+            calls: Calls::default(),
             reader: log.reader(),
             spares: log.spares(),
             log: LogWorker::new(WatchedLog::new(log)),
@@ -154,11 +156,18 @@ impl World {
         }
         self.lost_states += u64::from(!position.has_state);
         let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
-        let node = kontiki::host::Node::new(replica, start, self.settings(), clock.at(self.now));
+        let store = opened.identity.store;
+        let node = SteppedNode::new(
+            (replica, start),
+            NodeIdentity { id, cluster: CLUSTER_ID, store },
+            self.settings(),
+            self.setup.config.uncommitted_bytes_max,
+            clock.at(self.now),
+        );
         let server = self.node_mut(id);
         server.kv_is_lost = !position.has_state;
         server.incarnations += 1;
-        let (incarnation, store) = (server.incarnations, opened.identity.store);
+        let incarnation = server.incarnations;
         let found = Found {
             incarnation,
             clock,

@@ -1,0 +1,179 @@
+//! A [`Driver`] and its [`Raft`] handle without a runtime, for the simulator.
+//!
+//! The caller supplies the time, delivers each input, and runs the turns. Requests pass through the
+//! handle and its queue, and their results are the ones that an application receives.
+
+use std::{
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+use kontiki_raft::{Bytes, NodeId, SnapshotMeta, Status, Term, Timestamp};
+
+use super::driver::{Driver, DriverParts, Resources, WorkerEvent};
+use crate::{
+    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
+    RequestId, StateMachine,
+    api::handle::QueueBudget,
+    host::{ApplyEvent, Comparison, LogEvent, Node, NodeSettings, Reply, Start, StoredEvent},
+    transport::{Delivery, Notice},
+};
+
+/// The result of a proposal, which may belong to a client session.
+pub type Proposal<R> = BoxFuture<'static, Result<Applied<Reply<R>>, ProposeError>>;
+
+/// A node that runs only when it is called.
+pub struct SteppedNode<S: StateMachine> {
+    driver: Driver<S>,
+    raft: Raft<S>,
+    clock: Arc<ManualClock>,
+}
+
+impl<S: StateMachine> SteppedNode<S> {
+    /// Creates a node whose request queue holds `queue_bytes_max` bytes of commands.
+    pub fn new(
+        (replica, start): (Replica, Start),
+        identity: NodeIdentity,
+        settings: NodeSettings,
+        queue_bytes_max: usize,
+        now: Timestamp,
+    ) -> Self {
+        let clock = Arc::new(ManualClock(AtomicU64::new(now.get())));
+        let (driver, handle) = Driver::new(DriverParts {
+            node: Node::new(replica, start, settings, now),
+            identity,
+            clock: Arc::clone(&clock) as _,
+            room: Arc::new(QueueBudget::new(queue_bytes_max)),
+            meters: None,
+        });
+        Self { driver, raft: Raft::new(handle), clock }
+    }
+
+    /// Returns the application's handle.
+    pub fn raft(&self) -> &Raft<S> {
+        &self.raft
+    }
+
+    /// Proposes a command. With a `term`, the node appends it only as the leader of that term.
+    pub fn propose(&self, command: Bytes, term: Option<Term>) -> Proposal<S::Response> {
+        let raft = self.raft.clone();
+        Box::pin(async move {
+            let Applied { at, response } = raft.propose_in(term, command).await?;
+            Ok(Applied { at, response: Reply::Response(response) })
+        })
+    }
+
+    /// Proposes an encoded [`SessionCommand`](crate::SessionCommand).
+    pub fn propose_session(&self, content: Bytes) -> Proposal<S::Response> {
+        let raft = self.raft.clone();
+        Box::pin(async move { raft.propose_session(content).await })
+    }
+
+    /// Passes the requests that the handle has queued to the node, without running a turn.
+    pub fn accept_requests(&mut self, now: Timestamp) {
+        self.clock.set(now);
+        self.driver.accept_requests(now, usize::MAX);
+    }
+
+    /// Runs one turn of the driver.
+    pub fn turn(&mut self, now: Timestamp, resources: &mut impl Resources<S>) {
+        self.clock.set(now);
+        self.driver.turn(resources, |_, _| {});
+    }
+
+    /// Delivers an event by the path that it takes in a running node.
+    pub fn handle(&mut self, now: Timestamp, event: Event) {
+        let notice = match event {
+            Event::Message { from, message } => {
+                return self.driver.on_message(now, Delivery { from, message, _room: None });
+            }
+            Event::Purged { upto } => return self.on_log(now, LogEvent::Purged { upto }),
+            Event::StorageSpace { is_full } => {
+                return self.on_log(now, LogEvent::Space { is_full });
+            }
+            Event::PeerUnreachable { id } => Notice::Unreachable(id),
+            Event::NotSent(envelope) => Notice::NotSent(envelope),
+            Event::SnapshotReceived { from, meta } => Notice::SnapshotReceived { from, meta },
+            Event::SnapshotSent { to, session, sent } => Notice::SnapshotSent { to, session, sent },
+            Event::PeerStore { id, store } => Notice::PeerStore { id, store },
+            event => return self.driver.node.handle(now, event),
+        };
+        self.driver.on_notice(now, notice);
+    }
+
+    /// Delivers a peer's state hashes.
+    pub fn on_hashes(&mut self, now: Timestamp, from: NodeId, hashes: Vec<AppliedHash>) {
+        self.driver.on_notice(now, Notice::Hashes { from, hashes });
+    }
+
+    /// Delivers the result of a log job.
+    pub fn on_log(&mut self, now: Timestamp, event: LogEvent) {
+        self.driver.on_internal(now, WorkerEvent::Log(event));
+    }
+
+    /// Delivers the result of a stored read.
+    pub fn on_stored(&mut self, now: Timestamp, event: StoredEvent) {
+        self.driver.on_internal(now, WorkerEvent::Stored(event));
+    }
+
+    /// Delivers the result of a state machine job.
+    pub fn on_apply(&mut self, now: Timestamp, event: ApplyEvent<S::Response>) {
+        // Only metrics use the completion time, and this node has none.
+        self.driver.on_internal(now, WorkerEvent::Apply(event, Instant::now()));
+    }
+
+    /// Delivers the result of writing a snapshot.
+    pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
+        self.driver.on_internal(now, WorkerEvent::Snapshot(result));
+    }
+
+    /// Returns the node's current status.
+    pub fn status(&self) -> Status<'_> {
+        self.driver.node.status()
+    }
+
+    /// Returns the divergence detector.
+    pub fn comparison(&self) -> &Comparison {
+        self.driver.node.comparison()
+    }
+
+    /// Returns whether a caller still waits for this request.
+    pub fn is_pending(&self, id: RequestId) -> bool {
+        self.driver.node.waiter(id).is_some()
+    }
+
+    /// Returns the time at which the next turn is due.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        self.driver.node.next_deadline()
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for SteppedNode<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SteppedNode").field("node", &self.driver.node).finish_non_exhaustive()
+    }
+}
+
+/// Shows the time of the latest call.
+#[derive(Debug)]
+struct ManualClock(AtomicU64);
+
+impl ManualClock {
+    fn set(&self, now: Timestamp) {
+        self.0.store(now.get(), Ordering::Relaxed);
+    }
+}
+
+impl Clock for ManualClock {
+    fn now(&self) -> Timestamp {
+        Timestamp(self.0.load(Ordering::Relaxed))
+    }
+
+    fn sleep_until(&self, _: Timestamp) -> BoxFuture<'static, ()> {
+        unreachable!("a driver returns its deadline instead of sleeping")
+    }
+}

@@ -1,0 +1,198 @@
+//! Submits requests through the production [`Raft`](kontiki::Raft) handle, and checks their results.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Wake, Waker},
+};
+
+use kontiki::{Applied, BoxFuture, ProposeError, ReadError, host::Reply, host_parts::Proposal};
+use kontiki_raft::{EntryId, Index, Membership, NodeId, Rejection};
+use tokio::task::coop::unconstrained;
+
+use crate::{
+    check::requests::{Ask, Outcome},
+    report::trace::{How, Note},
+    world::{Checked, World, node::Asked},
+};
+
+/// What a call to the handle returns.
+enum Returned {
+    Proposal(Result<Applied<Reply<u64>>, ProposeError>),
+    Read(Result<Index, ReadError>),
+    Change(Result<Arc<Membership>, ProposeError>),
+}
+
+/// The pending calls of one process, by request number.
+#[derive(Default)]
+pub(crate) struct Calls {
+    pending: BTreeMap<u64, BoxFuture<'static, Returned>>,
+    woken: Woken,
+}
+
+/// The requests that have a result, in order of completion.
+#[derive(Clone, Default)]
+struct Woken(Arc<Mutex<VecDeque<u64>>>);
+
+impl Woken {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct CallWaker(Woken, u64);
+
+impl Wake for CallWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.lock().push_back(self.1);
+    }
+}
+
+impl Calls {
+    /// Polls a call, and keeps it if it is pending.
+    fn poll(&mut self, number: u64, mut call: BoxFuture<'static, Returned>) -> Option<Returned> {
+        let waker = Waker::from(Arc::new(CallWaker(self.woken.clone(), number)));
+        match poll_once(&mut call, &waker) {
+            Poll::Ready(returned) => Some(returned),
+            Poll::Pending => {
+                self.pending.insert(number, call);
+                None
+            }
+        }
+    }
+
+    fn next_completed(&mut self) -> Option<(u64, Returned)> {
+        let number = self.woken.lock().pop_front()?;
+        let call = self.pending.remove(&number)?;
+        Some((number, self.poll(number, call)?))
+    }
+}
+
+/// Polls without tokio's task budget, because a simulation may run inside an async test.
+fn poll_once<F: Future>(future: F, waker: &Waker) -> Poll<F::Output> {
+    std::pin::pin!(unconstrained(future)).poll(&mut Context::from_waker(waker))
+}
+
+impl World {
+    pub(crate) fn on_asked(&mut self, id: NodeId, number: u64, asked: Asked) -> Checked {
+        let (now, timeout) = (self.now, self.setup.request_timeout);
+        let process = self.process(id)?;
+        let node = &mut process.node;
+        let raft = node.raft().clone();
+        let proposal = |call: Proposal<u64>| Box::pin(async { Returned::Proposal(call.await) });
+        let call: BoxFuture<'static, Returned> = match asked {
+            Asked::Propose { command, is_session: true } => proposal(node.propose_session(command)),
+            Asked::Propose { command, is_session: false } => proposal(node.propose(command, None)),
+            Asked::ProposeInTerm { command, term } => proposal(node.propose(command, Some(term))),
+            Asked::Read(mode) => {
+                Box::pin(async move { Returned::Read(raft.read_barrier_with(mode).await) })
+            }
+            Asked::Change(change) => {
+                Box::pin(async move { Returned::Change(raft.change_membership(change).await) })
+            }
+            Asked::ChangeAndWait(change) => Box::pin(async move {
+                Returned::Change(raft.change_membership_and_wait(change, timeout).await)
+            }),
+        };
+        let rejected = process.calls.poll(number, call);
+        node.accept_requests(process.clock.at(now));
+        rejected.map_or(Ok(()), |returned| self.on_returned(id, number, returned, None))
+    }
+
+    /// Requests a snapshot, without waiting for it.
+    pub(super) fn request_snapshot(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        if let Poll::Ready(result) = poll_once(process.node.raft().snapshot_now(), Waker::noop()) {
+            return Err(format!("the handle of {id} did not queue a snapshot: {result:?}"));
+        }
+        process.node.accept_requests(process.clock.at(now));
+        Ok(())
+    }
+
+    /// Collects the result of a request that the node has completed.
+    pub(super) fn on_completed(&mut self, id: NodeId, changed_at: Option<EntryId>) -> Checked {
+        match self.process(id)?.calls.next_completed() {
+            Some((number, returned)) => self.on_returned(id, number, returned, changed_at),
+            None => Err(format!("{id} completed a request, but its caller received no result")),
+        }
+    }
+
+    fn on_returned(
+        &mut self,
+        id: NodeId,
+        number: u64,
+        returned: Returned,
+        changed_at: Option<EntryId>,
+    ) -> Checked {
+        let now = self.now();
+        let how = match (returned, changed_at) {
+            (Returned::Proposal(Ok(Applied { at, response })), _) => match response {
+                Reply::Response(effect) => {
+                    self.requests.on_applied(id, now, number, (at, Index(effect)))?
+                }
+                Reply::Opened(session) => self.requests.on_opened(id, now, number, session, at)?,
+                Reply::Refused(why) => self.requests.on_refused(id, now, number, why, at)?,
+                Reply::Closed => return Err(format!("{id} closed a session without a request")),
+            },
+            (Returned::Read(Ok(index)), _) => return self.on_read_barrier(id, number, index),
+            (Returned::Change(Ok(membership)), Some(at)) => {
+                self.requests.on_changed(id, now, number, (at, &membership))?;
+                self.invariants.assert_committed_membership(id, at, &membership)?;
+                How::Applied(at)
+            }
+            (Returned::Change(Ok(_)), None) => {
+                return Err(format!("{id} reported #{number} as committed without an entry"));
+            }
+            (Returned::Proposal(Err(error)) | Returned::Change(Err(error)), _) => match error {
+                ProposeError::Rejected(why) => self.on_rejected(id, number, why)?,
+                ProposeError::Superseded { .. } => {
+                    self.requests.close(id, now, number, Outcome::Superseded)?;
+                    How::Superseded
+                }
+                ProposeError::Unknown { .. } | ProposeError::Unfinished { .. } => {
+                    self.requests.close(id, now, number, Outcome::Unknown)?;
+                    How::Unknown
+                }
+                error => return Err(format!("{id} failed #{number} unexpectedly: {error}")),
+            },
+            (Returned::Read(Err(ReadError::Rejected(why))), _) => {
+                self.on_rejected(id, number, why)?
+            }
+            (Returned::Read(Err(error)), _) => {
+                return Err(format!("{id} failed #{number} unexpectedly: {error}"));
+            }
+        };
+        self.note(Note::Answered { node: id, request: number, how });
+        Ok(())
+    }
+
+    fn on_rejected(&mut self, id: NodeId, number: u64, why: Rejection) -> Checked<How> {
+        self.requests.close(id, self.now(), number, Outcome::Rejected(why))?;
+        Ok(How::Rejected)
+    }
+
+    /// Reads the register, now that the state machine has reached the read index.
+    fn on_read_barrier(&mut self, id: NodeId, number: u64, index: Index) -> Checked {
+        let now = self.now();
+        let ask = self.requests.get(number).map(|request| &request.ask);
+        let Some(&Ask::Read { key }) = ask else {
+            return Err(format!(
+                "{id} returned a read result for non-read request #{number}: {ask:?}"
+            ));
+        };
+        let process = self.process(id)?;
+        let applied = process.applied();
+        let value = match process.applier.machine().value(key) {
+            Ok(value) => value,
+            Err(fatal) => {
+                self.requests.close(id, now, number, Outcome::Unknown)?;
+                return self.fail_kv(id, &fatal);
+            }
+        };
+        self.model.assert_read(applied, key, value.as_deref())?;
+        let how = self.requests.on_read(id, now, number, (index, applied), value)?;
+        self.note(Note::Answered { node: id, request: number, how });
+        Ok(())
+    }
+}
