@@ -33,6 +33,7 @@ mod salvage;
 mod scan;
 mod search;
 mod segment;
+pub mod sim;
 mod small_file;
 mod spare;
 

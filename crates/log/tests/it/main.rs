@@ -1,5 +1,6 @@
 //! Integration tests of the log.
 
+mod faults;
 mod full_disk;
 mod golden;
 mod growth;

@@ -6,6 +6,8 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+pub(crate) use kontiki_disk::sim::splitmix;
+
 /// The purpose of a random decision. Different streams are independent of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -109,15 +111,6 @@ impl Dice {
     pub fn chance(self, per_million: u64, stream: Stream, who: u64, count: u64) -> bool {
         0 < per_million && self.below(1_000_000, stream, who, count) < per_million
     }
-}
-
-/// The finalizer of splitmix64: every bit of the output depends on every bit of the input.
-#[must_use]
-pub(crate) const fn splitmix(value: u64) -> u64 {
-    let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 /// One actor's sequence of random numbers, keyed by a counter.

@@ -7,8 +7,6 @@ mod found;
 mod groups;
 mod labs;
 mod linear;
-mod log_disk;
-mod log_sim_disk;
 mod picture;
 mod reads;
 #[cfg(feature = "server")]

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use kontiki_sim::disk::SimDisk;
+use kontiki_disk::sim::SimDisk;
 use kontiki_store::{Fatal, LeaseCommand, OpenError, Store, StoreCommand, StoreOptions};
 
 use crate::support::{

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_sim::disk::{Fault, SimDisk};
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_store::{
     CompactRequest, Fatal, OpenError, Request, RestoreError, Store, StoreError, StoreOptions,
 };

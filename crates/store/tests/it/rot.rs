@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki_sim::disk::SimDisk;
+use kontiki_disk::sim::SimDisk;
 use kontiki_store::{Fatal, OpenError, ScrubCursor, Store};
 
 use crate::support::{

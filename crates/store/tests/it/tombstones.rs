@@ -4,7 +4,7 @@
 
 use std::{ops::ControlFlow, path::Path};
 
-use kontiki_sim::disk::SimDisk;
+use kontiki_disk::sim::SimDisk;
 use kontiki_store::{RangeRequest, Request, RequestOp, Store};
 
 use crate::support::{

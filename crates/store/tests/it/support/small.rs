@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_sim::disk::SimDisk;
+use kontiki_disk::sim::SimDisk;
 use kontiki_store::{OpenError, Store, StoreOptions};
 
 use super::{apply_compact, apply_delete, apply_put, compact_fully, delete, quiet, truth::Truth};

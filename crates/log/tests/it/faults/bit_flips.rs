@@ -5,9 +5,9 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::{Log, LogError, LogOptions};
 use kontiki_raft::{Entry, EntryId, Payload};
-use kontiki_sim::disk::SimDisk;
 
 use super::{
     model::{DIR, Model, options, request},

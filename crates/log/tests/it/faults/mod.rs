@@ -13,8 +13,8 @@ mod writes;
 
 use std::{path::Path, sync::Arc};
 
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::{Log, LogError, Opened};
-use kontiki_sim::disk::SimDisk;
 
 use model::{DIR, options, request};
 use torture::Torture;
@@ -25,7 +25,7 @@ fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
 }
 
 /// Random writes, truncations, syncs, purges, crashes, faults and restarts against the model.
-/// The long run: `cargo run --release -p kontiki-sim --example log_torture -- --ops 1000000`.
+/// The long run: `cargo run --release -p kontiki-log --example log_torture -- --ops 1000000`.
 #[test]
 fn the_log_is_what_the_model_says_whatever_happens() {
     let mut seen = torture::Seen::default();

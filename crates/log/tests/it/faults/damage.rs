@@ -5,9 +5,9 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{IdentityRequest, KnownPeers, Log, LogError, LogOptions};
 use kontiki_raft::{EntryId, Index, NodeId, StoreId, WriteBatch};
-use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::{
     model::{DIR, Model, options, request},

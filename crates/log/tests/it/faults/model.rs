@@ -7,11 +7,11 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::{IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened};
 use kontiki_raft::{
     Entry, EntryId, HardState, Index, Membership, NodeId, Payload, StoreId, WriteBatch,
 };
-use kontiki_sim::disk::SimDisk;
 
 /// Where the log lies on its disk.
 pub(crate) const DIR: &str = "/n1";

@@ -6,14 +6,11 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{Log, LogError, Opened};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, Term,
     WriteBatch,
-};
-use kontiki_sim::{
-    Dice, Draws, Stream,
-    disk::{Fault, SimDisk},
 };
 
 use super::model::{DIR, Expected, Model, open_setting_aside, options};
@@ -64,7 +61,7 @@ impl Seen {
 pub(crate) struct Torture {
     seed: u64,
     steps: u64,
-    draws: Draws,
+    rng: fastrand::Rng,
     disk: SimDisk,
     /// `None` only while it is being opened.
     log: Option<Log>,
@@ -88,7 +85,7 @@ impl Torture {
         Self {
             seed,
             steps: 0,
-            draws: Draws::new(Dice::new(seed), Stream::Scenario, 1),
+            rng: fastrand::Rng::with_seed(seed),
             disk,
             log: Some(log),
             expected: Expected::new(durable),
@@ -106,7 +103,7 @@ impl Torture {
 
     pub(crate) fn step(&mut self) {
         self.steps += 1;
-        match self.draws.below(100) {
+        match self.rng.u64(..100) {
             0..=57 => self.write_and_maybe_sync(),
             58..=63 => self.sync(),
             64..=69 => self.purge(),
@@ -139,7 +136,7 @@ impl Torture {
         if let Err(error) = self.write() {
             panic!("{}: {error}", self.place());
         }
-        if self.draws.percent(70) {
+        if self.percent(70) {
             self.sync();
         }
     }
@@ -148,7 +145,7 @@ impl Torture {
     fn write(&mut self) -> Result<(), LogError> {
         self.remember_entries();
         let mut next = self.latest().clone();
-        let count = 1 + self.draws.below(3);
+        let count = 1 + self.rng.u64(..3);
         let batches: Vec<WriteBatch> = (0..count)
             .map(|_| {
                 let batch = self.batch(&next);
@@ -163,42 +160,47 @@ impl Torture {
     fn batch(&mut self, log: &Model) -> WriteBatch {
         let mut last = log.last().index.get();
         let mut floor = self.commit.max(log.start.index).get();
-        if self.draws.percent(15) {
+        if self.percent(15) {
             self.term = self.term.next();
         }
-        let reset_to = self.draws.percent(4).then(|| self.snapshot(floor..=last + 20));
+        let reset_to = self.percent(4).then(|| self.snapshot(floor..=last + 20));
         if let Some(meta) = &reset_to {
             (last, floor) = (meta.last.index.get(), meta.last.index.get());
             self.seen.resets += 1;
         }
         let term = self.term;
-        let hard_state = self.draws.percent(30).then(|| HardState {
+        let hard_state = self.percent(30).then(|| HardState {
             term,
-            voted_for: Some(NodeId(1 + self.draws.below(3)))
+            voted_for: Some(NodeId(1 + self.rng.u64(..3)))
                 .filter(|_| !term.get().is_multiple_of(3)),
             commit: self.commit,
         });
         let mut first = last + 1;
-        if self.draws.percent(15) {
-            first = self.draws.within(floor + 1..=first);
+        if self.percent(15) {
+            first = self.rng.u64(floor + 1..=first);
             self.seen.truncations += u64::from(first <= last);
         }
-        let count = self.draws.below(6);
+        let count = self.rng.u64(..6);
         let entries = (first..first + count).map(|index| self.entry(index)).collect();
         WriteBatch { hard_state, entries, reset_to, ..WriteBatch::default() }
     }
 
+    /// Returns `true` with the given probability.
+    fn percent(&mut self, percent: u64) -> bool {
+        self.rng.u64(..100) < percent
+    }
+
     fn snapshot(&mut self, at: RangeInclusive<u64>) -> SnapshotMeta {
-        let last = EntryId { index: Index(self.draws.within(at)), term: self.term };
-        let address = format!("n1:{}", self.draws.below(1000));
+        let last = EntryId { index: Index(self.rng.u64(at)), term: self.term };
+        let address = format!("n1:{}", self.rng.u64(..1000));
         SnapshotMeta { last, membership: Arc::new(Membership::of_voters([(NodeId(1), address)])) }
     }
 
     fn entry(&mut self, index: u64) -> Entry {
-        let payload = match self.draws.below(100) {
+        let payload = match self.rng.u64(..100) {
             0..=9 => Payload::Blank,
             10..=13 => {
-                let address = format!("n1:{}", self.draws.below(1000));
+                let address = format!("n1:{}", self.rng.u64(..1000));
                 Payload::Membership(Arc::new(Membership::of_voters([(NodeId(1), address)])))
             }
             _ => Payload::Command(self.command()),
@@ -208,13 +210,13 @@ impl Torture {
 
     /// Bytes that are easy, and bytes that look like what was never written.
     fn command(&mut self) -> Bytes {
-        let len = match self.draws.below(200) {
-            0 => 9000 + self.draws.below(9000), // longer than a segment
-            1..=19 => 500 + self.draws.below(2500),
-            _ => self.draws.below(200),
+        let len = match self.rng.u64(..200) {
+            0 => 9000 + self.rng.u64(..9000), // longer than a segment
+            1..=19 => 500 + self.rng.u64(..2500),
+            _ => self.rng.u64(..200),
         };
-        let bits = self.draws.bits();
-        let word = match self.draws.below(4) {
+        let bits = self.rng.u64(..);
+        let word = match self.rng.u64(..4) {
             0 => [0; 8],
             1 => (1_u64 << (bits % 64)).to_le_bytes(),
             _ => bits.to_le_bytes(),
@@ -233,8 +235,8 @@ impl Torture {
     fn all_is_durable(&mut self) {
         self.expected.synced();
         let last = self.latest().last().index.get();
-        if self.draws.percent(30) {
-            self.commit = Index(self.draws.within(self.commit.get()..=last));
+        if self.percent(30) {
+            self.commit = Index(self.rng.u64(self.commit.get()..=last));
         }
     }
 
@@ -255,8 +257,7 @@ impl Torture {
     fn purge_upto(&mut self) -> (EntryId, EntryId) {
         self.remember_entries();
         let before = self.latest().start;
-        let upto =
-            Index(self.draws.within(before.index.get()..=self.commit.max(before.index).get()));
+        let upto = Index(self.rng.u64(before.index.get()..=self.commit.max(before.index).get()));
         self.expected.purging = Some(upto);
         (before, self.latest().id(upto))
     }
@@ -266,9 +267,9 @@ impl Torture {
         if start == last {
             return;
         }
-        let first = self.draws.within(start + 1..=last);
-        let end = self.draws.within(first..=last);
-        let bytes_max = usize::try_from(self.draws.below(3000)).expect("small");
+        let first = self.rng.u64(start + 1..=last);
+        let end = self.rng.u64(first..=last);
+        let bytes_max = usize::try_from(self.rng.u64(..3000)).expect("small");
         let read = self
             .log()
             .reader()
@@ -281,7 +282,7 @@ impl Torture {
     }
 
     fn crash(&mut self) {
-        let seed = self.draws.bits();
+        let seed = self.rng.u64(..);
         self.log = None;
         self.disk.crash(seed);
         self.reopen();
@@ -300,7 +301,7 @@ impl Torture {
 
     /// The power fails between two operations of the disk.
     fn crash_in_the_middle(&mut self) {
-        self.disk.halt_after(self.disk.ops() + self.draws.below(8));
+        self.disk.halt_after(self.disk.ops() + self.rng.u64(..8));
         self.some_work_that_may_fail();
         self.crash();
     }
@@ -308,11 +309,11 @@ impl Torture {
     /// Works until something fails, at most a few times.
     fn some_work_that_may_fail(&mut self) -> Option<LogError> {
         for _ in 0..10 {
-            let result = if self.draws.percent(20) {
+            let result = if self.percent(20) {
                 let (_, upto) = self.purge_upto();
                 let result = self.log().purge(upto);
                 result.map(|start| self.expected.purged(start))
-            } else if self.draws.percent(20) {
+            } else if self.percent(20) {
                 self.log().spares().fill().map(drop)
             } else {
                 let written = self.write();
@@ -328,7 +329,7 @@ impl Torture {
 
     /// Pitfall D4. After a failed write or sync nothing is written, ever.
     fn fail_an_operation(&mut self) {
-        let op = self.disk.ops() + 1 + self.draws.below(8);
+        let op = self.disk.ops() + 1 + self.rng.u64(..8);
         self.disk.fail_at(op, Fault::Io);
         let error = self.some_work_that_may_fail();
         if error.is_some() && self.log().sync().is_err() {
@@ -338,7 +339,7 @@ impl Torture {
             assert!(matches!(self.log().sync(), Err(LogError::Poisoned)));
             assert!(matches!(self.log().write(vec![again]), Err(LogError::Poisoned)));
         }
-        if self.draws.percent(50) {
+        if self.percent(50) {
             self.log = None;
             self.disk.kill();
             self.reopen();
@@ -349,7 +350,7 @@ impl Torture {
 
     /// A full disk refuses before anything is written, and goes on when there is room.
     fn fill_the_disk(&mut self) {
-        self.disk.set_capacity(self.disk.used() + self.draws.below(4096));
+        self.disk.set_capacity(self.disk.used() + self.rng.u64(..4096));
         for _ in 0..40 {
             let before = self.expected.clone();
             match self.write() {
@@ -367,12 +368,12 @@ impl Torture {
     }
 
     fn reopen(&mut self) {
-        while self.draws.percent(25) {
-            self.disk.halt_after(self.disk.ops() + self.draws.below(8));
+        while self.percent(25) {
+            self.disk.halt_after(self.disk.ops() + self.rng.u64(..8));
             if open(&self.disk, self.seed).is_err() {
                 self.seen.crashes_while_opening += 1;
             }
-            self.disk.crash(self.draws.bits());
+            self.disk.crash(self.rng.u64(..));
         }
         let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
@@ -386,8 +387,8 @@ impl Torture {
 
         // What was found is durable from here on, and found again.
         drop(log);
-        if self.draws.percent(50) {
-            self.disk.crash(self.draws.bits());
+        if self.percent(50) {
+            self.disk.crash(self.rng.u64(..));
         }
         let (log, opened) = open(&self.disk, self.seed).expect("it was just opened");
         let again = Model::observe(&log, &opened);
@@ -423,16 +424,16 @@ impl Torture {
         let mut segments = self.disk.files();
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
         assert!(segments.iter().all(|path| path.starts_with(DIR)));
-        let chosen = usize::try_from(self.draws.below(segments.len() as u64)).expect("small");
+        let chosen = usize::try_from(self.rng.u64(..segments.len() as u64)).expect("small");
         let path = &segments[chosen];
         let used = self.disk.content(path).iter().rposition(|&byte| byte != 0).unwrap_or(0) as u64;
-        let header = self.draws.percent(10) || used < 4096;
+        let header = self.percent(10) || used < 4096;
         let bits = if header { 0..=799 } else { 4096 * 8..=used * 8 };
-        self.disk.flip_bit(path, self.draws.within(bits));
-        while self.draws.percent(30) {
-            self.disk.halt_after(self.disk.ops() + self.draws.below(12));
+        self.disk.flip_bit(path, self.rng.u64(bits));
+        while self.percent(30) {
+            self.disk.halt_after(self.disk.ops() + self.rng.u64(..12));
             drop(open(&self.disk, self.seed));
-            self.disk.crash(self.draws.bits());
+            self.disk.crash(self.rng.u64(..));
         }
         let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
@@ -464,7 +465,7 @@ impl Torture {
         self.commit = self.commit.min(found.last().index);
         self.damaged = now;
         self.expected = Expected::new(found);
-        if self.draws.percent(50) {
+        if self.percent(50) {
             self.repair();
         }
     }
@@ -476,7 +477,7 @@ impl Torture {
         batch.is_repaired = true;
         self.expected.write(std::slice::from_ref(&batch));
         self.log().write(vec![batch]).expect("nothing fails");
-        if self.draws.percent(30) {
+        if self.percent(30) {
             return self.crash(); // nobody was told that it is durable
         }
         self.sync();

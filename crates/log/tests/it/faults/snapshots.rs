@@ -6,9 +6,9 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{LogError, Receiving, SnapshotInfo, SnapshotReceiver, Snapshots};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, SnapshotMeta};
-use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::model::DIR;
 

@@ -1,9 +1,9 @@
-//! The simulated disk keeps its own promises, and breaks those that a disk may break.
+//! Tests of the simulated disk's guarantees and of the faults that it injects.
 
 use std::{io, path::Path, sync::Arc};
 
-use kontiki_disk::{Disk, DiskFile};
-use kontiki_sim::disk::{Fault, Habits, SECTOR_BYTES, SimDisk};
+use super::{Fault, Habits, SECTOR_BYTES, SimDisk};
+use crate::{Disk, DiskFile};
 
 const FILE: &str = "/d/file";
 

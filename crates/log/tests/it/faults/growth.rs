@@ -2,9 +2,9 @@
 
 use std::{path::Path, sync::Arc};
 
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::{Log, LogError, LogOptions};
 use kontiki_raft::{HardState, NodeId, Term};
-use kontiki_sim::disk::SimDisk;
 
 use super::{
     model::{DIR, Expected, Model, options, request},

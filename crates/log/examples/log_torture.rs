@@ -1,15 +1,15 @@
 //! Runs the log's property test at length: random operations and faults, checked against a model.
 //!
 //! ```text
-//! cargo run --release -p kontiki-sim --example log_torture -- --ops 1000000 [--seed 1]
+//! cargo run --release -p kontiki-log --example log_torture -- --ops 1000000 [--seed 1]
 //! ```
 //!
 //! It prints event counts. If the log diverges from the model, it panics with the seed and step.
 //! Pass that seed to reproduce the failure.
 
-#[path = "../tests/it/log_disk/model.rs"]
+#[path = "../tests/it/faults/model.rs"]
 mod model;
-#[path = "../tests/it/log_disk/torture.rs"]
+#[path = "../tests/it/faults/torture.rs"]
 mod torture;
 
 use std::{env, process::ExitCode};

@@ -3,9 +3,9 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{Log, LogError};
 use kontiki_raft::{EntryId, Index, WriteBatch};
-use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::{
     model::{Expected, Model},

@@ -3,12 +3,12 @@
 use std::{path::Path, sync::Arc};
 
 use kontiki_disk::Disk;
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, Log, LogError, Opened,
     force_single_member,
 };
 use kontiki_raft::{EntryId, Index, NodeId, StoreId, Term};
-use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::{
     model::{DIR, options, request},

@@ -7,9 +7,9 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{Log, LogError, Opened, Snapshots};
 use kontiki_raft::{EntryId, Index, SnapshotMeta, WriteBatch};
-use kontiki_sim::disk::{Fault, SimDisk};
 
 use super::{
     bit_flips::{small_log, used},

@@ -7,8 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Fault, Habits, SECTOR_BYTES};
-use crate::world::rng::splitmix;
+use super::{Fault, Habits, SECTOR_BYTES, splitmix};
 
 pub(super) type InodeId = u64;
 
@@ -22,6 +21,8 @@ const TORN_PERCENT: u64 = 5;
 pub(super) struct State {
     seed: u64,
     pub(super) ops: u64,
+    /// The number of reads and their total size.
+    pub(super) reads: (u64, u64),
     pub(super) faults: BTreeMap<u64, Fault>,
     pub(super) halt_after: u64,
     /// The process has seen an I/O error.
@@ -106,6 +107,7 @@ impl State {
         Self {
             seed,
             ops: 0,
+            reads: (0, 0),
             faults: BTreeMap::new(),
             has_failed: false,
             halt_after: u64::MAX,
