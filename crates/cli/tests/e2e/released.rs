@@ -66,6 +66,11 @@ fn servers_of_206c5d1_open_with_all_that_they_stored() {
     assert_servers_open(include_bytes!("../released/206c5d1-servers.tar.zst"));
 }
 
+#[test]
+fn servers_of_462a811_open_with_all_that_they_stored() {
+    assert_servers_open(include_bytes!("../released/462a811-servers.tar.zst"));
+}
+
 /// The archive holds three data directories, and in `seen` what their clients saw. The data
 /// includes history, deletions, a compaction, and large and unusual keys. The third server had
 /// replaced another. The first was shut down cleanly, and the others were killed.

@@ -10,7 +10,13 @@ use std::{
     path::Path,
 };
 
-use kontiki::{Command, Compaction, EntryId, LogOptions, NumberedCommand, Raft, StateMachine};
+use kontiki::{
+    Application, Command, Compaction, Context, EntryId, GroupError, Host, LogOptions,
+    NumberedCommand, Raft, StateMachine, Typed,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::common::free_port;
 
 /// The state machine of the program: names with counts. A command is a name, its answer the new
 /// count.
@@ -56,6 +62,11 @@ async fn a_node_of_206c5d1_opens_with_all_that_it_stored() {
     check_fixture(include_bytes!("../released/206c5d1-library.tar.zst")).await;
 }
 
+#[tokio::test]
+async fn a_node_of_462a811_opens_with_all_that_it_stored() {
+    check_fixture(include_bytes!("../released/462a811-library.tar.zst")).await;
+}
+
 /// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
 /// whose response was never delivered.
 async fn check_fixture(archive: &[u8]) {
@@ -81,6 +92,68 @@ async fn check_fixture(archive: &[u8]) {
     let expected = [("after the snapshot", 30), ("before the snapshot", 50), ("numbered", 1)];
     assert_eq!(counts, expected.map(|(name, count)| (name.to_owned(), count)).into());
     raft.shutdown().await.unwrap();
+}
+
+/// The application of the fixture with groups: a balance per account.
+#[derive(Default, Serialize, Deserialize)]
+struct Ledger(BTreeMap<String, u64>);
+
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    Add { account: String, amount: u64 },
+}
+
+impl Application for Ledger {
+    type Command = Entry;
+    type Response = u64;
+
+    fn apply(&mut self, Entry::Add { account, amount }: Entry, _: &Context) -> u64 {
+        let balance = self.0.entry(account).or_default();
+        *balance += amount;
+        *balance
+    }
+}
+
+/// Each ledger received 40 additions of the same amount, spread over 7 accounts.
+async fn assert_ledger(raft: &Raft<Typed<Ledger>>, amount: u64) {
+    raft.execute(Entry::Add { account: "account-0".into(), amount: 0 }).await.unwrap();
+    let found = raft.read(|ledger| (ledger.0.len(), ledger.0.values().sum::<u64>())).await;
+    assert_eq!(found.unwrap(), (7, 40 * amount));
+}
+
+/// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have
+/// a snapshot, and group 5 was deleted.
+#[tokio::test]
+async fn typed_applications_and_hosts_of_462a811_open_with_all_that_they_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    unpack(include_bytes!("../released/462a811-groups.tar.zst"), dir.path());
+    let single = Raft::builder(1, Typed::new(Ledger::default()))
+        .data_dir(dir.path().join("single"))
+        .listen("127.0.0.1:0")
+        .bootstrap([(1, "127.0.0.1:35304")]);
+    let single = single.start().await.unwrap();
+    assert_ledger(&single, 99).await;
+    single.shutdown().await.unwrap();
+
+    let peers = [1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", free_port())));
+    let mut hosts = Vec::new();
+    for id in 1..=3 {
+        let host = Host::builder(id)
+            .data_dir(dir.path().join(format!("host-{id}")))
+            .peers(peers.clone())
+            .machines("ledger", |_| Ok(Typed::new(Ledger::default())));
+        hosts.push(host.start().await.unwrap());
+    }
+    for host in &hosts {
+        for group in (1..=12).filter(|&group| group != 5) {
+            assert_ledger(&host.open(group).await.unwrap(), group).await;
+        }
+    }
+    let recreated = hosts[0].create::<Typed<Ledger>>(5, "ledger", [1, 2, 3]).await;
+    assert!(matches!(recreated, Err(GroupError::Deleted(_))), "{recreated:?}");
+    for host in hosts {
+        host.shutdown().await.unwrap();
+    }
 }
 
 /// The released handles have these auto traits. This fails at compile time.

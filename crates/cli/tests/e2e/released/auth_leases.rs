@@ -1,4 +1,4 @@
-//! Leases, users and roles written by 206c5d1 are intact in its data directory and in its backup.
+//! Leases, users and roles written by a release are intact in its data directory and in its backup.
 
 use std::fs;
 
@@ -7,20 +7,39 @@ use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// The directory `n1` of a killed server, its `backup.db`, and in `seen` what its clients saw. The
 /// history includes a revoked lease, a compaction, a password change and a deleted user.
-const FIXTURE: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar.zst");
+const OF_206C5D1: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar.zst");
+const OF_462A811: &[u8] = include_bytes!("../../released/462a811-auth-leases.tar.zst");
 
 #[test]
 fn the_data_directory_of_206c5d1_opens() {
+    assert_directory_opens(OF_206C5D1);
+}
+
+#[test]
+fn the_data_directory_of_462a811_opens() {
+    assert_directory_opens(OF_462A811);
+}
+
+fn assert_directory_opens(fixture: &[u8]) {
     let _shared = shared();
-    let mut servers = unpack(FIXTURE);
+    let mut servers = unpack(fixture);
     rebuild_alone(&mut servers, 0);
     run(assert_intact(&mut servers));
 }
 
 #[test]
 fn the_backup_of_206c5d1_restores() {
+    assert_backup_restores(OF_206C5D1);
+}
+
+#[test]
+fn the_backup_of_462a811_restores() {
+    assert_backup_restores(OF_462A811);
+}
+
+fn assert_backup_restores(fixture: &[u8]) {
     let _shared = shared();
-    let mut servers = unpack(FIXTURE);
+    let mut servers = unpack(fixture);
     (1..3).for_each(|index| servers.forget(index));
     fs::remove_dir_all(servers.data_dir(0)).unwrap();
     let restored = kontiki(&[

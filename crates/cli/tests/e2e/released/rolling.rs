@@ -1,12 +1,12 @@
-//! A rolling upgrade from 206c5d1 while authenticated clients write, renew leases and take locks.
+//! A rolling upgrade from a release while authenticated clients write, renew leases and take locks.
 //!
-//! `RELEASE_206c5d1` names the released binary, as in `.ci/run upgrade`. Without it, this build
+//! `RELEASE_<commit>` names the released binary, as in `.ci/run upgrade`. Without it, this build
 //! stands in for the release, limited to the release's feature level.
 
 use std::{
     cell::{Cell, RefCell},
     env, fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     rc::Rc,
     time::Duration,
 };
@@ -20,7 +20,13 @@ use tokio::{
 use super::{CURRENT_LEVEL, ask, feature_level, until_level};
 use crate::servers::{Servers, binary, run, shared, until};
 
-const RELEASED_LEVEL: u64 = 3;
+/// A released version and its highest feature level.
+#[derive(Clone, Copy)]
+struct Release {
+    commit: &'static str,
+    level: u64,
+}
+
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Of the lease that is renewed throughout, in seconds.
@@ -31,9 +37,18 @@ const CONTENDER_TTL: i64 = 3600;
 
 #[test]
 fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { commit: "206c5d1", level: 3 });
+}
+
+#[test]
+fn an_upgrade_from_462a811_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { commit: "462a811", level: 4 });
+}
+
+fn upgrade_from(release: Release) {
     let _shared = shared();
     run(Box::pin(async {
-        let mut servers = start_released_cluster().await;
+        let mut servers = start_released_cluster(release).await;
         let root = User::log_in(&servers, "root").await;
         let app = User::log_in(&servers, "app").await;
         let load = Rc::new(Workload { app, ..Workload::default() });
@@ -48,9 +63,9 @@ fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
         // Includes a rollback, so the release must read what this build has written.
         let steps = [(0, false), (1, false), (0, true), (2, false), (0, false)];
         for (step, (index, is_released)) in steps.into_iter().enumerate() {
-            assert_eq!(feature_level(&servers, 1), Some(RELEASED_LEVEL));
+            assert_eq!(feature_level(&servers, 1), Some(release.level));
             servers.stop(index).await;
-            set_version(&mut servers, index, is_released);
+            set_version(&mut servers, index, is_released.then_some(release));
             servers.start(index);
             root.transfer_leadership(index).await;
             let mut leader = root.clients[index].clone();
@@ -92,19 +107,20 @@ fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
     }));
 }
 
-fn set_version(servers: &mut Servers, index: usize, is_released: bool) {
-    let release = env::var_os("RELEASE_206c5d1").filter(|_| is_released).map(PathBuf::from);
-    servers.set_program(index, release.as_deref().unwrap_or(Path::new(binary())));
-    let level = if is_released { RELEASED_LEVEL } else { CURRENT_LEVEL };
+/// Selects a release, or this build, for a member's next start.
+fn set_version(servers: &mut Servers, index: usize, release: Option<Release>) {
+    let released = release.and_then(|it| env::var_os(format!("RELEASE_{}", it.commit)));
+    servers.set_program(index, &released.map_or_else(|| binary().into(), PathBuf::from));
+    let level = release.map_or(CURRENT_LEVEL, |release| release.level);
     servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
 }
 
-async fn start_released_cluster() -> Servers {
+async fn start_released_cluster(release: Release) -> Servers {
     let mut servers = Servers::unstarted();
     servers.set_flag("--bcrypt-cost=4");
-    (0..3).for_each(|index| set_version(&mut servers, index, true));
+    (0..3).for_each(|index| set_version(&mut servers, index, Some(release)));
     servers.start_all().await;
-    until_level(&servers, RELEASED_LEVEL).await;
+    until_level(&servers, release.level).await;
     let mut client = servers.client(0).await;
     for name in ["root", "app"] {
         client.user_add(name, "secret", None).await.unwrap();
