@@ -8,11 +8,13 @@ mod duration;
 mod failure;
 mod health;
 mod job;
+#[cfg(feature = "sim")]
 mod opener;
 mod program;
 mod rebuild;
 mod serve;
 mod shell;
+#[cfg(feature = "sim")]
 mod simulator;
 mod size;
 mod supervisor;
@@ -31,6 +33,7 @@ use mimalloc::MiMalloc;
 use client::{ClientCommand, Etcdutl};
 use failure::Failure;
 use program::Program;
+#[cfg(feature = "sim")]
 use simulator::{labs, sim};
 
 #[global_allocator]
@@ -69,8 +72,10 @@ enum Command {
     /// Benchmark a Kontiki or etcd cluster
     Bench(Box<bench::BenchArgs>),
     /// Run the lab scenarios of the Raft course in the deterministic simulator
+    #[cfg(feature = "sim")]
     Labs(labs::LabsArgs),
     /// Run randomized simulations with fault injection
+    #[cfg(feature = "sim")]
     Sim(sim::SimArgs),
     /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
@@ -139,7 +144,9 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Serve(args) => serve::run(&args),
         Command::Preflight(args) => serve::preflight(&args, &mut stdout),
         Command::Health(args) => health::run(&args),
+        #[cfg(feature = "sim")]
         Command::Labs(args) => labs::run(args, &mut stdout),
+        #[cfg(feature = "sim")]
         Command::Sim(args) => sim::run(&args, &mut stdout),
         Command::Rebuild(args) => rebuild::run(args, &mut stdout),
         Command::Bench(args) => {
