@@ -5,18 +5,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::{
-    load::Load,
+    load::{CLIENTS, GAP_MAX, Load, pause},
     servers::{Servers, alone, run},
 };
-
-/// Within this, writes must be possible again after the death of a leader.
-pub(crate) const GAP_MAX: Duration = Duration::from_secs(2);
-
-pub(crate) const CLIENTS: usize = 16;
-
-pub(crate) async fn pause(time: Duration) {
-    tokio::time::sleep(time).await;
-}
 
 #[test]
 fn acknowledged_writes_survive_kill_9_of_every_leader_and_of_all_at_once() {

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    chaos::{CLIENTS, GAP_MAX, pause},
     failing_disk::FailingDisk,
-    load::Load,
+    load::{CLIENTS, GAP_MAX, Load, pause},
     servers::{Servers, alone, end_of, kontiki, run, until},
 };
 

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    chaos::{CLIENTS, pause},
-    load::Load,
+    load::{CLIENTS, Load, pause},
     proxy::Links,
     servers::{Servers, run, shared},
 };

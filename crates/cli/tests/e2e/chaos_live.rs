@@ -14,8 +14,7 @@ use etcd_client::{
 use tokio::{task::JoinHandle, time};
 
 use crate::{
-    chaos::{CLIENTS, pause},
-    load::Load,
+    load::{CLIENTS, Load, pause},
     servers::{Servers, client_of, run, shared, until},
 };
 

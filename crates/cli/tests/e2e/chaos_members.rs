@@ -6,8 +6,7 @@ use std::{
 };
 
 use crate::{
-    chaos::{CLIENTS, GAP_MAX, pause},
-    load::Load,
+    load::{CLIENTS, GAP_MAX, Load, pause},
     servers::{Servers, alone, run},
 };
 

@@ -7,8 +7,7 @@ use std::{
 };
 
 use crate::{
-    chaos::{CLIENTS, pause},
-    load::Load,
+    load::{CLIENTS, Load, pause},
     servers::{Servers, kontiki, run, shared, until},
 };
 

@@ -11,7 +11,8 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::servers::{
-    alone, binary, directory, end_of, free_ports, kontiki, run, shared, signal, until,
+    alone, assert_within, binary, directory, end_of, free_ports, kontiki, run, shared, signal,
+    until,
 };
 
 /// A development cluster; it goes with its lifeline when the test ends.
@@ -112,7 +113,7 @@ fn dev_serves_survives_its_leaders_death_and_goes_on_with_its_data() {
             put.status.success().then_some(())
         })
         .await;
-        assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
+        assert_within(Duration::from_secs(2), killed.elapsed(), "the failover");
         dev.until_printed("was killed by signal 9; restart it with:").await;
         // Nothing is started again by itself.
         assert!(!is_alive(pid));

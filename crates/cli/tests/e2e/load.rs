@@ -17,6 +17,15 @@ use tokio::task::JoinHandle;
 
 use crate::servers::{Servers, client_of, until};
 
+/// The longest time without writes after a leader has failed.
+pub(crate) const GAP_MAX: Duration = Duration::from_secs(2);
+
+pub(crate) const CLIENTS: usize = 16;
+
+pub(crate) async fn pause(time: Duration) {
+    tokio::time::sleep(time).await;
+}
+
 /// Few, so that clients meet.
 const REGISTERS: usize = 8;
 

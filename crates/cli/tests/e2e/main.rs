@@ -1,20 +1,31 @@
-//! The whole of it from outside: real `kontiki` processes on loopback, data on disk, and an
-//! unchanged etcd client.
+//! End-to-end tests: real `kontiki` processes on loopback, data on disk, and an unmodified etcd
+//! client.
+//!
+//! The `slow-tests` feature adds the tests that take minutes, and enforces time limits.
 
 #![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
 #![expect(clippy::print_stderr, reason = "what the servers logged belongs to a failure")]
+#![cfg_attr(not(feature = "slow-tests"), expect(dead_code, reason = "helpers of the slow tests"))]
 
 mod alert_rules;
 mod backup;
 mod bench_kubernetes;
+#[cfg(feature = "slow-tests")]
 mod careless;
 mod cert_auth;
+#[cfg(feature = "slow-tests")]
 mod chaos;
+#[cfg(feature = "slow-tests")]
 mod chaos_damage;
+#[cfg(feature = "slow-tests")]
 mod chaos_disk;
+#[cfg(feature = "slow-tests")]
 mod chaos_links;
+#[cfg(feature = "slow-tests")]
 mod chaos_live;
+#[cfg(feature = "slow-tests")]
 mod chaos_members;
+#[cfg(feature = "slow-tests")]
 mod chaos_store;
 mod cluster;
 mod commands;
@@ -28,7 +39,7 @@ mod load;
 mod lock_signals;
 mod members;
 mod operation;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod procedures;
 #[expect(dead_code, reason = "measurements slow links down")]
 mod proxy;

@@ -16,9 +16,8 @@ use std::{
 use etcd_client::PutOptions;
 
 use crate::{
-    chaos::{CLIENTS, GAP_MAX},
-    load::Load,
-    servers::{Servers, binary, end_of, kontiki, run, shared, until},
+    load::{CLIENTS, GAP_MAX, Load},
+    servers::{Servers, assert_within, binary, end_of, kontiki, run, shared, until},
 };
 
 /// The highest feature level of this build.
@@ -147,7 +146,7 @@ fn servers_are_upgraded_one_by_one_and_back_under_load() {
             servers.until_ready(index).await;
             Box::pin(lead(&servers, index)).await;
             let gap = load.resumed_after(Instant::now()).await;
-            assert!(gap < GAP_MAX, "n{}: no write for {gap:?}", index + 1);
+            assert_within(GAP_MAX, gap, &format!("the first write through n{}", index + 1));
             is_new[index] = program == new;
             if is_new[index] && is_new.contains(&false) && old != new {
                 assert_eq!(feature_level(&servers, index), Some(1));

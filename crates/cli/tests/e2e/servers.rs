@@ -41,6 +41,12 @@ pub(crate) fn shared() -> RwLockReadGuard<'static, ()> {
     MACHINE.read().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Asserts a time limit. Only the slow tests enforce it, because they need an idle machine.
+#[track_caller]
+pub(crate) fn assert_within(limit: Duration, elapsed: Duration, what: &str) {
+    assert!(elapsed < limit || !cfg!(feature = "slow-tests"), "{what} took {elapsed:?}");
+}
+
 /// Runs a test's future on one thread.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

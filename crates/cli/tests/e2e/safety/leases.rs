@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{client::Api, cluster, isolate, proxied_cluster, start};
 use crate::{
-    chaos::pause,
     failing_disk::FailingDisk,
+    load::pause,
     servers::{Servers, run, shared, until},
 };
 

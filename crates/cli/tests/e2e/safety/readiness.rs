@@ -11,7 +11,7 @@ use super::{
     client::{Api, http_get, next},
     cluster, isolate, proxied_cluster,
 };
-use crate::servers::{Servers, alone, run, shared, until};
+use crate::servers::{Servers, alone, assert_within, run, shared, until};
 
 async fn passes(servers: &Servers, index: usize, probe: &str) -> bool {
     until("a response", async || http_get(servers, index, probe).await).await.contains(" 200 OK")
@@ -111,7 +111,7 @@ fn probes_respond_within_a_second_after_quorum_loss() {
         let began = Instant::now();
         assert!(!passes(&servers, follower, "/readyz").await);
         // The margin is for a busy machine.
-        assert!(began.elapsed() < Duration::from_millis(1_500), "{:?}", began.elapsed());
+        assert_within(Duration::from_millis(1_500), began.elapsed(), "the probe");
     });
 }
 
