@@ -88,6 +88,27 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     ///
     /// Returns `WouldBlock` if the lock is already held, by this process or another one.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
+
+    /// Returns the capacity and the free space of the file system that contains `dir`.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system. The default implementation returns
+    /// `Unsupported`.
+    #[doc(alias = "statvfs", alias = "free_space")]
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        let _ = dir;
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// The size and usage of a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The total size.
+    pub capacity: u64,
+    /// The space that is available to an unprivileged process.
+    pub free: u64,
 }
 
 /// An open file. Reads and writes are positional, so threads do not share a cursor.

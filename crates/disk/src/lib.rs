@@ -38,7 +38,7 @@ mod small_file;
 mod spare;
 
 pub use bytes::ByteReader;
-pub use disk::{Disk, DiskFile, DiskLock};
+pub use disk::{Disk, DiskFile, DiskLock, DiskSpace};
 pub use error::DiskError;
 pub use frame::{
     Encoded, FRAME_ALIGN, FRAME_USER_BYTES, Frame, FrameSpec, encode_frame, frame_len, unmask,

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Disk, DiskFile, DiskLock, wait_out};
+use crate::{Disk, DiskFile, DiskLock, DiskSpace, wait_out};
 
 /// The local file system.
 ///
@@ -92,6 +92,12 @@ impl Disk for RealDisk {
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(error),
         }
+    }
+
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        let found = rustix::fs::statvfs(dir)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        Ok(DiskSpace { capacity: bytes(found.f_blocks), free: bytes(found.f_bavail) })
     }
 }
 

@@ -115,7 +115,9 @@ pub use host::sessions::{
     SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
     SessionRows, SessionStep, SessionTable,
 };
-pub use kontiki_disk::{Disk, DiskError, DiskFile, DiskLock, MemoryDisk, RealDisk, SmallFile};
+pub use kontiki_disk::{
+    Disk, DiskError, DiskFile, DiskLock, DiskSpace, MemoryDisk, RealDisk, SmallFile,
+};
 pub use kontiki_log::shared::{GroupId, HostId};
 pub use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
