@@ -8,6 +8,8 @@
 //!
 //! Rejection depends only on replicated state, never on batching or file layout.
 
+mod footprint;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{

@@ -86,7 +86,7 @@ impl Shared {
         let mut checkpointing = self.checkpointing.lock();
         if checkpointing.run.is_none() {
             let since = self.flushed.lock().since_checkpoint;
-            if since < self.options.checkpoint_bytes || self.compaction.lock().is_rewriting() {
+            if since < self.options.checkpoint_bytes || !self.may_checkpoint() {
                 return Ok(false);
             }
             // Each checkpoint has the tables written anew, which is no reason for the next one.
@@ -115,7 +115,7 @@ impl Shared {
         while self.is_checkpointing() {
             self.checkpoint_step()?;
         }
-        if self.flushed.lock().since_checkpoint == 0 || self.compaction.lock().is_rewriting() {
+        if self.flushed.lock().since_checkpoint == 0 || !self.may_checkpoint() {
             return Ok(());
         }
         self.checkpointing.lock().run =
@@ -124,6 +124,18 @@ impl Shared {
             self.checkpoint_step()?;
         }
         Ok(())
+    }
+
+    fn may_checkpoint(&self) -> bool {
+        !self.is_full() && !self.compaction.lock().is_rewriting()
+    }
+
+    /// Frees the space of the completed checkpoints, which only speed up recovery. Errors are
+    /// ignored, because the next write that finds the disk full tries again.
+    pub(crate) fn remove_checkpoints(&self) {
+        for path in self.files.checkpoints().unwrap_or_default() {
+            drop(self.files.remove(&path));
+        }
     }
 
     fn begin_checkpoint(&self) -> Result<Option<Run>, Fatal> {

@@ -22,9 +22,12 @@ const STEP_KEYS: usize = 500;
 /// What is dead in a segment that still grows is left there if it is less than this.
 const LEFT_BYTES_MIN: u64 = 1 << 20;
 
-/// How many frames must find room after a full disk before rewriting, which takes the space of
-/// a segment for a while, gets in their way again.
+/// A rewrite that found the disk full is retried once this many frames have become durable.
 const STALLED_FRAMES: u64 = 64;
+
+/// It is also retried after this many steps, because a full cluster accepts no writes. An idle
+/// writer thread takes one step per flush interval, so the default backoff is two seconds.
+const STALLED_STEPS: u32 = 20;
 
 /// Where compaction is.
 #[derive(Debug)]
@@ -37,8 +40,26 @@ pub(crate) struct Compaction {
     left_seq: Option<u64>,
     walk: Option<Walk>,
     rewrite: Option<Rewrite>,
-    /// Rewriting found the disk full: it waits until this frame has found room.
-    stalled_until: Option<u64>,
+    stall: Option<Stall>,
+}
+
+/// The backoff after a rewrite found the disk full. Each attempt competes with flushes for space.
+#[derive(Debug)]
+struct Stall {
+    until_frame: u64,
+    steps_left: u32,
+}
+
+impl Stall {
+    fn after(frame_seq: u64) -> Self {
+        Self { until_frame: frame_seq + STALLED_FRAMES, steps_left: STALLED_STEPS }
+    }
+
+    /// Counts a step, given the last durable frame. Returns `true` if the backoff has ended.
+    fn step(&mut self, frame_seq: u64) -> bool {
+        self.steps_left -= 1;
+        self.steps_left == 0 || self.until_frame <= frame_seq
+    }
 }
 
 #[derive(Debug)]
@@ -53,7 +74,7 @@ impl Compaction {
     /// To begin with: up to `walked` no version in memory is dead.
     pub(crate) fn new(walked: i64) -> Self {
         let left_seq = None;
-        Self { walked, done: walked, left_seq, walk: None, rewrite: None, stalled_until: None }
+        Self { walked, done: walked, left_seq, walk: None, rewrite: None, stall: None }
     }
 
     pub(crate) fn done(&self) -> i64 {
@@ -115,6 +136,9 @@ impl Shared {
                 has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
             if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
                 self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
+                if flushed.told != flushed.mark && !flushed.is_replaced {
+                    self.retry_compaction();
+                }
             }
             let complete_seq = if has_tables {
                 flushed.told.last_frame_segment()
@@ -125,8 +149,8 @@ impl Shared {
         };
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
-        let Compaction { walked, done, left_seq, walk, rewrite, stalled_until } = &mut *compaction;
-        stalled_until.take_if(|frame_seq| *frame_seq <= mark.frame_seq);
+        let Compaction { walked, done, left_seq, walk, rewrite, stall } = &mut *compaction;
+        stall.take_if(|stall| stall.step(mark.frame_seq));
         if walk.is_none() && rewrite.is_none() && *walked < due {
             *walk = Some(Walk { revision: due, cursor: None });
         }
@@ -143,16 +167,16 @@ impl Shared {
             if pass.cursor.is_none() {
                 *walked = pass.revision;
                 *walk = None;
-                *stalled_until = None;
+                *stall = None;
             }
             return Ok(true);
         }
-        if rewrite.is_none() && stalled_until.is_none() && *walked <= due {
+        if rewrite.is_none() && stall.is_none() && *walked <= due {
             let planned = self.plan_rewrite(complete_seq, *walked);
             match planned.map_err(|fatal| self.fail(fatal))? {
                 Planned::Rewrite(planned) => *rewrite = Some(*planned),
                 Planned::Nothing => {}
-                Planned::NoSpace => *stalled_until = Some(mark.frame_seq + STALLED_FRAMES),
+                Planned::NoSpace => *stall = Some(Stall::after(mark.frame_seq)),
             }
         }
         if let Some(step) = rewrite {
@@ -161,17 +185,27 @@ impl Shared {
                 Progress::Done => *rewrite = None,
                 Progress::NoSpace => {
                     *rewrite = None;
-                    *stalled_until = Some(mark.frame_seq + STALLED_FRAMES);
+                    *stall = Some(Stall::after(mark.frame_seq));
                 }
             }
             return Ok(true);
         }
+        if stall.is_some() {
+            self.retry_compaction();
+        }
         left_seq.take_if(|left| *left < complete_seq);
-        if *done < *walked && left_seq.is_none() && stalled_until.is_none() {
+        if *done < *walked && left_seq.is_none() && stall.is_none() {
             *done = *walked;
             self.compacted.notify_all();
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Frees what it can after compaction found the disk full, and schedules another step. The
+    /// writer thread would otherwise sleep until the next command.
+    fn retry_compaction(&self) {
+        self.remove_checkpoints();
+        self.wake_writer(0);
     }
 }

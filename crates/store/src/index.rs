@@ -47,6 +47,8 @@ pub(crate) struct KeyIndex {
     keys: SortedMap<KeyEntry>,
     /// Keys whose newest version is a tombstone.
     deleted: usize,
+    /// The total length of the keys whose newest version is not a tombstone.
+    live_key_bytes: usize,
     /// The sum of [`KeyEntry::hash`] over all keys: what they are, but for their values.
     hash: u64,
     /// What the values in memory cost.
@@ -201,6 +203,11 @@ impl KeyEntry {
     /// Of the key and its newest version; 0 if that is a tombstone, for compaction takes those.
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         self.live().map_or(0, |version| key_hash(key, &version))
+    }
+
+    /// The length of `key`, or 0 if it is deleted.
+    fn live_key_bytes(&self, key: &[u8]) -> usize {
+        if self.newest.is_tombstone() { 0 } else { key.len() }
     }
 
     /// The older versions, oldest first.
@@ -381,6 +388,7 @@ impl KeyIndex {
         Self {
             keys: SortedMap::new(),
             deleted: 0,
+            live_key_bytes: 0,
             hash: 0,
             hot_bytes: 0,
             hot_bytes_max,
@@ -394,12 +402,13 @@ impl KeyIndex {
         hot_bytes_max: usize,
     ) -> Self {
         let keys = SortedMap::from_sorted(entries);
-        let (mut deleted, mut hash) = (0, 0_u64);
+        let (mut deleted, mut live_key_bytes, mut hash) = (0, 0, 0_u64);
         for (key, entry) in keys.iter() {
             deleted += usize::from(entry.newest.is_tombstone());
+            live_key_bytes += entry.live_key_bytes(key);
             hash = hash.wrapping_add(entry.hash(key));
         }
-        Self { keys, deleted, hash, hot_bytes: 0, hot_bytes_max, hand: None }
+        Self { keys, deleted, live_key_bytes, hash, hot_bytes: 0, hot_bytes_max, hand: None }
     }
 
     /// One number for all keys and their newest versions, without the values. It does not depend on
@@ -418,7 +427,9 @@ impl KeyIndex {
                 self.deleted -= usize::from(entry.newest.is_tombstone());
                 self.deleted += usize::from(version.is_tombstone());
                 self.hash = self.hash.wrapping_sub(entry.hash(key));
+                self.live_key_bytes -= entry.live_key_bytes(key);
                 entry.push(version, place);
+                self.live_key_bytes += entry.live_key_bytes(key);
                 self.hash = self.hash.wrapping_add(entry.hash(key));
                 entry.hot = None;
             }
@@ -430,6 +441,7 @@ impl KeyIndex {
             Entry::Vacant(vacant) => {
                 self.deleted += usize::from(version.is_tombstone());
                 let entry = vacant.insert(KeyEntry::new(version, place, None));
+                self.live_key_bytes += entry.live_key_bytes(key);
                 self.hash = self.hash.wrapping_add(entry.hash(key));
             }
         }
@@ -513,6 +525,7 @@ impl KeyIndex {
                 self.deleted -= usize::from(entry.newest.is_tombstone());
                 self.hash = self.hash.wrapping_sub(entry.hash(key));
                 self.hot_bytes -= entry.hot_cost();
+                self.live_key_bytes -= entry.live_key_bytes(key);
                 entry.push(&version, write(&version));
                 match (&mut entry.hot, value) {
                     (Some(old), Some(new)) if old.len() == new.len() => old.copy_from_slice(new),
@@ -526,6 +539,7 @@ impl KeyIndex {
             }
         };
         self.hot_bytes += entry.hot_cost();
+        self.live_key_bytes += key.len();
         self.hash = self.hash.wrapping_add(entry.hash(key));
         old_lease
     }
@@ -538,9 +552,10 @@ impl KeyIndex {
         self.keys.range_mut(span.bounds().unwrap_or(NOTHING))
     }
 
-    /// Accounts for keys that were deleted, the sum of their hashes, and what their values have
-    /// cost.
-    pub(crate) fn release(&mut self, keys: usize, hashes: u64, bytes: usize) {
+    /// Accounts for deleted keys, given their count, their total length, the sum of their hashes
+    /// and the size of their cached values.
+    pub(crate) fn release(&mut self, keys: usize, key_bytes: usize, hashes: u64, bytes: usize) {
+        self.live_key_bytes -= key_bytes;
         self.deleted += keys;
         self.hash = self.hash.wrapping_sub(hashes);
         self.hot_bytes -= bytes;
@@ -549,6 +564,11 @@ impl KeyIndex {
     /// How many keys have a value now.
     pub(crate) fn live_len(&self) -> usize {
         self.keys.len() - self.deleted
+    }
+
+    /// The total length of the live keys.
+    pub(crate) fn live_key_bytes(&self) -> usize {
+        self.live_key_bytes
     }
 
     /// How many keys between two bounds have a value now, if that is known without a look at

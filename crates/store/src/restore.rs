@@ -20,6 +20,7 @@ use std::{io, sync::Arc};
 use crate::{
     capacity::WriteLimits,
     error::Fatal,
+    export::SnapshotBuilder,
     files::{DurableMark, Files},
     frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
     index::KeyIndex,
@@ -93,6 +94,19 @@ impl Store {
     /// Returns [`RestoreError`] if the snapshot is invalid or the disk fails.
     pub fn restore(&self, at: (u64, u64), from: &mut dyn io::Read) -> Result<(), RestoreError> {
         self.restore_with(at, from, 0)
+    }
+
+    /// Atomically deletes the entire state. Afterwards, [`applied`](Self::applied) returns `(0, 0)`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::Fatal`] if the disk fails or is full.
+    pub fn clear(&self) -> Result<(), RestoreError> {
+        let out = io::Cursor::new(Vec::new());
+        let builder = SnapshotBuilder::with_tables(out, Position::default(), Tables::default());
+        let (mut empty, at) =
+            builder.and_then(SnapshotBuilder::finish).map_err(RestoreError::Read)?;
+        self.restore(at, &mut empty)
     }
 
     /// Like [`restore`](Self::restore), but the hash of changes continues from `changes`.

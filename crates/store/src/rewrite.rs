@@ -40,6 +40,9 @@ const LIVE_RATIO: f64 = 0.7;
 /// segment, they have to go. A guess: all of the store is read for it at worst.
 const GRAVES_SHARE: u64 = 4;
 
+/// A segment is oversized if it exceeds the configured size by this factor.
+const OVERSIZED_FACTOR: u64 = 2;
+
 /// How many segments become one, at most.
 const RUN_MAX: usize = 8;
 
@@ -182,11 +185,17 @@ fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> 
     let ratio = |held: &Held| held.kept_bytes() as f64 / len(held).max(1) as f64;
     let is_small = |held: &Held| held.end <= segment_bytes / 4;
     let is_worn = |held: &Held| ratio(held) < LIVE_RATIO;
+    // A large deletion writes an oversized segment, and its copy may have to retain most of the
+    // tombstones. Rewriting the other segments first frees the space for that copy.
+    let is_oversized = |held: &Held| OVERSIZED_FACTOR * segment_bytes < held.end;
+    let order = |a: &Held, b: &Held| {
+        is_oversized(a).cmp(&is_oversized(b)).then(ratio(a).total_cmp(&ratio(b)))
+    };
     // One that is worn and still as short as it gets is nothing to begin with, though its
     // neighbours may take it along.
     let worst = (0..complete.len())
         .filter(|&at| is_worn(&complete[at].1) && has_dead(&complete[at].1))
-        .min_by(|&a, &b| ratio(&complete[a].1).total_cmp(&ratio(&complete[b].1)));
+        .min_by(|&a, &b| order(&complete[a].1, &complete[b].1));
     // A small one alone gives nothing back; with a small neighbour it does.
     let alone = worst.or_else(|| buried(complete, segment_bytes));
     let start = alone.or_else(|| {
@@ -197,7 +206,7 @@ fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> 
     let mut joins = |held: &Held| {
         let (and_kept, and_bytes) = (kept + held.kept_bytes(), bytes + held.end);
         let fits = and_kept <= segment_bytes && and_bytes <= RUN_BYTES;
-        let joins = fits && (is_worn(held) || is_small(held));
+        let joins = fits && !is_oversized(held) && (is_worn(held) || is_small(held));
         if joins {
             (kept, bytes) = (and_kept, and_bytes);
         }

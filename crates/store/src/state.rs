@@ -285,7 +285,7 @@ impl Write<'_> {
         if request.prev_kv {
             response.prev_kvs = self.read_prev(&request.key, &request.range_end)?;
         }
-        let (mut deleted, mut hashes, mut freed) = (0, 0_u64, 0);
+        let (mut deleted, mut key_bytes, mut hashes, mut freed) = (0, 0, 0_u64, 0);
         let State { index, tail, segments, news, leases, .. } = &mut *self.state;
         for (key, entry) in index.span_mut(Span::new(&request.key, &request.range_end)) {
             let interest = news.interest(key).filter(|_| entry.live().is_some());
@@ -306,9 +306,10 @@ impl Write<'_> {
                 freed += entry.delete(at, tail.push(&Event { version, key, value: &[] }));
                 response.deleted += 1;
                 deleted += 1;
+                key_bytes += key.len();
             }
         }
-        index.release(deleted, hashes, freed);
+        index.release(deleted, key_bytes, hashes, freed);
         self.ops += 1;
         response.revision = self.revision();
         Ok(response)

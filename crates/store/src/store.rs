@@ -239,6 +239,8 @@ struct Figures {
     keys: AtomicUsize,
     disk_bytes: AtomicU64,
     live_bytes: AtomicU64,
+    unflushed_bytes: AtomicUsize,
+    footprint_bytes: AtomicU64,
 }
 
 impl Figures {
@@ -254,11 +256,19 @@ impl Figures {
         self.revision.store(state.position.revision, Ordering::Release);
         self.compact_revision.store(state.position.compact_revision, Ordering::Release);
         self.keys.store(state.index.live_len(), Ordering::Relaxed);
+        self.note_footprint(state);
     }
 
     fn note_sizes(&self, state: &State) {
         self.disk_bytes.store(state.segments.disk_bytes(), Ordering::Relaxed);
         self.live_bytes.store(state.segments.live_bytes(), Ordering::Relaxed);
+        self.note_footprint(state);
+    }
+
+    fn note_footprint(&self, state: &State) {
+        let files = STATE_BYTES + self.disk_bytes.load(Ordering::Relaxed);
+        self.footprint_bytes.store(files + state.unallocated_bytes(), Ordering::Relaxed);
+        self.unflushed_bytes.store(state.tail.bytes(), Ordering::Relaxed);
     }
 }
 
@@ -693,6 +703,20 @@ impl Store {
         shared.figures.live_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the size of the applied frames that are not durable yet. [`apply`](Self::apply)
+    /// blocks while this exceeds [`StoreOptions::pending_bytes_max`].
+    #[must_use]
+    pub fn unflushed_bytes(&self) -> usize {
+        self.shared().figures.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the largest [`size_bytes`](Self::size_bytes) that flushing and then deleting all
+    /// keys and leases can result in. Compaction temporarily needs one more segment. Does not block.
+    #[must_use]
+    pub fn footprint_bytes(&self) -> u64 {
+        self.shared().figures.footprint_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns `true` if the last write failed because the disk was full. Unflushed events stay in
     /// memory, and the flush is retried every `flush_interval`.
     #[must_use]
@@ -779,6 +803,20 @@ impl Store {
         let live = self.live.read();
         live.shared.is_patient.store(false, Ordering::Release);
         live.shared.room.notify_all();
+    }
+
+    /// Waits briefly before the caller retries an operation that failed on a full disk. Returns
+    /// `false` without waiting if the store is [shutting down](Self::wait_no_more) or has no
+    /// background thread.
+    #[must_use]
+    pub fn wait_for_space(&self) -> bool {
+        let shared = self.shared();
+        shared.remove_checkpoints();
+        let may_wait = shared.options.background && shared.is_patient.load(Ordering::Acquire);
+        if may_wait {
+            let _timed_out = shared.room.wait_for(&mut shared.signal.lock(), ROOM_INTERVAL);
+        }
+        may_wait
     }
 
     /// Returns the torn write that was truncated when the store was opened, if any. That data was

@@ -158,6 +158,7 @@ impl Shared {
             match self.write(&mut flushed, part).map_err(|fatal| self.fail(fatal))? {
                 Written::Durable => {}
                 Written::NoSpace => {
+                    self.remove_checkpoints();
                     is_full = true;
                     break;
                 }
