@@ -68,13 +68,13 @@ impl Machine {
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         registry.recall(node, &genesis);
         registry.set_client_urls(config.advertise_client_urls.clone());
-        let readiness = Readiness::open(disk, dir.clone(), &store)?;
+        let readiness = Readiness::open(Arc::clone(&disk), dir.clone(), &store)?;
         if was_quarantined {
             readiness.begin_repair();
         }
         let settings = Settings::new(config, options);
         let tokens = Tokens::new(options).map_err(io::Error::other)?;
-        let reserve = Reserve::new(dir, None, None);
+        let reserve = Reserve::new(disk, dir, options);
         let inner = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
         Ok(Self { inner, env, settings })
     }

@@ -1,6 +1,8 @@
 //! The server lifecycle: starts, recovers and stops the store, the Raft node and the listeners.
 
 mod bootstrap;
+#[cfg(test)]
+mod full_disk;
 mod http_port;
 pub(crate) mod inspect;
 pub(crate) mod listener;
@@ -10,7 +12,7 @@ pub(crate) mod restore;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, LogOptions, Raft, RealDisk, with_causes};
+use kontiki::{Builder, Disk, LogOptions, Raft, RealDisk, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{sync::watch, task::JoinSet, time};
@@ -34,7 +36,8 @@ use crate::{
     storage::{
         data_dir::{self, log_dir, store_dir},
         repair,
-        reserve::{self, Reserve},
+        reserve::Reserve,
+        sizing::Sizing,
     },
     tasks,
 };
@@ -58,6 +61,7 @@ pub struct RunningServer {
     companions: JoinSet<()>,
     config: ServerConfig,
     options: ServerOptions,
+    disk: Arc<dyn Disk>,
 }
 
 impl Server {
@@ -84,7 +88,7 @@ impl Server {
         config: ServerConfig,
         options: ServerOptions,
     ) -> Result<RunningServer, StartError> {
-        Self::start_inner(config, options, false).await
+        Self::start_inner(config, options, Arc::new(RealDisk), false).await
     }
 
     /// Returns the errors that `options` would cause at startup: in URLs, certificates and JWT
@@ -105,11 +109,12 @@ impl Server {
             .collect()
     }
 
-    /// Like [`start_with`](Self::start_with). `is_repaired` means that the store was just
-    /// quarantined.
+    /// Like [`start_with`](Self::start_with). The log and the store use `disk`, which tests wrap to
+    /// limit its capacity. `is_repaired` means that the store was just quarantined.
     async fn start_inner(
         config: ServerConfig,
         options: ServerOptions,
+        disk: Arc<dyn Disk>,
         is_repaired: bool,
     ) -> Result<RunningServer, StartError> {
         let (data_dir, wal_dir) = (config.data_dir.clone(), options.wal_dir.clone());
@@ -133,19 +138,15 @@ impl Server {
         let Checked { listen_peers, advertised: own_address, .. } = checked;
 
         let (env, settings) = (System::current(), Settings::new(&config, &options));
-        let (store, was_quarantined) = open_store(&config).await?;
+        let (store, was_quarantined) = open_store(&config, Arc::clone(&disk)).await?;
         let readiness = open_readiness(&config, &store).await?;
         if is_repaired || was_quarantined {
             readiness.begin_repair();
         }
-        let reserve = Reserve::new(
-            store_dir(&config.data_dir),
-            options.disk_reserve_bytes,
-            options.quota_bytes,
-        )
-        .with_faults(options.faults.clone());
+        let reserve = Reserve::new(Arc::clone(&disk), store_dir(&config.data_dir), &options);
         let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
-        let mut node = node(&config, machine.clone(), birth, &listen_peers).advertise(advertised);
+        let mut node =
+            node(&config, &disk, machine.clone(), birth, &listen_peers).advertise(advertised);
         if let Some(tls) = protection.peers.clone() {
             node = node.tls(tls);
         }
@@ -162,7 +163,7 @@ impl Server {
         }
 
         let mut server = RunningServer::assemble(
-            (config, options),
+            (config, options, disk),
             &own_address,
             raft,
             machine,
@@ -203,11 +204,12 @@ async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, S
 /// Configures the Raft node.
 fn node(
     config: &ServerConfig,
+    disk: &Arc<dyn Disk>,
     machine: KvMachine,
     birth: Birth,
     listen: &[String],
 ) -> Builder<KvMachine> {
-    let log_bytes_max = reserve::log_bytes_max(config);
+    let sizing = Sizing::of_log(&**disk, config);
     let builder = match birth {
         Birth::Founder { me, voters } => Raft::builder(me, machine).bootstrap(voters),
         Birth::Joiner { others } | Birth::Known { others } => Raft::joiner(machine).join(others),
@@ -216,11 +218,12 @@ fn node(
     let builder = builder.listen(listen.next().unwrap_or_default());
     listen
         .fold(builder, Builder::also_listen)
+        .disk(Arc::clone(disk))
         .data_dir(log_dir(&config.data_dir))
         .cluster_token(config.initial_cluster_token.clone())
         .request_timeout(config.request_timeout())
         .log_options(LogOptions {
-            segment_bytes: reserve::log_segment_bytes(config),
+            segment_bytes: sizing.log_segment_bytes,
             ..LogOptions::default()
         })
         .priority(config.priority)
@@ -230,19 +233,24 @@ fn node(
             tuned.election_timeout = config.election_timeout;
             tuned.entry_bytes_max = ENTRY_BYTES_MAX;
             tuned.log_keep_bytes = config.log_keep_bytes;
-            tuned.log_bytes_max = log_bytes_max;
+            tuned.log_bytes_max = sizing.log_bytes_max;
+            tuned.purge_entries_min = sizing.purge_entries_min;
         })
 }
 
 /// Opens the store on a blocking thread, because it scans all keys. Also returns whether a corrupt
 /// store was quarantined.
-async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartError> {
+async fn open_store(
+    config: &ServerConfig,
+    disk: Arc<dyn Disk>,
+) -> Result<(Arc<Store>, bool), StartError> {
     let data_dir = config.data_dir.clone();
     let path = store_dir(&data_dir);
     let value_cache_bytes = config.cache_bytes.unwrap_or_else(memory::default_cache_bytes);
     tracing::info!(value_cache_bytes, "opening the store");
-    let options = StoreOptions { value_cache_bytes, ..reserve::store_options(config) };
-    run_blocking(move || match Store::open(&path, options.clone()) {
+    let options =
+        StoreOptions { value_cache_bytes, ..Sizing::of_store(&*disk, config).store_options() };
+    run_blocking(move || match Store::open_on(Arc::clone(&disk), &path, options.clone()) {
         Ok(store) => {
             if let Some(Torn { path, offset, bytes }) = store.torn() {
                 tracing::warn!(
@@ -259,7 +267,7 @@ async fn open_store(config: &ServerConfig) -> Result<(Arc<Store>, bool), StartEr
             let damage = with_causes(&error);
             move_aside(&data_dir, &damage)
                 .map_err(|source| StartError::Damaged { damage, source })?;
-            let store = Store::open(&path, options).map_err(StartError::Store)?;
+            let store = Store::open_on(disk, &path, options).map_err(StartError::Store)?;
             Ok((Arc::new(store), true))
         }
         Err(error) => Err(StartError::Store(error)),
@@ -301,7 +309,7 @@ async fn run_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
 impl RunningServer {
     /// Builds the service and spawns the listeners and background tasks.
     fn assemble(
-        (config, options): (ServerConfig, ServerOptions),
+        (config, options, disk): (ServerConfig, ServerOptions, Arc<dyn Disk>),
         advertised: &str,
         raft: Raft<KvMachine>,
         machine: KvMachine,
@@ -324,7 +332,6 @@ impl RunningServer {
             client_urls = bound.iter().map(url).collect();
         }
         machine.registry.set_client_urls(client_urls);
-        let reserve = Arc::clone(&machine.reserve);
         let is_stopping = shutdown.subscribe();
         let service =
             Arc::new(Service::new(machine, Arc::new(raft.clone()), env, settings, shutdown));
@@ -336,8 +343,8 @@ impl RunningServer {
             listeners.spawn(listener::serve(socket, service, manner, is_stopping));
         }
         let card = (config.data_dir.clone(), bootstrap::card(&config, advertised));
-        let companions = tasks::start(&service, &options, reserve, card);
-        Self { raft, service, client_addresses, stop, listeners, companions, config, options }
+        let companions = tasks::start(&service, &options, card);
+        Self { raft, service, client_addresses, stop, listeners, companions, config, options, disk }
     }
 
     /// Waits until the server has a leader and has applied all entries that were committed when it
@@ -367,6 +374,9 @@ impl RunningServer {
     /// Restarts the server after store corruption or divergence. The store is quarantined and
     /// resynchronized from the Raft log or from peers.
     ///
+    /// Also restarts a server whose disk has no space for both its outdated store and the store
+    /// from a received snapshot. The outdated store is deleted.
+    ///
     /// # Errors
     ///
     /// Returns the original fault if it is not repairable, or the error that prevented the restart.
@@ -376,6 +386,9 @@ impl RunningServer {
     /// Dropping the future leaves the server stopped.
     #[doc(alias = "repair")]
     pub async fn recover(self, fault: ServerFault) -> Result<Self, RecoverError> {
+        if repair::needs_store_space(&fault) {
+            return Box::pin(self.replace_store(fault)).await.map_err(RecoverError::Start);
+        }
         let Some(damage) = repair::damage_of(&fault) else {
             if matches!(fault, ServerFault::Removed) {
                 // Stop gracefully: it may still be the leader, or be serving the removal request.
@@ -385,6 +398,7 @@ impl RunningServer {
         };
         self.raise_corrupt().await;
         let (config, options) = (self.config.clone(), self.options.clone());
+        let disk = Arc::clone(&self.disk);
         if let Err(error) = self.shutdown().await {
             tracing::debug!(error = with_causes(&error), "shutdown before store repair failed");
         }
@@ -396,7 +410,25 @@ impl RunningServer {
             })
         });
         moved.await.map_err(RecoverError::Start)?;
-        Box::pin(Server::start_inner(config, options, true)).await.map_err(RecoverError::Start)
+        Box::pin(Server::start_inner(config, options, disk, true))
+            .await
+            .map_err(RecoverError::Start)
+    }
+
+    /// Restarts with an empty store, into which the Raft node restores its latest snapshot.
+    async fn replace_store(self, fault: ServerFault) -> Result<Self, StartError> {
+        let cause = with_causes(&fault);
+        tracing::warn!(cause, "deleting the outdated store to make space for a snapshot");
+        let (config, options) = (self.config.clone(), self.options.clone());
+        let disk = Arc::clone(&self.disk);
+        drop(self.shutdown().await); // it reports `fault` again
+        let (path, store_disk) = (config.data_dir.clone(), Arc::clone(&disk));
+        run_blocking(move || {
+            repair::clear_store(store_disk, &path)
+                .map_err(|source| StartError::DataDir { path, source })
+        })
+        .await?;
+        Server::start_inner(config, options, disk, false).await
     }
 
     /// Announces the CORRUPT alarm before a repair. On failure, it is announced after the restart.
@@ -404,7 +436,7 @@ impl RunningServer {
         let service = &self.service;
         service.readiness.begin_repair();
         service.registry.change_own_alarms(|alarms| alarms.corrupt = true);
-        let proposed = self.raft.propose(announcement(&service.registry, false));
+        let proposed = self.raft.propose(announcement(service, false));
         let timeout = service.settings.timing.election_timeout;
         if !matches!(time::timeout(timeout, proposed).await, Ok(Ok(_))) {
             tracing::warn!("cannot announce the CORRUPT alarm; retrying after the restart");
@@ -531,8 +563,8 @@ mod tests {
         store.flush().unwrap();
         let registry = MemberRegistry::new(&[], "t", "a", false);
         let readiness = Readiness::open(Arc::new(RealDisk), dir.path().to_owned(), &store).unwrap();
-        let reserve = Reserve::new(dir.path().to_owned(), None, None);
         let options = ServerOptions::default();
+        let reserve = Reserve::new(Arc::new(RealDisk), dir.path().to_owned(), &options);
         let settings = Settings::new(&ServerConfig::default(), &options);
         let (env, tokens) = (System::current(), Tokens::new(&options).unwrap());
         let mut machine =

@@ -29,7 +29,7 @@ use crate::{
         bolt::BoltReader,
         data_dir::{self, Restoring, log_dir, store_dir},
         ownership::Owner,
-        reserve,
+        sizing::Sizing,
     },
 };
 
@@ -354,7 +354,7 @@ impl Restore {
             new_store: StoreId(RandomState::new().hash_one(data_dir)),
         };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let segment_bytes = reserve::log_segment_bytes(&self.config);
+        let segment_bytes = Sizing::of_log(&*disk, &self.config).log_segment_bytes;
         let options = LogOptions { segment_bytes, ..LogOptions::default() };
         begin_after(&disk, &log_dir(data_dir), &identity, begin, options).map_err(BackupError::Log)
     }
@@ -378,7 +378,8 @@ impl Restore {
             }
             _ => failed(source),
         })?;
-        let options = StoreOptions { background: false, ..reserve::store_options(&self.config) };
+        let options = Sizing::of_store(&RealDisk, &self.config).store_options();
+        let options = StoreOptions { background: false, ..options };
         let store = Store::open(&store_dir(data_dir), options).map_err(BackupError::Open)?;
         store.restore(at, &mut Metered { file, meter }).map_err(BackupError::Store)?;
         store.finish().map_err(|fatal| BackupError::Store(fatal.into()))?;

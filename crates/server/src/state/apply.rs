@@ -14,7 +14,7 @@ use crate::{
         auth::{AuthState, Guard, is_legacy_change},
         command::LogCommand,
         import,
-        machine::{KvMachine, Reply, restore_failed},
+        machine::{KvMachine, Reply, is_no_space, restore_failed},
         restrictions::{self, Restrictions},
     },
     status::Failure,
@@ -123,7 +123,13 @@ impl Applier<'_> {
         let reply = match import::plan(store, &self.restrictions.import, request) {
             Ok(step) if step.resets => {
                 let at = (at.index.get(), at.term.get());
-                store.reset(at, &step.command.metadata).map_err(restore_failed)?;
+                // The entry is committed, so failing on a full disk would recur at every restart.
+                while let Err(error) = store.reset(at, &step.command.metadata) {
+                    let error = restore_failed(error);
+                    if !(is_no_space(&error) && store.wait_for_space()) {
+                        return Err(error);
+                    }
+                }
                 self.reload_restrictions();
                 Reply::Store(Ok(Outcome::Metadata { revision: 1 }))
             }

@@ -15,7 +15,7 @@
 use std::{borrow::Cow, error::Error};
 
 use bytes::Bytes;
-use kontiki_store::StoreCommand;
+use kontiki_store::{ImportCommand, KeyValue, Store, StoreCommand};
 use prost::Message;
 
 use crate::{
@@ -26,7 +26,8 @@ use crate::{
     state::{
         auth::{AuthChange, Guard},
         leases::LeaseDeadline,
-        members::{MemberInfo, MemberRegistry},
+        members::MemberInfo,
+        service::Service,
     },
 };
 
@@ -85,6 +86,10 @@ pub(super) struct Announcement {
     pub(super) feature_level: u64,
     #[prost(uint64, tag = "18")]
     pub(super) answers: u64,
+    /// See [`Reserve::announced_window`](crate::storage::reserve::Reserve::announced_window). It
+    /// only throttles proposals, so members that ignore it remain compatible.
+    #[prost(uint64, tag = "19")]
+    pub(super) write_window: u64,
 }
 
 impl LogCommand {
@@ -126,6 +131,24 @@ impl LogCommand {
             Self::Import { request, .. } => request.action() != ImportAction::Finish,
         }
     }
+
+    /// Estimates how much the command adds to the store's footprint. Auth changes are not counted,
+    /// because each depends on the previous one and only one can take effect at a time.
+    pub(super) fn growth_bytes(self, store: &Store) -> u64 {
+        match self {
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
+            Self::Store { command, .. } => store.growth_bytes(&command),
+            Self::Import { request, .. } => {
+                let mut command = ImportCommand::default();
+                command.events = request
+                    .events
+                    .into_iter()
+                    .map(|it| KeyValue { key: it.key, value: it.value, ..KeyValue::default() })
+                    .collect();
+                store.growth_bytes(&StoreCommand::Import(command))
+            }
+        }
+    }
 }
 
 fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
@@ -135,7 +158,8 @@ fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
 }
 
 /// The command with which this server announces itself.
-pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<u8> {
+pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
+    let registry = &service.registry;
     let kind = if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE };
     let level = registry.level_statement(is_question);
     let MemberInfo { name, client_urls, alarms } = registry.own();
@@ -146,6 +170,7 @@ pub(crate) fn announcement(registry: &MemberRegistry, is_question: bool) -> Vec<
         alarms: alarms.numbers(),
         feature_level: level.level,
         answers: level.answers.get(),
+        write_window: service.reserve.announced_window(),
     };
     encode(kind, &announced)
 }

@@ -30,7 +30,10 @@ use crate::{
         readiness::Readiness,
         restrictions::Restrictions,
     },
-    storage::{repair, reserve::Reserve},
+    storage::{
+        repair::{self, NeedsStoreSpace},
+        reserve::{Claim, Reserve},
+    },
     telemetry::apply_counts::ApplyCounts,
 };
 
@@ -39,6 +42,9 @@ const HASH_KEYS: u32 = 1;
 
 /// This scheme also covers leases and metadata.
 const HASH_TABLES: u32 = 2;
+
+/// An allowance for the partly used file system blocks of a restored store.
+const BLOCK_SLACK: u64 = 8 << 20;
 
 /// The result of a command, returned to its proposer.
 #[derive(Debug)]
@@ -81,6 +87,8 @@ pub(crate) struct Signals {
     pub(crate) removed: Notify,
     /// This member's CORRUPT alarm was disarmed.
     pub(crate) is_disarmed: AtomicBool,
+    /// The Raft node has started, so a failure of the state machine leads to a recovery.
+    pub(crate) is_started: AtomicBool,
     /// A store failure detected outside the apply path, where Raft would not see it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
 }
@@ -93,12 +101,25 @@ impl fmt::Debug for KvMachine {
 
 /// A point-in-time snapshot of the store. Raft stores the membership separately.
 #[derive(Debug)]
-pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Signals>);
+pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Signals>, Claim);
+
+/// A writer that consumes a claim on disk space.
+struct ClaimedWriter<'a>(&'a mut dyn io::Write, Claim);
+
+impl io::Write for ClaimedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|&written| self.1.consume(written as u64))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
 
 impl SnapshotWriter for KvSnapshot {
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        let Self(snapshot, signals) = self;
-        snapshot.write_to(to).inspect_err(|error| {
+        let Self(snapshot, signals, claim) = self;
+        snapshot.write_to(&mut ClaimedWriter(to, claim)).inspect_err(|error| {
             if let Some(fatal) = repair::damage_in(error) {
                 signals.store_fault.send_replace(Some(fatal));
             }
@@ -116,16 +137,27 @@ impl StateMachine for KvMachine {
 
     fn snapshot(&mut self) -> io::Result<KvSnapshot> {
         let snapshot = self.store.snapshot().map_err(io::Error::other)?;
-        Ok(KvSnapshot(snapshot, Arc::clone(&self.signals)))
+        let bytes = self.store.size_bytes() + self.store.unflushed_bytes() as u64;
+        let claim = self.reserve.claim(&self.store, bytes)?;
+        Ok(KvSnapshot(snapshot, Arc::clone(&self.signals), claim))
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
         let at = (at.index.get(), at.term.get());
         let is_restoring = &self.applied.is_restoring;
         is_restoring.store(true, Ordering::Relaxed);
-        let restored = self.auth.install_snapshot(|| self.store.restore(at, from));
+        // The limit is never reached. It counts the bytes that are read.
+        let mut from = io::Read::take(from, u64::MAX);
+        let restored = self.auth.install_snapshot(|| self.store.restore(at, &mut from));
         is_restoring.store(false, Ordering::Relaxed);
-        restored.map_err(restore_failed)?;
+        if let Err(error) = restored.map_err(restore_failed) {
+            if is_no_space(&error) && self.signals.is_started.load(Ordering::Relaxed) {
+                io::copy(&mut from, &mut io::sink())?;
+                self.check_replaceable(u64::MAX - from.limit())?;
+            }
+            return Err(error);
+        }
+        self.reserve.sample(&self.store);
         self.leases.reload(&self.store);
         self.reload_restrictions();
         self.signals.restored.notify_one();
@@ -138,6 +170,7 @@ impl StateMachine for KvMachine {
         if self.registry.is_removed() {
             self.signals.removed.notify_one();
         }
+        self.reserve.retain_peers(|id| self.registry.member(id).is_some());
         self.note_levels();
     }
 
@@ -156,7 +189,7 @@ impl StateMachine for KvMachine {
     }
 
     fn is_storage_full(&self) -> bool {
-        self.store.is_full() || self.reserve.is_touched()
+        self.store.is_full() || self.reserve.is_reached(&self.store)
     }
 
     fn needs_no_space(command: &Bytes) -> bool {
@@ -190,6 +223,11 @@ pub(super) fn restore_failed(error: RestoreError) -> io::Error {
     io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
 }
 
+/// Whether an operation failed because the disk is full.
+pub(super) fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 impl KvMachine {
     pub(crate) fn new(
         env: &Env,
@@ -200,6 +238,7 @@ impl KvMachine {
         reserve: Reserve,
         tokens: Tokens,
     ) -> Self {
+        reserve.sample(&store); // a member that restarts on a full disk must not accept writes
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
@@ -219,6 +258,7 @@ impl KvMachine {
 
     /// Adopts the state that the Raft node has recovered. Call it before serving requests.
     pub(crate) fn on_node_started(&self, node: NodeId, cluster: u64, status: &Status) {
+        self.signals.is_started.store(true, Ordering::Relaxed);
         self.registry.set_node(node);
         self.registry.know_rebuilt(cluster, &status.membership);
         self.registry.expect(&status.membership);
@@ -227,6 +267,18 @@ impl KvMachine {
         }
         let corrupt = self.readiness.is_repairing();
         self.registry.change_own_alarms(|alarms| alarms.corrupt = corrupt);
+    }
+
+    /// Fails with [`NeedsStoreSpace`] if a snapshot of `bytes` fits only in place of the current
+    /// store. The server then restarts with an empty store, and restores the snapshot from its file.
+    fn check_replaceable(&self, bytes: u64) -> io::Result<()> {
+        let Some(free) = self.reserve.free_bytes() else { return Ok(()) };
+        let has_state = self.store.applied().0 != 0;
+        // If the snapshot fits by now, or would not fit anyway, keep serving the current state.
+        if has_state && free < bytes + BLOCK_SLACK && bytes <= free + self.store.size_bytes() {
+            return Err(io::Error::other(NeedsStoreSpace { bytes, free }));
+        }
+        Ok(())
     }
 
     /// Reads the restrictions from the store, and notifies subscribers if they changed.
@@ -246,6 +298,9 @@ impl KvMachine {
         let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
         let Announcement { id, name, client_urls, .. } = said;
         let alarms = Alarms::from_numbers(&said.alarms);
+        if id != self.registry.me().id {
+            self.reserve.set_peer_window(id, said.write_window);
+        }
         self.registry.hear(at, id, MemberInfo { name, client_urls, alarms }, level);
         self.note_levels();
     }

@@ -21,6 +21,7 @@ use crate::{
     proto::etcdserverpb as pb,
     shutdown::Shutdown,
     state::{
+        admission::WriteWindow,
         auth::{AuthStore, Guard},
         command,
         leases::LeaseClock,
@@ -32,7 +33,7 @@ use crate::{
         wakeups::Wakeups,
     },
     status::{self, Failure, Refusal},
-    storage::reserve::InFlightBytes,
+    storage::reserve::{InFlightBytes, Reserve},
     telemetry::{Telemetry, trace},
 };
 
@@ -72,6 +73,8 @@ pub(crate) struct Service {
     pub(crate) renewals: Renewals,
     pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) in_flight: InFlightBytes,
+    pub(crate) reserve: Arc<Reserve>,
+    pub(super) write_window: WriteWindow,
     /// Limits blocking reads. A queued read does not occupy a thread.
     large_reads: Arc<Semaphore>,
     bcrypt_slots: Arc<Semaphore>,
@@ -119,6 +122,8 @@ impl Service {
             renewals: Renewals::default(),
             wakeups: Arc::default(),
             in_flight: InFlightBytes::default(),
+            reserve: machine.reserve,
+            write_window: WriteWindow::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
         }
@@ -171,9 +176,8 @@ impl Service {
     pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
         let meters = &self.telemetry.meters;
         let pending = meters.proposal();
-        let (proposed, _) =
-            trace::waiting(true, self.raft.propose(command.into()), |applied| applied.at.index)
-                .await;
+        let proposal = self.propose_within_window(command.into());
+        let (proposed, _) = trace::waiting(true, proposal, |applied| applied.at.index).await;
         pending.answered();
         match proposed.inspect_err(|_| meters.proposal_failed())?.response {
             Reply::Store(outcome) => Ok(Some(outcome?)),

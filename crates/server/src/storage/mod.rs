@@ -5,3 +5,4 @@ pub(crate) mod data_dir;
 pub(crate) mod ownership;
 pub(crate) mod repair;
 pub(crate) mod reserve;
+pub(crate) mod sizing;

@@ -16,7 +16,7 @@ use kontiki::{
     Disk, DiskLock, Fault, FileLog, Identity, IdentityRequest, Index, LogOptions, LogStore as _,
     RealDisk, with_causes,
 };
-use kontiki_store::Fatal;
+use kontiki_store::{Fatal, Store, StoreOptions};
 
 use crate::{
     ServerFault,
@@ -73,6 +73,29 @@ pub(crate) fn damage_in(error: &io::Error) -> Option<Fatal> {
 
 fn damage(fatal: &Fatal) -> Option<Fatal> {
     matches!(fatal, Fatal::Corrupt { .. }).then(|| fatal.clone())
+}
+
+/// A received snapshot cannot be restored while the current store occupies the disk.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot needs {bytes} bytes, but the outdated store leaves only {free} bytes free")]
+pub(crate) struct NeedsStoreSpace {
+    pub(crate) bytes: u64,
+    pub(crate) free: u64,
+}
+
+/// Whether `fault` was caused by [`NeedsStoreSpace`].
+pub(crate) fn needs_store_space(fault: &ServerFault) -> bool {
+    let ServerFault::Raft(Fault::Restore { source, .. }) = fault else { return false };
+    source.get_ref().is_some_and(|source| source.is::<NeedsStoreSpace>())
+}
+
+/// Deletes the contents of the closed store. This loses nothing if a durable snapshot supersedes it.
+pub(crate) fn clear_store(disk: Arc<dyn Disk>, data_dir: &Path) -> io::Result<()> {
+    let dir = store_dir(data_dir);
+    drop(lock(&*disk, &dir, LOCK_TIMEOUT)?);
+    let options = StoreOptions { background: false, ..StoreOptions::default() };
+    let store = Store::open_on(disk, &dir, options).map_err(io::Error::other)?;
+    store.clear().map_err(io::Error::other)
 }
 
 /// Quarantines the store if its data is recoverable, and returns the new location. The store and

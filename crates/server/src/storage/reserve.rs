@@ -2,129 +2,247 @@
 //! and compaction always have space.
 //!
 //! ```text
-//!   │ the store, and all else on its disk │ free │ reserve │
-//!                                          puts ►│ deletions, compaction ►│
+//!   │ log, other files │ segments │ unflushed │ tombstones │ headroom │ reserve │
+//!                      │◄─────── store footprint ─────────►│
 //! ```
+//!
+//! The disk counts as full when the headroom is exhausted. Three things keep writes from
+//! overrunning the reserve:
+//!
+//! - The store's footprint includes unflushed frames and the tombstones of all live keys.
+//! - Free space is only sampled, so the footprint's growth since the last sample is subtracted
+//!   after every batch.
+//! - Proposals that are not applied yet are limited by the [write window](Reserve::write_window).
 
 use std::{
-    path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    collections::BTreeMap,
+    io,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
-use kontiki_store::StoreOptions;
-use rustix::fs::{StatVfs, statvfs};
+use kontiki::{Disk, DiskSpace};
+use kontiki_store::Store;
+use tokio::sync::Notify;
 
 use crate::{
-    Faults, ServerConfig,
-    storage::data_dir::{log_dir, store_dir},
+    Faults, ServerOptions,
+    storage::sizing::{RESERVE_BYTES_MAX, default_reserve},
 };
 
-/// The default reserve: enough to rewrite two store segments and apply already accepted writes.
-const BYTES_MAX: u64 = 256 << 20;
-
-/// Caps the default reserve at an eighth of the disk.
-const RESERVE_DIVISOR: u64 = 8;
-
-/// Caps the log retained for lagging peers at a quarter of the disk.
-const LOG_DIVISOR: u64 = 4;
-
-/// Caps a log or store segment at a quarter of the default reserve of a small disk.
-const SEGMENT_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
-const SEGMENT_LIMIT_MIN: u64 = 1 << 20;
+/// Writes resume once the headroom is a quarter of the reserve.
+const HYSTERESIS_DIVISOR: u64 = 4;
 
 /// Writes resume once usage is 2% below the quota.
 const QUOTA_HYSTERESIS_DIVISOR: u64 = 50;
 
+/// Free space is sampled early once the footprint has grown by this fraction of the headroom.
+const RESAMPLE_DIVISOR: u64 = 4;
+
+/// The write window is this fraction of the headroom or the reserve. Each write is stored twice,
+/// in the log and in the store, so the windows of eight members fit.
+const WINDOW_DIVISOR: u64 = 16;
+
 /// Tracks the store's disk reserve and quota.
 #[derive(Debug)]
 pub(crate) struct Reserve {
+    disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The configured reserve size, if any.
+    /// The configured reserve size, if any. Zero disables the reserve.
     bytes: Option<u64>,
     /// `u64::MAX` if there is none.
     quota: u64,
     faults: Option<Faults>,
-    is_touched: AtomicBool,
+    usage: Mutex<Usage>,
+    /// Requests a sample before the next periodic one.
+    pub(crate) resample: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    /// `None` if the disk does not report its free space.
+    sample: Option<Sample>,
+    is_full: bool,
+    /// The bytes that snapshots in progress have yet to write.
+    claimed: u64,
+    /// The write windows that peers with small disks have announced, by member ID.
+    peer_windows: BTreeMap<u64, u64>,
+}
+
+/// One measurement of the disk.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    /// The space available to the store: the size of its segments plus the unclaimed free space.
+    available: u64,
+    /// The store's footprint at that time.
+    footprint: u64,
+    /// The default reserve for this disk.
+    default_reserve: u64,
+}
+
+impl Sample {
+    /// Estimates the free space that remains once the store occupies `footprint`. Assumes that the
+    /// log has grown as much as the store since the sample.
+    fn remaining(self, footprint: u64) -> u64 {
+        let log_growth = footprint.saturating_sub(self.footprint);
+        self.available.saturating_sub(footprint + log_growth)
+    }
+
+    /// The space that writes can use without touching the default reserve.
+    fn headroom(self, footprint: u64) -> u64 {
+        self.remaining(footprint).saturating_sub(self.default_reserve)
+    }
 }
 
 impl Reserve {
-    pub(crate) fn new(dir: PathBuf, bytes: Option<u64>, quota: Option<u64>) -> Self {
-        let quota = quota.unwrap_or(u64::MAX);
-        Self { dir, bytes, quota, faults: None, is_touched: AtomicBool::new(false) }
+    /// Creates the reserve of the store in `dir`. It is inactive until the first sample.
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, options: &ServerOptions) -> Self {
+        Self {
+            disk,
+            dir,
+            bytes: options.disk_reserve_bytes,
+            quota: options.quota_bytes.unwrap_or(u64::MAX),
+            faults: options.faults.clone(),
+            usage: Mutex::default(),
+            resample: Notify::new(),
+        }
     }
 
-    /// Allows a disk-full fault to be injected.
-    pub(crate) fn with_faults(self, faults: Option<Faults>) -> Self {
-        Self { faults, ..self }
+    /// Returns the free bytes on the disk, or `None` if they are unknown. May block.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.disk.space(&self.dir).ok().map(|space| space.free)
     }
 
-    /// Whether the reserve or quota is reached, so that commands that need space must be rejected.
-    pub(crate) fn is_touched(&self) -> bool {
-        self.is_touched.load(Ordering::Relaxed)
+    /// Measures the free space, and rechecks the reserve and the quota. May block. Returns the free
+    /// bytes, or `None` if they are unknown.
+    pub(crate) fn sample(&self, store: &Store) -> Option<u64> {
+        // Flushes and compaction run concurrently. The smaller size errs on the safe side.
+        let (size_before, claimed_before) = (store.size_bytes(), self.usage().claimed);
+        let DiskSpace { capacity, free } = self.disk.space(&self.dir).ok()?;
+        let size = size_before.min(store.size_bytes());
+        let (footprint, in_use) = (store.footprint_bytes(), store.size_in_use_bytes());
+        let is_injected = self.faults.as_ref().is_some_and(Faults::is_disk_full);
+
+        let mut usage = self.usage();
+        let available = free.saturating_add(size).saturating_sub(claimed_before.max(usage.claimed));
+        let sample = Sample { available, footprint, default_reserve: default_reserve(capacity) };
+        let remaining = if is_injected { 0 } else { sample.remaining(footprint) };
+        usage.is_full = is_below_reserve(remaining, self.reserve_bytes(sample), usage.is_full)
+            || is_over_quota(in_use, self.quota, usage.is_full);
+        usage.sample = Some(sample);
+        Some(if is_injected { 0 } else { free })
     }
 
-    /// Rechecks the reserve and quota, given that the store uses `held` bytes. May block. Returns
-    /// the free bytes, or `None` if `statvfs` fails.
-    pub(crate) fn look(&self, held: u64) -> Option<u64> {
-        let found = statvfs(&self.dir).ok()?;
-        let free = match &self.faults {
-            Some(faults) if faults.is_disk_full() => 0,
-            _ => found.f_bavail.saturating_mul(found.f_frsize),
-        };
-        let bytes = self.bytes.unwrap_or(default_reserve(size(&found)));
-        let was_touched = self.is_touched();
-        let is_touched =
-            is_touched(free, bytes, was_touched) || is_over(held, self.quota, was_touched);
-        self.is_touched.store(is_touched, Ordering::Relaxed);
-        Some(free)
+    /// Whether the reserve or the quota is reached, so that commands that need space must be
+    /// rejected. Accounts for the commands that were applied since the last sample. Does not block.
+    pub(crate) fn is_reached(&self, store: &Store) -> bool {
+        let footprint = store.footprint_bytes();
+        let mut usage = self.usage();
+        if let Some(sample) = usage.sample.filter(|_| !usage.is_full) {
+            let growth = footprint.saturating_sub(sample.footprint);
+            if sample.headroom(sample.footprint) / RESAMPLE_DIVISOR < growth {
+                self.resample.notify_one();
+            }
+            usage.is_full = sample.remaining(footprint) < self.reserve_bytes(sample);
+        }
+        usage.is_full
+    }
+
+    fn reserve_bytes(&self, sample: Sample) -> u64 {
+        self.bytes.unwrap_or(sample.default_reserve)
+    }
+
+    /// The limit on the total [growth](Store::growth_bytes) of this member's in-flight proposals.
+    ///
+    /// They cannot be rejected anymore once a disk is found to be full, and every member stores
+    /// them. The smallest disk in the cluster therefore determines the limit.
+    pub(crate) fn write_window(&self, store: &Store) -> u64 {
+        let footprint = store.footprint_bytes();
+        let usage = self.usage();
+        let own = usage.sample.map_or(u64::MAX, |sample| {
+            sample.headroom(footprint).max(sample.default_reserve) / WINDOW_DIVISOR
+        });
+        usage.peer_windows.values().copied().fold(own, u64::min).max(1)
+    }
+
+    /// The write window that peers must respect, or 0 if the disk is large enough to need none.
+    pub(crate) fn announced_window(&self) -> u64 {
+        let reserve = self.usage().sample.map(|sample| sample.default_reserve);
+        reserve.filter(|&bytes| bytes < RESERVE_BYTES_MAX).map_or(0, |bytes| bytes / WINDOW_DIVISOR)
+    }
+
+    /// Records the [announced window](Self::announced_window) of a peer.
+    pub(crate) fn set_peer_window(&self, member: u64, bytes: u64) {
+        let windows = &mut self.usage().peer_windows;
+        if bytes == 0 {
+            windows.remove(&member);
+        } else {
+            windows.insert(member, bytes);
+        }
+    }
+
+    /// Discards the windows of removed members.
+    pub(crate) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
+        self.usage().peer_windows.retain(|member, _| is_member(*member));
+    }
+
+    /// Whether a single write of `growth` bytes would use up more than half of the reserve.
+    pub(crate) fn is_too_large(&self, store: &Store, growth: u64) -> bool {
+        let sample = self.usage().sample.filter(|_| self.bytes != Some(0));
+        sample.is_some_and(|sample| {
+            sample.headroom(store.footprint_bytes()) + sample.default_reserve / 2 < growth
+        })
+    }
+
+    /// Claims space for a snapshot file of `bytes`. The file is retained after the transfer, so it
+    /// must not use the space that deletions need.
+    pub(crate) fn claim(self: &Arc<Self>, store: &Store, bytes: u64) -> io::Result<Claim> {
+        let footprint = store.footprint_bytes();
+        let mut usage = self.usage();
+        if let Some(sample) = &mut usage.sample {
+            let reserve = self.reserve_bytes(*sample).min(sample.default_reserve);
+            let headroom = sample.remaining(footprint).saturating_sub(reserve);
+            if reserve != 0 && headroom < bytes {
+                let text = format!(
+                    "cannot write a snapshot of {bytes} bytes: only {headroom} bytes are free \
+                     outside the disk reserve; delete keys and compact, or enlarge the disk"
+                );
+                return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+            }
+            sample.available = sample.available.saturating_sub(bytes);
+        }
+        usage.claimed += bytes;
+        Ok(Claim { reserve: Arc::clone(self), left: bytes })
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The maximum log size retained for lagging peers. Without this cap, an offline peer could fill a
-/// small disk until it returned.
-pub(crate) fn log_bytes_max(config: &ServerConfig) -> u64 {
-    log_bytes_on(disk_bytes(&log_dir(&config.data_dir), config), config)
+/// Disk space that counts as used until it is written or the claim is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    reserve: Arc<Reserve>,
+    left: u64,
 }
 
-/// The size that log segments grow to. A new spare segment can be allocated from the reserve, so it
-/// must be small in comparison.
-pub(crate) fn log_segment_bytes(config: &ServerConfig) -> u64 {
-    segment_bytes_on(disk_bytes(&log_dir(&config.data_dir), config), config.log_segment_bytes)
+impl Claim {
+    /// Records that `bytes` were written, and are now visible to samples.
+    pub(crate) fn consume(&mut self, bytes: u64) {
+        let bytes = bytes.min(self.left);
+        self.left -= bytes;
+        self.reserve.usage().claimed -= bytes;
+    }
 }
 
-/// The store's options for this disk. Compaction copies up to one segment into the reserve before
-/// it frees any space.
-pub(crate) fn store_options(config: &ServerConfig) -> StoreOptions {
-    store_options_on(disk_bytes(&store_dir(&config.data_dir), config))
-}
-
-fn store_options_on(disk_bytes: u64) -> StoreOptions {
-    let defaults = StoreOptions::default();
-    StoreOptions { segment_bytes: segment_bytes_on(disk_bytes, defaults.segment_bytes), ..defaults }
-}
-
-/// The capacity of the disk of `dir`, which may be a separate one or may not exist yet.
-fn disk_bytes(dir: &Path, config: &ServerConfig) -> u64 {
-    statvfs(dir).or_else(|_| statvfs(&config.data_dir)).as_ref().map_or(u64::MAX, size)
-}
-
-fn segment_bytes_on(disk_bytes: u64, preferred: u64) -> u64 {
-    // A power of two, so that a file system whose reported size varies keeps its spares.
-    let limit = (disk_bytes / SEGMENT_DIVISOR).max(SEGMENT_LIMIT_MIN);
-    preferred.min(1 << limit.ilog2())
-}
-
-fn default_reserve(disk_bytes: u64) -> u64 {
-    BYTES_MAX.min(disk_bytes / RESERVE_DIVISOR)
-}
-
-fn log_bytes_on(disk_bytes: u64, config: &ServerConfig) -> u64 {
-    config.log_bytes_max.min(disk_bytes / LOG_DIVISOR).max(config.log_keep_bytes)
-}
-
-/// The capacity of a file system in bytes.
-fn size(found: &StatVfs) -> u64 {
-    found.f_blocks.saturating_mul(found.f_frsize)
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.consume(self.left);
+    }
 }
 
 /// The total size of in-flight writes, which counts toward the quota.
@@ -154,67 +272,58 @@ impl Drop for InFlightGuard<'_> {
 }
 
 /// Whether free space is below the reserve, with hysteresis to prevent flapping.
-fn is_touched(free: u64, reserve: u64, was_touched: bool) -> bool {
-    free < reserve.saturating_add(if was_touched { reserve / 4 } else { 0 })
+fn is_below_reserve(free: u64, reserve: u64, was_full: bool) -> bool {
+    free < reserve.saturating_add(if was_full { reserve / HYSTERESIS_DIVISOR } else { 0 })
 }
 
 /// Whether the quota is reached, with hysteresis.
-fn is_over(held: u64, quota: u64, was_over: bool) -> bool {
-    quota.saturating_sub(if was_over { quota / QUOTA_HYSTERESIS_DIVISOR } else { 0 }) <= held
+fn is_over_quota(in_use: u64, quota: u64, was_full: bool) -> bool {
+    quota.saturating_sub(if was_full { quota / QUOTA_HYSTERESIS_DIVISOR } else { 0 }) <= in_use
 }
 
 #[cfg(test)]
 mod tests {
+    use kontiki::RealDisk;
+    use kontiki_store::{PutRequest, Request, StoreOptions};
+
     use super::*;
 
     #[test]
-    fn log_segments_are_small_on_a_small_disk() {
-        let segment = |mebibytes: u64| segment_bytes_on(mebibytes << 20, 64 << 20) >> 20;
-        assert_eq!([0, 128, 200, 324, 2047, 2048, 1 << 20].map(segment), [1, 4, 4, 8, 32, 64, 64]);
+    fn the_quota_has_hysteresis() {
+        assert!(!is_over_quota(99, 100, false));
+        assert!(is_over_quota(100, 100, false));
+        assert!(is_over_quota(98, 100, true));
+        assert!(!is_over_quota(97, 100, true));
     }
 
     #[test]
-    fn the_reserve_fits_two_store_segments_and_two_log_segments() {
-        for disk_bytes in (32..4096).map(|mebibytes: u64| mebibytes << 20) {
-            let store = store_options_on(disk_bytes).segment_bytes;
-            let log = segment_bytes_on(disk_bytes, ServerConfig::default().log_segment_bytes);
-            assert!(2 * (store + log) <= default_reserve(disk_bytes), "disk of {disk_bytes} bytes");
-        }
+    fn the_reserve_has_hysteresis() {
+        assert!(!is_below_reserve(100, 100, false));
+        assert!(is_below_reserve(99, 100, false));
+        assert!(is_below_reserve(124, 100, true));
+        assert!(!is_below_reserve(125, 100, true));
+        assert!(!is_below_reserve(0, 0, true), "the reserve is disabled");
     }
 
     #[test]
-    fn a_server_that_is_gone_takes_a_part_of_a_small_disk() {
-        let config = ServerConfig::default();
-        let of_disk = |mebibytes: u64| log_bytes_on(mebibytes << 20, &config) >> 20;
-        assert_eq!([16, 400, 4_000, 100_000].map(of_disk), [16, 100, 1_000, 1_024]);
-    }
-
-    #[test]
-    fn a_quota_has_room_again_when_enough_is_gone() {
-        assert!(!is_over(99, 100, false));
-        assert!(is_over(100, 100, false));
-        assert!(is_over(98, 100, true));
-        assert!(!is_over(97, 100, true));
-    }
-
-    #[test]
-    fn a_reserve_is_whole_again_when_there_is_more() {
-        assert!(!is_touched(100, 100, false));
-        assert!(is_touched(99, 100, false));
-        assert!(is_touched(124, 100, true));
-        assert!(!is_touched(125, 100, true));
-        assert!(!is_touched(0, 0, true), "there is none");
-    }
-
-    #[test]
-    fn the_disk_is_looked_at() {
+    fn a_sample_checks_the_real_disk_and_the_quota() {
         let dir = tempfile::tempdir().unwrap();
-        for (bytes, quota, is_touched) in
-            [(0, None, false), (u64::MAX, None, true), (0, Some(7), true), (0, Some(8), false)]
-        {
-            let reserve = Reserve::new(dir.path().to_owned(), Some(bytes), quota);
-            assert!(reserve.look(7).is_some_and(|free| 0 < free));
-            assert_eq!(reserve.is_touched(), is_touched);
+        let options = StoreOptions { background: false, ..StoreOptions::default() };
+        let store = Store::in_memory(options).unwrap();
+        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+        store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
+        let in_use = store.size_in_use_bytes();
+        for (bytes, quota_bytes, is_reached) in [
+            (0, None, false),
+            (u64::MAX, None, true),
+            (0, Some(in_use), true),
+            (0, Some(in_use + 1), false),
+        ] {
+            let disk_reserve_bytes = Some(bytes);
+            let options = ServerOptions { disk_reserve_bytes, quota_bytes, ..Default::default() };
+            let reserve = Reserve::new(Arc::new(RealDisk), dir.path().to_owned(), &options);
+            assert!(reserve.sample(&store).is_some_and(|free| 0 < free));
+            assert_eq!(reserve.is_reached(&store), is_reached);
         }
     }
 }

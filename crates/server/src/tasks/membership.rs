@@ -18,7 +18,7 @@ use crate::{
 pub(super) async fn announce(service: Arc<Service>) {
     let (signals, mut is_question) = (Arc::clone(&service.signals), true);
     loop {
-        match service.raft.propose(announcement(&service.registry, is_question).into()).await {
+        match service.raft.propose(announcement(&service, is_question).into()).await {
             Ok(_) => {
                 is_question = tokio::select! {
                     biased;

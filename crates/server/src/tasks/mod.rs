@@ -5,6 +5,7 @@ pub(crate) mod certificates;
 mod leases;
 mod membership;
 mod scrub;
+pub(crate) mod space;
 mod warnings;
 
 use std::{
@@ -14,16 +15,13 @@ use std::{
 };
 
 use kontiki::ReadError;
-use tokio::{
-    task::JoinSet,
-    time::{self, MissedTickBehavior},
-};
+use tokio::{task::JoinSet, time};
 
 use crate::{
     ServerOptions,
     environment::BoxFuture,
     state::{readiness, service::Service},
-    storage::{data_dir::Card, reserve::Reserve},
+    storage::data_dir::Card,
 };
 use warnings::{Moment, News, Troubles};
 
@@ -36,22 +34,17 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks for warning conditions.
 const TROUBLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval between free space checks. It is short enough that writes at full disk speed cannot
-/// exhaust the reserve in between.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-
 /// Starts all background tasks.
 pub(crate) fn start(
     service: &Arc<Service>,
     options: &ServerOptions,
-    reserve: Arc<Reserve>,
     card: (PathBuf, Card),
 ) -> JoinSet<()> {
     let mut tasks: JoinSet<()> = essential(service, Some(card)).into_iter().collect();
     tasks.spawn(count_leaders(Arc::clone(service)));
     tasks.spawn(warn(Arc::clone(service)));
     tasks.spawn(scrub::run(Arc::clone(service)));
-    tasks.spawn(follow_free_space(Arc::clone(service), reserve));
+    tasks.spawn(space::run(Arc::clone(service)));
     if let Some(policy) = options.auto_compaction {
         tasks.spawn(auto_compaction::run(Arc::clone(service), policy));
     }
@@ -94,20 +87,6 @@ async fn follow_alarms(service: Arc<Service>) {
             let alarms = service.registry.own_alarms();
             tracing::info!(?alarms, "local alarms changed");
             service.signals.announce.notify_one();
-        }
-    }
-}
-
-/// Updates the free space metric and the state of the reserve.
-async fn follow_free_space(service: Arc<Service>, reserve: Arc<Reserve>) {
-    let mut ticks = time::interval(SPACE_CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        let (reserve, held) = (Arc::clone(&reserve), service.store.size_in_use_bytes());
-        // On a blocking thread, a hung file system stalls only this task.
-        if let Ok(Some(free)) = tokio::task::spawn_blocking(move || reserve.look(held)).await {
-            service.telemetry.meters.set_free_bytes(free);
         }
     }
 }

@@ -1,0 +1,164 @@
+//! A real directory with a limited capacity, which needs no privileges.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+use kontiki::{Disk, DiskFile, DiskLock, DiskSpace, RealDisk};
+
+/// Counts the files that are created through it. A removed file counts until it is closed.
+#[derive(Debug)]
+pub(super) struct LimitedDisk {
+    usage: Arc<Mutex<Usage>>,
+    files: Mutex<BTreeMap<PathBuf, Arc<Allocation>>>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    capacity: u64,
+    used: u64,
+    /// No file can be created in this directory.
+    full_dir: Option<PathBuf>,
+    rejections: usize,
+}
+
+impl Usage {
+    fn reject(&mut self) -> io::Error {
+        self.rejections += 1;
+        io::ErrorKind::StorageFull.into()
+    }
+}
+
+/// The space of one file.
+#[derive(Debug)]
+struct Allocation {
+    usage: Arc<Mutex<Usage>>,
+    bytes: Mutex<u64>,
+}
+
+impl Allocation {
+    fn resize(&self, new_size: impl FnOnce(u64) -> u64) -> io::Result<()> {
+        let (mut bytes, mut usage) = (self.bytes.lock().unwrap(), self.usage.lock().unwrap());
+        let size = new_size(*bytes);
+        let used = usage.used - *bytes + size;
+        if *bytes < size && usage.capacity < used {
+            return Err(usage.reject());
+        }
+        (*bytes, usage.used) = (size, used);
+        Ok(())
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        self.resize(|_| 0).unwrap();
+    }
+}
+
+impl LimitedDisk {
+    pub(super) fn new(capacity: u64) -> Arc<Self> {
+        let usage = Arc::new(Mutex::new(Usage { capacity, ..Usage::default() }));
+        Arc::new(Self { usage, files: Mutex::default() })
+    }
+
+    /// The number of operations that have failed with `ENOSPC`.
+    pub(super) fn rejections(&self) -> usize {
+        self.usage.lock().unwrap().rejections
+    }
+
+    /// Makes the creation of files in `dir` fail with `ENOSPC`.
+    pub(super) fn set_full_dir(&self, dir: Option<PathBuf>) {
+        self.usage.lock().unwrap().full_dir = dir;
+    }
+
+    fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        let empty = || Arc::new(Allocation { usage: Arc::clone(&self.usage), bytes: 0.into() });
+        let mut files = self.files.lock().unwrap();
+        let allocation = Arc::clone(files.entry(path.to_owned()).or_insert_with(empty));
+        Arc::new(LimitedFile { file, allocation })
+    }
+}
+
+impl Disk for LimitedDisk {
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        RealDisk.list(dir)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.wrap(path, RealDisk.open(path)?))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let mut usage = self.usage.lock().unwrap();
+        if usage.full_dir.as_deref() == path.parent() {
+            return Err(usage.reject());
+        }
+        drop(usage);
+        Ok(self.wrap(path, RealDisk.create(path)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)?;
+        let mut files = self.files.lock().unwrap();
+        if let Some(allocation) = files.remove(from) {
+            files.insert(to.to_owned(), allocation);
+        }
+        Ok(())
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)?;
+        self.files.lock().unwrap().remove(path);
+        Ok(())
+    }
+
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        Ok(()) // these tests lose no power
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+
+    fn space(&self, _: &Path) -> io::Result<DiskSpace> {
+        let usage = self.usage.lock().unwrap();
+        Ok(DiskSpace { capacity: usage.capacity, free: usage.capacity - usage.used })
+    }
+}
+
+#[derive(Debug)]
+struct LimitedFile {
+    file: Arc<dyn DiskFile>,
+    allocation: Arc<Allocation>,
+}
+
+impl DiskFile for LimitedFile {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.file.read_at(offset, buf)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.allocation.resize(|size| size.max(offset + bytes.len() as u64))?;
+        self.file.write_at(offset, bytes)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.allocation.resize(|_| len)?;
+        self.file.set_len(len)
+    }
+}

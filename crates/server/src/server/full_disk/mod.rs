@@ -1,0 +1,270 @@
+//! Tests that servers on small disks recover from a full disk without additional space.
+
+mod limited_disk;
+
+use std::{cell::Cell, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kontiki_store::{
+    Bytes, CompactRequest, DeleteRangeRequest, LeaseCommand, PutRequest, Request, RequestOp,
+    TxnRequest,
+};
+use kontiki_test_support::free_ports;
+use tempfile::TempDir;
+use tokio::time;
+
+use super::{RunningServer, Server};
+use crate::{
+    ServerConfig, ServerOptions,
+    config::features,
+    proto::kontikipb::{ImportAction, ImportRequest},
+    state::{auth::Guard, command, service::Service},
+    status::Failure,
+    storage::data_dir::store_dir,
+};
+use limited_disk::LimitedDisk;
+
+const MIB: u64 = 1 << 20;
+
+/// The smallest disk whose reserve holds four segments.
+const SMALL: u64 = 32 * MIB;
+const LARGE: u64 = 1 << 40;
+
+/// Only ends a test that would otherwise hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The configuration and the disk of a member, which outlive its restarts.
+struct Member {
+    config: ServerConfig,
+    disk: Arc<LimitedDisk>,
+    _dir: TempDir,
+}
+
+impl Member {
+    async fn start(&self) -> RunningServer {
+        let (config, disk) = (self.config.clone(), Arc::clone(&self.disk));
+        Box::pin(Server::start_inner(config, ServerOptions::default(), disk, false)).await.unwrap()
+    }
+}
+
+/// Starts a cluster with one member for each disk capacity.
+async fn cluster(capacities: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
+    let ports = free_ports(capacities.len());
+    let url = |index: usize| format!("http://127.0.0.1:{}", ports[index]);
+    let peers: Vec<_> = (0..ports.len()).map(|index| format!("n{index}={}", url(index))).collect();
+    let member = |(index, &capacity): (usize, &u64)| {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ServerConfig {
+            name: format!("n{index}"),
+            data_dir: dir.path().join("data"),
+            listen_client_urls: vec!["http://127.0.0.1:0".into()],
+            listen_peer_urls: vec![url(index)],
+            initial_advertise_peer_urls: vec![url(index)],
+            initial_cluster: peers.join(","),
+            heartbeat_interval: Duration::from_millis(50),
+            election_timeout: Duration::from_millis(500),
+            log_segment_bytes: MIB,
+            log_keep_bytes: MIB,
+            log_bytes_max: 4 * MIB,
+            ..ServerConfig::default()
+        };
+        Member { config, disk: LimitedDisk::new(capacity), _dir: dir }
+    };
+    let members: Vec<_> = capacities.iter().enumerate().map(member).collect();
+    let servers = join_all(members.iter().map(Member::start)).await;
+    for server in &servers {
+        assert!(server.ready().await);
+    }
+    (members, servers)
+}
+
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+}
+
+/// Proposes an idempotent request until it succeeds.
+async fn commit(service: &Service, what: &str, request: &Request) {
+    until(what, async || service.propose(request.encode()).await.is_ok()).await;
+}
+
+fn put(key: String, value_bytes: usize) -> PutRequest {
+    PutRequest { key: key.into(), value: vec![7; value_bytes].into(), ..PutRequest::default() }
+}
+
+/// A transaction that creates many keys, whose tombstones are as large as their records.
+fn many_keys(number: usize, lease: i64) -> Request {
+    let key = |index| PutRequest { lease, ..put(format!("k/{number:0200}/{index}"), 0) };
+    let success = (0..128).map(key).map(RequestOp::Put).collect();
+    Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+}
+
+fn large_value(number: usize) -> Request {
+    Request::Put(put(format!("k/{number}"), 256 << 10))
+}
+
+fn delete_all() -> Request {
+    let (key, range_end) = (Bytes::from_static(b"k/"), Bytes::from_static(b"k0"));
+    Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+/// Writes until each client has been rejected because the disk is full.
+async fn fill(service: &Service, clients: usize, request: impl Fn(usize) -> Request) {
+    let next = Cell::new(0);
+    let client = async |_| loop {
+        let result = service.propose(request(next.replace(next.get() + 1)).encode()).await;
+        if result.is_err_and(|Failure(status)| status.message().contains("space exceeded")) {
+            return;
+        }
+    };
+    time::timeout(TIMEOUT, join_all((0..clients).map(client))).await.expect("the disk fills up");
+}
+
+async fn compact(service: &Service) {
+    let revision = service.store.revision();
+    let request = Request::Compact(CompactRequest { revision, physical: false });
+    until("the compaction", async || {
+        drop(service.propose(request.encode()).await);
+        service.store.compact_revision() == revision
+    })
+    .await;
+    until("reclaimed space", async || service.store.wait_compacted(revision, Duration::ZERO)).await;
+}
+
+/// Compacts, and checks that writes resume and that no disk has ever run out of space.
+async fn assert_recovers(members: &[Member], service: &Service) {
+    let assert_reserves_held = || {
+        let rejections: Vec<_> = members.iter().map(|member| member.disk.rejections()).collect();
+        assert!(rejections.iter().all(|&count| count == 0), "ENOSPC errors: {rejections:?}");
+    };
+    service.store.flush().unwrap();
+    assert_reserves_held();
+    compact(service).await;
+    commit(service, "a put after the compaction", &large_value(0)).await;
+    assert_reserves_held();
+}
+
+#[tokio::test]
+async fn the_tombstones_of_many_keys_fit_even_after_a_restart() {
+    let (members, mut servers) = cluster(&[SMALL]).await;
+    let server = servers.remove(0);
+    fill(&server.service, 2, |number| many_keys(number, 0)).await;
+    server.shutdown().await.unwrap();
+
+    let server = members[0].start().await;
+    assert!(server.ready().await);
+    fill(&server.service, 2, |number| many_keys(number + 1_000_000, 0)).await;
+    commit(&server.service, "the deletion", &delete_all()).await;
+    assert_recovers(&members, &server.service).await;
+}
+
+#[tokio::test]
+async fn the_tombstones_of_an_expired_lease_fit() {
+    let (members, servers) = cluster(&[SMALL]).await;
+    let service = &servers[0].service;
+    service.propose(LeaseCommand::Grant { id: 1, ttl: 3600 }.encode()).await.unwrap();
+    fill(service, 2, |number| many_keys(number, 1)).await;
+    let leases = vec![(1, service.store.lease(1).unwrap().renewed_at)];
+    service.propose(LeaseCommand::Expire { leases }.encode()).await.unwrap();
+    assert_eq!(service.store.key_count(), 0);
+    assert_recovers(&members, service).await;
+}
+
+#[tokio::test]
+async fn a_burst_of_large_values_does_not_overrun_the_reserve() {
+    let (members, servers) = cluster(&[SMALL]).await;
+    let service = &servers[0].service;
+    fill(service, 128, large_value).await;
+    commit(service, "the deletion", &delete_all()).await;
+    assert_recovers(&members, service).await;
+}
+
+#[tokio::test]
+async fn a_burst_of_small_requests_that_copy_a_value_does_not_overrun_the_reserve() {
+    let (members, servers) = cluster(&[SMALL]).await;
+    let service = &servers[0].service;
+    commit(service, "the first put", &large_value(0)).await;
+    let copy = PutRequest { ignore_value: true, ..put("k/0".into(), 0) };
+    fill(service, 128, |_| Request::Put(copy.clone())).await;
+    assert_recovers(&members, service).await;
+}
+
+#[tokio::test]
+async fn a_member_with_a_large_disk_respects_the_windows_of_its_peers() {
+    let (members, servers) = cluster(&[LARGE, SMALL, SMALL]).await;
+    let service = &servers[0].service;
+    until("an announcement", async || service.reserve.write_window(&service.store) < MIB).await;
+    fill(service, 128, large_value).await;
+    commit(service, "the deletion", &delete_all()).await;
+    assert_recovers(&members, service).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_is_not_written_into_the_reserve() {
+    let (members, servers) = cluster(&[SMALL]).await;
+    fill(&servers[0].service, 1, large_value).await;
+    assert!(servers[0].raft.snapshot_now().await.is_err());
+    assert_eq!(members[0].disk.rejections(), 0);
+}
+
+#[tokio::test]
+async fn the_start_of_an_import_waits_for_space() {
+    let (members, servers) = cluster(&[LARGE]).await;
+    let (Member { config, disk, .. }, service) = (&members[0], &servers[0].service);
+    service.wait_for_level(features::IMPORT).await.unwrap();
+    commit(service, "a put", &large_value(0)).await;
+    commit(service, "the deletion", &delete_all()).await;
+    service.store.flush().unwrap();
+
+    disk.set_full_dir(Some(store_dir(&config.data_dir)));
+    let action = ImportAction::Begin.into();
+    let begin = ImportRequest { action, importer: 1, ..ImportRequest::default() };
+    let import = async {
+        // The request may time out. Its entry is applied regardless.
+        drop(service.try_propose(command::import(Guard::default(), &begin)).await);
+        until("the reset", async || service.store.revision() == 1).await;
+    };
+    let free_space = async {
+        until("a retry", async || 2 <= disk.rejections()).await;
+        disk.set_full_dir(None);
+    };
+    tokio::select! {
+        biased;
+        fault = servers[0].failed() => panic!("the member failed: {fault}"),
+        _ = async { tokio::join!(import, free_space) } => {}
+    }
+}
+
+/// The disk fits the log and two copies of the 10 MiB of data, but not three.
+#[tokio::test]
+async fn installing_a_snapshot_needs_only_two_copies_of_the_data() {
+    let (members, mut servers) = cluster(&[LARGE, LARGE, SMALL]).await;
+    let service = Arc::clone(&servers[0].service);
+    let write_all = async || {
+        for number in 0..40 {
+            commit(&service, "a put", &large_value(number)).await;
+        }
+        compact(&service).await;
+    };
+    write_all().await;
+    let follower = servers.remove(2);
+    let has_caught_up = |server: &RunningServer| {
+        service.store.compact_revision() <= server.service.store.compact_revision()
+    };
+    until("the follower", async || has_caught_up(&follower)).await;
+    follower.shutdown().await.unwrap();
+    write_all().await;
+    let (other, revision) = (&servers[1].service.store, service.store.compact_revision());
+    until("the other compaction", async || other.wait_compacted(revision, Duration::ZERO)).await;
+
+    let follower = members[2].start().await;
+    let fault = time::timeout(TIMEOUT, follower.failed()).await.expect("the store is in the way");
+    let follower = follower.recover(fault).await.unwrap();
+    until("the snapshot", async || has_caught_up(&follower)).await;
+    assert!(follower.ready().await);
+    assert_eq!(follower.service.store.key_count(), 40);
+}
