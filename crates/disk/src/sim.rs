@@ -27,7 +27,7 @@ use std::{
 };
 
 use self::state::{InodeId, Name, State};
-use crate::{Disk, DiskFile, DiskLock};
+use crate::{Disk, DiskFile, DiskLock, DiskSpace};
 
 /// The sector size.
 pub const SECTOR_BYTES: usize = 512;
@@ -324,6 +324,12 @@ impl Disk for SimDisk {
         }
         let (disk, epoch) = (self.clone(), state.epoch);
         Ok(Box::new(SimLock { disk, path: path.to_owned(), epoch }))
+    }
+
+    fn space(&self, _: &Path) -> io::Result<DiskSpace> {
+        let state = self.state();
+        let capacity = state.capacity;
+        Ok(DiskSpace { capacity, free: capacity.saturating_sub(state.used()) })
     }
 }
 
