@@ -157,6 +157,7 @@ pub mod host_parts {
         runtime::{
             driver::Resources,
             event_loop::{Next, Runnable},
+            mailbox::defer_deliveries,
             stepped::{Proposal, SteppedNode},
         },
     };

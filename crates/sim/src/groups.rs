@@ -4,11 +4,13 @@
 //! threads, disks and clocks are replaced. [`run`] injects random faults while clients write, read,
 //! and create, move and delete groups. [`Hosts`] runs scripted scenarios.
 
+mod checker;
 mod environment;
 mod faults;
 mod hosts;
 mod ledger;
 mod outcome;
+mod pools;
 mod workload;
 
 use std::{
@@ -22,7 +24,7 @@ use std::{
 use kontiki::{Compaction, HostBuilder};
 
 pub use hosts::{Hosts, Links};
-pub use ledger::{IN_MEMORY, Ledger, PERSISTENT};
+pub use ledger::{Costs, IN_MEMORY, Ledger, LedgerSnapshot, PERSISTENT};
 
 use crate::{
     Dice, Draws, Failure, Stream,

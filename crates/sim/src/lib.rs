@@ -24,6 +24,7 @@
 
 mod check;
 pub mod groups;
+mod kernel;
 pub mod labs;
 mod report;
 pub mod scenario;

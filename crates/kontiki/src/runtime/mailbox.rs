@@ -1,6 +1,7 @@
 //! An unbounded queue that its owner drains in batches. It uses no memory while it is empty.
 
 use std::{
+    cell::RefCell,
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::Waker,
@@ -15,13 +16,48 @@ struct State<T> {
     is_closed: bool,
 }
 
-impl<T> Mailbox<T> {
+type Delivery = Box<dyn FnOnce() + Send>;
+
+thread_local! {
+    /// `Some` inside [`defer_deliveries`].
+    static DEFERRED: RefCell<Option<Vec<Delivery>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and withholds everything that it sends to other threads of a host. Calling the
+/// returned functions in order delivers it. The simulator uses this to give a job a duration.
+pub fn defer_deliveries<T>(work: impl FnOnce() -> T) -> (T, Vec<Box<dyn FnOnce() + Send>>) {
+    /// Ends the deferral even if `work` panics.
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            drop(DEFERRED.take());
+        }
+    }
+    let _reset = Reset;
+    DEFERRED.set(Some(Vec::new()));
+    let result = work();
+    (result, DEFERRED.take().unwrap_or_default())
+}
+
+impl<T: Send + 'static> Mailbox<T> {
     pub(crate) fn push(&self, item: T) {
         self.extend([item]);
     }
 
     /// Adds items and wakes the owner. A closed mailbox drops them.
     pub(crate) fn extend(&self, items: impl IntoIterator<Item = T>) {
+        // Items are also sent by destructors, which may run while the thread exits.
+        if DEFERRED.try_with(|deferred| deferred.borrow().is_some()) == Ok(true) {
+            let (mailbox, items) = (self.clone(), Vec::from_iter(items));
+            let deliver: Delivery = Box::new(move || mailbox.deliver(items));
+            return DEFERRED.with_borrow_mut(|all| all.get_or_insert_default().push(deliver));
+        }
+        self.deliver(items);
+    }
+}
+
+impl<T> Mailbox<T> {
+    fn deliver(&self, items: impl IntoIterator<Item = T>) {
         let mut state = self.lock();
         if state.is_closed {
             drop(state); // dropping an item may push another

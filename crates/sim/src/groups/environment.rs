@@ -1,20 +1,28 @@
-//! The clock, network, executor and wakers of simulated hosts. They only record what is asked of
-//! them, and the event loop in `hosts` decides when it happens.
+//! The clocks, network and executor of simulated hosts. They only record requests, and the event
+//! loop decides when these take effect.
 
 use std::{
-    collections::BTreeSet,
-    future::poll_fn,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    task::{Poll, Wake, Waker},
+    time::Duration,
 };
 
 use kontiki::{
     BoxFuture, Clock, HostId, Timestamp,
     host_parts::{Executor, HostLane, Job, Network, Pool},
 };
+
+use crate::{
+    kernel::{Channel, Meter, Timers, Wakeups, lock},
+    world::node::Clock as Drift,
+};
+
+/// The queue of the snapshot lane, which holds the windows of all transfers as in production.
+const SNAPSHOT_QUEUE_BYTES: usize = 32 << 20;
 
 /// A host and the number of its start.
 pub(super) type Process = (u64, u64);
@@ -26,51 +34,57 @@ pub(super) enum Actor {
     Log(Process),
     Preallocator(Process),
     Task(u64),
+    /// The link from one host to another.
+    Link(u64, u64),
+    Disk(u64),
+    Timers,
 }
 
-/// A request to the event loop.
-pub(super) enum Effect {
-    Wake(Actor),
-    Timer(Timestamp, Waker),
-    Send { from: u64, to: u64, lane: HostLane, frame: Vec<u8> },
-    Job(Process, Pool, Job),
-}
-
+/// The connections between all hosts, by sender and receiver.
 #[derive(Default)]
-struct Shared {
-    now: AtomicU64,
-    effects: Mutex<Vec<Effect>>,
-    /// The pairs of sender and receiver without a connection.
-    disconnected: Mutex<BTreeSet<(u64, u64)>>,
+pub(super) struct Connections {
+    pub(super) links: BTreeMap<(u64, u64), Channel<HostLane, Vec<u8>>>,
+    pub(super) disconnected: BTreeSet<(u64, u64)>,
 }
 
-/// The state that the event loop shares with everything it runs. It is also the hosts' clock.
-#[derive(Clone, Default)]
-pub(super) struct Environment(Arc<Shared>);
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// The state that the event loop shares with everything it runs.
+#[derive(Clone)]
+pub(super) struct Environment {
+    nanos: Arc<AtomicU64>,
+    pub(super) timers: Timers,
+    pub(super) wakeups: Wakeups<Actor>,
+    pub(super) meter: Meter,
+    pub(super) connections: Arc<Mutex<Connections>>,
+    pub(super) submitted: Arc<Mutex<Vec<(Process, Pool, Job)>>>,
 }
 
 impl Environment {
+    pub(super) fn new() -> Self {
+        let nanos = Arc::default();
+        Self {
+            timers: Timers::new(Arc::clone(&nanos)),
+            nanos,
+            wakeups: Wakeups::default(),
+            meter: Meter::default(),
+            connections: Arc::default(),
+            submitted: Arc::default(),
+        }
+    }
+
+    pub(super) fn now(&self) -> Timestamp {
+        self.timers.now()
+    }
+
     pub(super) fn advance_to(&self, at: Timestamp) {
-        self.0.now.fetch_max(at.0, Ordering::Relaxed);
+        self.nanos.fetch_max(at.0, Ordering::Relaxed);
     }
 
-    pub(super) fn take_effects(&self) -> Vec<Effect> {
-        std::mem::take(&mut lock(&self.0.effects))
+    pub(super) fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.timers.sleep_until(self.now() + duration)
     }
 
-    fn push(&self, effect: Effect) {
-        lock(&self.0.effects).push(effect);
-    }
-
-    pub(super) fn disconnected(&self) -> MutexGuard<'_, BTreeSet<(u64, u64)>> {
-        lock(&self.0.disconnected)
-    }
-
-    pub(super) fn waker(&self, actor: Actor) -> Waker {
-        Arc::new(ActorWaker(self.clone(), actor)).into()
+    pub(super) fn clock(&self, drift: Drift) -> HostClock {
+        HostClock { timers: self.timers.clone(), meter: self.meter.clone(), drift }
     }
 
     pub(super) fn network(&self, host: u64, queue_bytes: usize) -> Box<dyn Network> {
@@ -87,40 +101,33 @@ impl Environment {
     }
 }
 
-impl std::fmt::Debug for Environment {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Environment").finish_non_exhaustive()
+/// The clock of one process. Inside a job, it includes the job's computation time so far.
+pub(super) struct HostClock {
+    timers: Timers,
+    meter: Meter,
+    drift: Drift,
+}
+
+impl fmt::Debug for HostClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HostClock").finish_non_exhaustive()
     }
 }
 
-impl Clock for Environment {
+impl Clock for HostClock {
     fn now(&self) -> Timestamp {
-        Timestamp(self.0.now.load(Ordering::Relaxed))
+        self.drift.at((self.timers.now() + self.meter.time()).0)
     }
 
     fn sleep_until(&self, at: Timestamp) -> BoxFuture<'static, ()> {
-        let environment = self.clone();
-        Box::pin(poll_fn(move |cx| {
-            if at <= environment.now() {
-                return Poll::Ready(());
-            }
-            environment.push(Effect::Timer(at, cx.waker().clone()));
-            Poll::Pending
-        }))
-    }
-}
-
-struct ActorWaker(Environment, Actor);
-
-impl Wake for ActorWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.push(Effect::Wake(self.1));
+        self.timers.sleep_until(Timestamp(self.drift.when(at)))
     }
 }
 
 struct SimNetwork {
     environment: Environment,
     host: u64,
+    /// The send queue of each control and append lane.
     queue_bytes: usize,
     /// The hosts whose address this one knows.
     known: BTreeSet<u64>,
@@ -132,13 +139,21 @@ impl Network for SimNetwork {
         self.known.insert(host.0);
     }
 
-    fn room(&self, HostId(to): HostId, _: HostLane) -> Option<usize> {
-        let is_connected = !self.environment.disconnected().contains(&(self.host, to));
-        (is_connected && self.known.contains(&to)).then_some(self.queue_bytes)
+    fn room(&self, HostId(to): HostId, lane: HostLane) -> Option<usize> {
+        let (connections, link) = (lock(&self.environment.connections), (self.host, to));
+        let limit = match lane {
+            HostLane::Control | HostLane::Append => self.queue_bytes,
+            HostLane::Snapshot => SNAPSHOT_QUEUE_BYTES,
+        };
+        let is_connected = self.known.contains(&to) && !connections.disconnected.contains(&link);
+        is_connected.then(|| connections.links.get(&link).map_or(limit, |it| it.room(lane, limit)))
     }
 
     fn send(&mut self, HostId(to): HostId, lane: HostLane, frame: Vec<u8>) {
-        self.environment.push(Effect::Send { from: self.host, to, lane, frame });
+        let mut connections = lock(&self.environment.connections);
+        let link = connections.links.entry((self.host, to)).or_default();
+        link.push(self.environment.now(), lane, frame.len(), frame);
+        self.environment.wakeups.wake(Actor::Link(self.host, to));
     }
 }
 
@@ -150,6 +165,6 @@ struct SimExecutor(Environment, Process);
 
 impl Executor for SimExecutor {
     fn submit(&mut self, jobs: &mut Vec<(Pool, Job)>) {
-        jobs.drain(..).for_each(|(pool, job)| self.0.push(Effect::Job(self.1, pool, job)));
+        lock(&self.0.submitted).extend(jobs.drain(..).map(|(pool, job)| (self.1, pool, job)));
     }
 }

@@ -51,7 +51,8 @@ pub(super) fn inject(
     let (ids, interval) = (hosts.ids(), draws.log_uniform(300..=6_000));
     // A group cannot recover if a majority of its replicas are corrupt.
     let victim = *draws.pick(&ids);
-    hosts.queue_bytes = usize::try_from(draws.log_uniform(4_000..=1 << 26)).unwrap_or(usize::MAX);
+    hosts
+        .set_queue_bytes(usize::try_from(draws.log_uniform(4_000..=1 << 26)).unwrap_or(usize::MAX));
     for &host in &ids {
         let (copies_on_write, allocates_late) = (draws.percent(15), draws.percent(15));
         let forgets_directories = draws.percent(50);

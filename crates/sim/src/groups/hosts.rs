@@ -1,27 +1,38 @@
-//! The event loop that runs simulated hosts and their clients on one thread.
+//! Simulated hosts, and the interface that scripts and random runs use to control them.
+
+mod event_loop;
+mod limits;
+mod links;
+mod work;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     fmt,
-    pin::Pin,
     rc::Rc,
-    task::{Context, Waker},
+    sync::Arc,
     time::Duration,
 };
 
 use kontiki::{
-    Clock, Fault, GroupError, Host, HostBuilder, HostId, LogOptions, Role, StartError, Timestamp,
-    host_parts::{Assembled, HostLane, Job, Next, Pool},
+    Host, HostBuilder, LogOptions, StartError, Timestamp,
+    host_parts::{Assembled, HostLane},
     with_causes,
 };
 
+pub use self::links::Links;
+use self::{event_loop::Event, work::Work};
 use super::{
     Coverage, Ledger,
-    environment::{Actor, Effect, Environment, Process, address_of, lock},
-    ledger::SharedChecker,
+    checker::SharedChecker,
+    environment::{Actor, Environment, address_of},
+    pools::Pools,
 };
-use crate::{Dice, Draws, Failure, SimDisk, Stream};
+use crate::{
+    Dice, Draws, Failure, SimDisk, Stream,
+    kernel::{Channel, EventId, EventQueue, MeteredDisk, Tasks, lock},
+    world::node::Clock as Drift,
+};
 
 /// The number of recent events that a failure reports.
 const EVENTS_KEPT: usize = 60;
@@ -29,35 +40,28 @@ const EVENTS_KEPT: usize = 60;
 /// The handles of the running hosts, as clients see them.
 pub(super) type Handles = Rc<RefCell<BTreeMap<u64, Host>>>;
 
-/// The behavior of the network.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Links {
-    /// The pairs of sender and receiver whose frames are dropped.
-    pub cut: BTreeSet<(u64, u64)>,
-    /// The percentage of frames that are dropped.
-    pub loss_percent: u64,
-    /// The percentage of frames that are also delivered again, up to three seconds later.
-    pub duplicate_percent: u64,
-    /// If set, every frame is delivered again after this delay.
-    pub replays_after: Option<Duration>,
-    /// The maximum additional delay of a frame. Frames on one lane keep their order.
-    pub jitter: Duration,
-}
-
-enum Event {
-    Turn(Actor),
-    Timer(Waker),
-    Deliver { from: u64, to: u64, frame: Vec<u8> },
-    Job(Process, Job),
-}
-
 struct Machine {
     disk: SimDisk,
+    /// The work that waits for the disk. Each request is a flow of its own.
+    disk_queue: Channel<u64, Work>,
+    disk_requests: u64,
+    /// The work of blocked state machines.
+    blocked: Vec<Work>,
+    apply_threads: usize,
+    clock_drift_ppm: i32,
     starts: u64,
-    process: Option<Assembled>,
+    running: Option<Running>,
     paused_until: Timestamp,
     stalled_until: Timestamp,
+}
+
+/// A host's process.
+struct Running {
+    parts: Assembled,
+    pools: Pools,
+    drift: Drift,
+    /// The dedicated threads that are in a turn, and whether they have been woken during it.
+    busy: BTreeMap<Actor, bool>,
 }
 
 /// Simulated hosts with IDs from 1. Their groups run [`Ledger`]s, whose safety is checked throughout.
@@ -71,18 +75,17 @@ pub struct Hosts {
     pub(super) environment: Environment,
     pub(super) checker: SharedChecker,
     pub(super) handles: Handles,
-    /// The maximum time that a job waits for a thread.
+    /// The maximum time that a job occupies its thread before it runs.
     pub(super) job_delay: Duration,
-    pub(super) queue_bytes: usize,
+    queue_bytes: usize,
     configure: Box<dyn Fn(HostBuilder) -> HostBuilder>,
     machines: BTreeMap<u64, Machine>,
-    tasks: BTreeMap<u64, Pin<Box<dyn Future<Output = ()>>>>,
-    events: BTreeMap<(Timestamp, u64), Event>,
-    /// The key of each actor's next turn in `events`.
-    turns: BTreeMap<Actor, (Timestamp, u64)>,
+    tasks: Tasks<()>,
+    events: EventQueue<Event>,
+    /// Each actor's next turn in `events`.
+    turns: BTreeMap<Actor, EventId>,
     /// When the last frame on each lane arrives.
     arrivals: BTreeMap<(u64, u64, HostLane), Timestamp>,
-    serial: u64,
     sent_bytes: u64,
     draws: Draws,
     history: VecDeque<String>,
@@ -97,8 +100,13 @@ impl Hosts {
     ) -> Self {
         let machine = |host| Machine {
             disk: SimDisk::with_seed(seed ^ host),
+            disk_queue: Channel::default(),
+            disk_requests: 0,
+            blocked: Vec::new(),
+            apply_threads: 4,
+            clock_drift_ppm: 0,
             starts: 0,
-            process: None,
+            running: None,
             paused_until: Timestamp(0),
             stalled_until: Timestamp(0),
         };
@@ -106,18 +114,17 @@ impl Hosts {
             links: Links::default(),
             observes_replicas: true,
             exits_on_errors: true,
-            environment: Environment::default(),
+            environment: Environment::new(),
             checker: SharedChecker::default(),
             handles: Handles::default(),
             job_delay: Duration::from_micros(200),
             queue_bytes: 1 << 24,
             configure: Box::new(configure),
             machines: (1..=count).map(|host| (host, machine(host))).collect(),
-            tasks: BTreeMap::new(),
-            events: BTreeMap::new(),
+            tasks: Tasks::default(),
+            events: EventQueue::default(),
             turns: BTreeMap::new(),
             arrivals: BTreeMap::new(),
-            serial: 0,
             sent_bytes: 0,
             draws: Draws::new(Dice::new(seed), Stream::Delay, 0),
             history: VecDeque::new(),
@@ -186,21 +193,26 @@ impl Hosts {
     /// Returns the error of the host's start.
     pub fn try_start(&mut self, host: u64) -> Result<(), StartError> {
         let (seed, count) = (self.draws.bits(), self.machines.len() as u64);
+        let (started, meter) = (self.environment.now().0, self.environment.meter.clone());
         let machine = self.machine(host);
         machine.starts += 1;
-        let (process, disk) = ((host, machine.starts), std::sync::Arc::new(machine.disk.clone()));
+        let (process, threads) = ((host, machine.starts), machine.apply_threads);
+        let disk = Arc::new(MeteredDisk(machine.disk.clone(), meter.clone()));
+        let rate = 1_000_000_u64.saturating_add_signed(machine.clock_drift_ppm.into()).max(1);
+        let drift = Drift { started, offset: 0, rate, jumped: 0 };
         // Later hosts are known only to those that they contact.
         let peers =
             (1..=count.min(3)).chain((3 < host).then_some(host)).map(|id| (id, address_of(id)));
         let options = LogOptions { segment_bytes: 64 << 10, seed, ..LogOptions::default() };
         let builder = Host::builder(host).data_dir("data").peers(peers).log_options(options);
-        let builder = Ledger::register(builder, host, &self.checker);
-        let builder = (self.configure)(builder.disk(disk).clock(self.environment.clone()));
+        let builder = Ledger::register(builder.apply_threads(threads), host, &self.checker, &meter);
+        let builder = (self.configure)(builder.disk(disk).clock(self.environment.clock(drift)));
         let network = self.environment.network(host, self.queue_bytes);
-        let assembled = builder.assemble(seed, network, self.environment.executor(process))?;
-        self.handles.borrow_mut().insert(host, assembled.host.clone());
-        self.machine(host).process = Some(assembled);
-        self.environment.disconnected().retain(|(_, to)| *to != host);
+        let parts = builder.assemble(seed, network, self.environment.executor(process))?;
+        self.handles.borrow_mut().insert(host, parts.host.clone());
+        let (pools, busy) = (Pools::new(threads), BTreeMap::new());
+        self.machine(host).running = Some(Running { parts, pools, drift, busy });
+        lock(&self.environment.connections).disconnected.retain(|(_, to)| *to != host);
         for actor in [Actor::Engine, Actor::Log, Actor::Preallocator] {
             self.schedule_turn(actor(process), self.environment.now());
         }
@@ -222,7 +234,8 @@ impl Hosts {
     pub fn kill(&mut self, host: u64) {
         self.disk(host).kill();
         self.end_process(host);
-        self.environment.disconnected().extend(self.machines.keys().map(|&from| (from, host)));
+        let links = self.machines.keys().map(|&from| (from, host));
+        lock(&self.environment.connections).disconnected.extend(links);
     }
 
     /// Replaces the disk of a host that is down with an empty one.
@@ -237,8 +250,12 @@ impl Hosts {
 
     fn end_process(&mut self, host: u64) {
         let machine = self.machine(host);
-        (machine.process, machine.paused_until) = (None, Timestamp(0));
+        (machine.running, machine.paused_until) = (None, Timestamp(0));
+        machine.disk_queue.clear();
+        machine.blocked.clear();
         self.handles.borrow_mut().remove(&host);
+        let mut connections = lock(&self.environment.connections);
+        connections.links.range_mut((host, 0)..=(host, u64::MAX)).for_each(|(_, it)| it.clear());
     }
 
     /// Freezes a host's whole process.
@@ -257,9 +274,7 @@ impl Hosts {
 
     /// Runs a client in the background.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
-        self.serial += 1;
-        self.tasks.insert(self.serial, Box::pin(task));
-        self.schedule_turn(Actor::Task(self.serial), self.environment.now());
+        self.tasks.spawn((), Box::pin(task));
     }
 
     /// Runs the simulation until `future` completes.
@@ -294,186 +309,16 @@ impl Hosts {
         self.environment.advance_to(until);
         Ok(())
     }
-
-    /// Runs the next event. Returns `false` if there is none before `until`.
-    fn step(&mut self, until: Timestamp) -> Result<bool, Failure> {
-        self.environment.take_effects().into_iter().for_each(|effect| self.on_effect(effect));
-        let violation = lock(&self.checker).violation.clone();
-        violation.map_or(Ok(()), |what| Err(self.failure(what)))?;
-        let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= until) else {
-            return Ok(false);
-        };
-        self.environment.advance_to(next.key().0);
-        match next.remove() {
-            Event::Turn(actor) => self.turn(actor),
-            Event::Timer(waker) => waker.wake(),
-            Event::Deliver { from, to, frame } => {
-                if let Some(process) = &self.machines[&to].process {
-                    process.frames.deliver(HostId(from), frame.into(), None);
-                }
-            }
-            Event::Job(process, job) => match self.resumes_at(process) {
-                Some(at) if self.environment.now() < at => {
-                    _ = self.schedule(at, Event::Job(process, job));
-                }
-                Some(_) => {
-                    job();
-                    self.check_disk(process.0);
-                }
-                None => {}
-            },
-        }
-        Ok(true)
-    }
-
-    /// Returns when a process can run, or `None` if it has ended.
-    fn resumes_at(&self, (host, start): Process) -> Option<Timestamp> {
-        let machine = &self.machines[&host];
-        (machine.starts == start && machine.process.is_some()).then_some(machine.paused_until)
-    }
-
-    fn turn(&mut self, actor: Actor) {
-        self.turns.remove(&actor);
-        let (now, waker) = (self.environment.now(), self.environment.waker(actor));
-        let process = match actor {
-            Actor::Task(id) => {
-                let cx = &mut Context::from_waker(&waker);
-                if self.tasks.get_mut(&id).is_some_and(|task| task.as_mut().poll(cx).is_ready()) {
-                    self.tasks.remove(&id);
-                }
-                return;
-            }
-            Actor::Engine(process) | Actor::Log(process) | Actor::Preallocator(process) => process,
-        };
-        let Some(mut resumes_at) = self.resumes_at(process) else { return };
-        let machine = self.machine(process.0);
-        if matches!(actor, Actor::Log(_)) {
-            resumes_at = resumes_at.max(machine.stalled_until);
-        }
-        let Some(parts) = machine.process.as_mut().filter(|_| resumes_at <= now) else {
-            return self.schedule_turn(actor, resumes_at);
-        };
-        let next = match actor {
-            Actor::Engine(_) => parts.engine.turn(&waker),
-            Actor::Log(_) => parts.log.turn(&waker),
-            Actor::Preallocator(_) | Actor::Task(_) => parts.preallocator.turn(&waker),
-        };
-        match next {
-            Next::Again => waker.wake(),
-            Next::Wait(Some(at)) => {
-                self.schedule_turn(actor, at.max(now + Duration::from_micros(1)));
-            }
-            Next::Wait(None) | Next::Stop => {}
-        }
-        if matches!(actor, Actor::Engine(_)) {
-            self.observe(process.0);
-        }
-        self.check_disk(process.0);
-    }
-
-    /// Ends a process whose disk has lost power or returned an I/O error.
-    fn check_disk(&mut self, host: u64) {
-        let disk = self.disk(host);
-        if disk.is_halted() || (disk.has_failed() && self.exits_on_errors) {
-            self.note("disk failures", host);
-            if disk.is_halted() || self.draws.percent(50) {
-                self.crash(host);
-            } else {
-                self.kill(host);
-            }
-        }
-    }
-
-    /// Checks a host's replicas after a turn of its engine.
-    fn observe(&mut self, id: u64) {
-        let Some(host) = self.host(id).filter(|_| self.observes_replicas) else { return };
-        for group in host.groups() {
-            let mut checker = lock(&self.checker);
-            match host.group::<Ledger>(group) {
-                Ok(raft) => {
-                    let (node, state) = (raft.identity().id, *raft.watch().borrow());
-                    checker.on_running(id, group, node);
-                    if state.role == Role::Leader {
-                        checker.on_leader(group, state.term, node);
-                    }
-                }
-                Err(GroupError::Stopped { fault: Fault::Shutdown | Fault::Log(_), .. }) => {}
-                Err(GroupError::Stopped { fault: Fault::Panicked { .. }, .. })
-                    if checker.expects_panics => {}
-                Err(error @ (GroupError::Stopped { .. } | GroupError::Open { .. })) => {
-                    let is_full = error.to_string().contains("space");
-                    checker.require(is_full, || format!("host {id}: {error}"));
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    fn on_effect(&mut self, effect: Effect) {
-        match effect {
-            Effect::Wake(actor) => {
-                let micros = if matches!(actor, Actor::Log(_)) { 100..=3_000 } else { 1..=100 };
-                let delay = Duration::from_micros(self.draws.within(micros));
-                self.schedule_turn(actor, self.environment.now() + delay);
-            }
-            Effect::Timer(at, waker) => _ = self.schedule(at, Event::Timer(waker)),
-            Effect::Job(process, pool, job) => {
-                let at = self.after(self.job_delay * if pool == Pool::Slow { 10 } else { 1 });
-                self.schedule(at, Event::Job(process, job));
-            }
-            Effect::Send { from, to, lane, frame } => {
-                self.sent_bytes += frame.len() as u64;
-                if self.links.cut.contains(&(from, to))
-                    || self.draws.percent(self.links.loss_percent)
-                {
-                    return;
-                }
-                let is_duplicated = self.draws.percent(self.links.duplicate_percent);
-                let duplicate = is_duplicated.then(|| self.after(Duration::from_secs(3)));
-                let replay = self.links.replays_after.map(|delay| self.environment.now() + delay);
-                if let Some(at) = duplicate.or(replay) {
-                    self.schedule(at, Event::Deliver { from, to, frame: frame.clone() });
-                }
-                let earliest = self.after(self.links.jitter) + Duration::from_micros(200);
-                let last = self.arrivals.entry((from, to, lane)).or_default();
-                *last = earliest.max(*last);
-                let at = *last;
-                self.schedule(at, Event::Deliver { from, to, frame });
-            }
-        }
-    }
-
-    /// Returns a random time within `delay_max` from now. Short delays are more likely.
-    fn after(&mut self, delay_max: Duration) -> Timestamp {
-        let micros = u64::try_from(delay_max.as_micros()).unwrap_or(u64::MAX).max(1);
-        self.environment.now() + Duration::from_micros(self.draws.log_uniform(1..=micros))
-    }
-
-    fn schedule(&mut self, at: Timestamp, event: Event) -> (Timestamp, u64) {
-        self.serial += 1;
-        self.events.insert((at, self.serial), event);
-        (at, self.serial)
-    }
-
-    /// Schedules an actor's turn, unless it has an earlier one.
-    fn schedule_turn(&mut self, actor: Actor, at: Timestamp) {
-        if self.turns.get(&actor).is_none_or(|(known, _)| at < *known) {
-            let key = self.schedule(at, Event::Turn(actor));
-            if let Some(later) = self.turns.insert(actor, key) {
-                self.events.remove(&later);
-            }
-        }
-    }
 }
 
-/// Wakers and jobs refer to the environment, which would keep them alive in turn.
+/// Submitted jobs may refer to the environment, which would keep them alive in turn.
 impl Drop for Hosts {
     fn drop(&mut self) {
         self.handles.borrow_mut().clear();
         self.tasks.clear();
         self.machines.clear();
-        self.events.clear();
-        while !self.environment.take_effects().is_empty() {}
+        self.events = EventQueue::default();
+        drop(std::mem::take(&mut *lock(&self.environment.submitted)));
     }
 }
 

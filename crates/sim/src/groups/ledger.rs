@@ -1,18 +1,22 @@
-//! The simulated state machine, and the checks of everything that replicas and clients observe.
+//! The simulated state machine.
 
 use std::{
     cell::Cell,
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::{Arc, Mutex},
+    io::{self, Read},
+    sync::Arc,
+    time::Duration,
 };
 
 use kontiki::{
-    Batch, Command, EntryId, GroupId, HostBuilder, Index, Machines, NodeId, StateHash,
-    StateMachine, Term,
+    Batch, Command, EntryId, GroupId, HostBuilder, Index, Machines, SnapshotWriter, StateHash,
+    StateMachine,
 };
 
-use super::{Coverage, environment::lock};
+use super::checker::{SharedChecker, State};
+use crate::kernel::{Meter, lock};
+
+/// The least time that a blocked batch takes, as its host measures it.
+const BLOCKED_TIME: Duration = Duration::from_millis(100);
 
 /// The kind of a [`Ledger`] that relies on snapshots.
 pub const IN_MEMORY: &str = "memory";
@@ -29,109 +33,42 @@ pub struct Ledger {
     is_persistent: bool,
     is_poisoned: Cell<bool>,
     checker: SharedChecker,
+    meter: Meter,
 }
 
+/// How long each operation of a [`Ledger`] occupies its thread, in addition to any disk traffic.
+/// All costs default to zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct State {
-    applied: Index,
-    count: u64,
-    hash: u64,
+#[non_exhaustive]
+pub struct Costs {
+    /// The time to open the state machine.
+    pub open: Duration,
+    /// The time to apply a batch.
+    pub apply: Duration,
+    /// The time to write a snapshot.
+    pub snapshot: Duration,
+    /// The time to restore a snapshot.
+    pub restore: Duration,
+    /// The padding in each snapshot, which stands for a large state.
+    pub snapshot_bytes: usize,
 }
 
-pub(super) type SharedChecker = Arc<Mutex<Checker>>;
-
-#[derive(Debug, Default)]
-pub(super) struct Checker {
-    pub(super) violation: Option<String>,
-    pub(super) coverage: Coverage,
-    pub(super) expects_panics: bool,
-    groups: BTreeMap<GroupId, History>,
-    /// The commands that were applied, and those that a client was told would never be.
-    applied: BTreeSet<u64>,
-    rejected: BTreeSet<u64>,
-    /// The durable state of persistent replicas.
-    stored: BTreeMap<(u64, GroupId), State>,
-    /// The latest replica seen on each host, and whether its tombstone is durable.
-    replicas: BTreeMap<(u64, GroupId), (NodeId, bool)>,
+/// A frozen snapshot of a [`Ledger`].
+#[derive(Debug)]
+pub struct LedgerSnapshot {
+    token: Arc<()>,
+    state: State,
+    costs: Costs,
+    checker: SharedChecker,
+    meter: Meter,
 }
 
-#[derive(Debug, Default)]
-struct History {
-    /// The entry and the hash after each command.
-    commands: Vec<(EntryId, u64)>,
-    /// The highest count that a client has seen.
-    acknowledged: u64,
-    leaders: BTreeMap<Term, NodeId>,
-}
-
-impl Checker {
-    pub(super) fn count(&mut self, event: &'static str) {
-        *self.coverage.entry(event).or_default() += 1;
-    }
-
-    pub(super) fn require(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds {
-            self.violation.get_or_insert_with(what);
-        }
-    }
-
-    pub(super) fn acknowledged(&self, group: GroupId) -> u64 {
-        self.groups.get(&group).map_or(0, |history| history.acknowledged)
-    }
-
-    /// A client has seen `count`, in a request that must observe at least `floor`.
-    pub(super) fn on_response(&mut self, group: GroupId, floor: u64, count: u64) {
-        self.require(floor <= count, || format!("{group} returned {count} after {floor}"));
-        let history = self.groups.entry(group).or_default();
-        history.acknowledged = history.acknowledged.max(count);
-    }
-
-    pub(super) fn on_rejected(&mut self, id: u64) {
-        self.rejected.insert(id);
-        self.require(!self.applied.contains(&id), || format!("rejected command {id} was applied"));
-    }
-
-    pub(super) fn on_leader(&mut self, group: GroupId, term: Term, node: NodeId) {
-        let leaders = &mut self.groups.entry(group).or_default().leaders;
-        match leaders.insert(term, node) {
-            None => self.count("elections"),
-            Some(other) => {
-                self.require(other == node, || format!("{group} has two leaders in {term}"));
-            }
-        }
-    }
-
-    pub(super) fn on_running(&mut self, host: u64, group: GroupId, node: NodeId) {
-        let (known, is_gone) = *self.replicas.entry((host, group)).or_insert((node, false));
-        let is_alive = known < node || (known == node && !is_gone);
-        self.require(is_alive, || format!("{node} of {group} has returned to host {host}"));
-        if known < node {
-            self.replicas.insert((host, group), (node, false));
-            self.count("groups that returned to a host");
-        }
-    }
-
-    pub(super) fn has_stored(&self, group: GroupId) -> bool {
-        self.stored.keys().any(|(_, stored)| *stored == group)
-    }
-
-    fn on_removed(&mut self, replica: (u64, GroupId)) {
-        self.stored.remove(&replica);
-        self.replicas.entry(replica).and_modify(|(_, is_gone)| *is_gone = true);
-        self.count("replicas discarded");
-    }
-
-    fn on_applied(&mut self, (host, group): (u64, GroupId), at: EntryId, id: u64, state: State) {
-        let commands = &mut self.groups.entry(group).or_default().commands;
-        let position = usize::try_from(state.count - 1).unwrap_or(usize::MAX);
-        if let Some(&known) = commands.get(position) {
-            let is_same = known == (at, state.hash);
-            return self
-                .require(is_same, || format!("{group} has diverged at {at} on host {host}"));
-        }
-        commands.push((at, state.hash));
-        let is_first = self.applied.insert(id) && !self.rejected.contains(&id);
-        self.require(is_first, || format!("command {id} was applied twice or after its rejection"));
+impl SnapshotWriter for LedgerSnapshot {
+    fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
+        self.meter.add_time(self.costs.snapshot);
+        lock(&self.checker).written.push(self.token);
+        to.write_all([self.state.count, self.state.hash].map(u64::to_le_bytes).as_flattened())?;
+        io::copy(&mut io::repeat(0x5A).take(self.costs.snapshot_bytes as u64), to).map(drop)
     }
 }
 
@@ -151,14 +88,18 @@ impl Ledger {
         builder: HostBuilder,
         host: u64,
         checker: &SharedChecker,
+        meter: &Meter,
     ) -> HostBuilder {
         [IN_MEMORY, PERSISTENT].into_iter().fold(builder, |builder, kind| {
             let (checker, on_remove) = (Arc::clone(checker), Arc::clone(checker));
+            let meter = meter.clone();
             let machines = Machines::new(move |group| {
                 let (replica, is_persistent) = ((host, group), kind == PERSISTENT);
                 let state = lock(&checker).stored.get(&replica).copied().unwrap_or_default();
                 let (is_poisoned, checker) = (Cell::new(false), Arc::clone(&checker));
-                Ok(Self { replica, state, is_persistent, is_poisoned, checker })
+                meter.add_time(lock(&checker).workload_of(replica).costs.open);
+                let meter = meter.clone();
+                Ok(Self { replica, state, is_persistent, is_poisoned, checker, meter })
             });
             let remove = move |group| {
                 lock(&on_remove).on_removed((host, group));
@@ -166,6 +107,10 @@ impl Ledger {
             };
             builder.machines_with(kind, machines.on_remove(remove))
         })
+    }
+
+    fn costs(&self) -> Costs {
+        lock(&self.checker).workload_of(self.replica).costs
     }
 
     fn store(&mut self, applied: Index) {
@@ -178,7 +123,7 @@ impl Ledger {
 
 impl StateMachine for Ledger {
     type Response = u64;
-    type Snapshot = Vec<u8>;
+    type Snapshot = LedgerSnapshot;
 
     fn apply(&mut self, command: Command<'_>) -> u64 {
         let id = command.data.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
@@ -192,6 +137,12 @@ impl StateMachine for Ledger {
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(u64)) -> io::Result<()> {
         batch.commands.iter().for_each(|command| respond(self.apply(*command)));
         self.store(batch.upto.index);
+        self.meter.add_time(self.costs().apply);
+        let mut checker = lock(&self.checker);
+        if checker.workload_of(self.replica).is_blocked {
+            checker.blocked_by = Some(self.replica.1);
+            self.meter.add_time(BLOCKED_TIME);
+        }
         Ok(())
     }
 
@@ -203,18 +154,25 @@ impl StateMachine for Ledger {
         Some(StateHash::new(1, self.state.hash))
     }
 
-    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+    fn snapshot(&mut self) -> io::Result<LedgerSnapshot> {
         if self.is_poisoned.get() {
             lock(&self.checker).expects_panics = true;
             panic!("the ledger was poisoned");
         }
-        lock(&self.checker).count("snapshots taken");
-        Ok([self.state.count, self.state.hash].into_iter().flat_map(u64::to_le_bytes).collect())
+        let (host, costs) = (self.replica.0, self.costs());
+        let mut checker = lock(&self.checker);
+        checker.count("snapshots taken");
+        checker.workload_of(self.replica).snapshots_taken += 1;
+        let token = checker.frozen_on(host).token();
+        let (checker, meter) = (Arc::clone(&self.checker), self.meter.clone());
+        Ok(LedgerSnapshot { token, state: self.state, costs, checker, meter })
     }
 
-    fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+    fn restore(&mut self, at: EntryId, from: &mut dyn Read) -> io::Result<()> {
         let mut fields = [[0; 8]; 2];
         from.read_exact(fields.as_flattened_mut())?;
+        io::copy(from, &mut io::sink())?;
+        self.meter.add_time(self.costs().restore);
         [self.state.count, self.state.hash] = fields.map(u64::from_le_bytes);
         self.store(at.index);
         lock(&self.checker).count("snapshots restored");

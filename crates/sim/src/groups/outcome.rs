@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use kontiki::{GroupError, GroupId, Raft, Role, Status};
 
-use super::{Hosts, Ledger, environment::lock};
-use crate::Failure;
+use super::{Hosts, Ledger};
+use crate::{Failure, kernel::lock};
 
 /// The time for stalls to end, and for repairs, moves and snapshot retries to finish.
 const RECOVERY_SECONDS: u64 = 120;

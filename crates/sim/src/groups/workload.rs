@@ -2,15 +2,13 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use kontiki::{Clock, GroupError, GroupId, Host, ProposeError, Raft, ReadMode, Timestamp};
+use kontiki::{GroupError, GroupId, Host, ProposeError, Raft, ReadMode, Timestamp};
 
 use super::{
-    Hosts, IN_MEMORY, Ledger, PERSISTENT,
-    environment::{Environment, lock},
+    Hosts, IN_MEMORY, Ledger, PERSISTENT, checker::SharedChecker, environment::Environment,
     hosts::Handles,
-    ledger::SharedChecker,
 };
-use crate::{Dice, Draws, Stream};
+use crate::{Dice, Draws, Stream, kernel::lock};
 
 /// The most groups that a run creates.
 const GROUPS_MAX: u64 = 24;
@@ -62,7 +60,7 @@ impl Client {
     /// Returns `false` once the workload has ended.
     async fn pause(&mut self) -> bool {
         let pause = Duration::from_millis(self.draws.log_uniform(1..=self.pause_millis_max));
-        self.environment.sleep_until(self.environment.now() + pause).await;
+        self.environment.sleep(pause).await;
         self.environment.now() < self.until
     }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod lifecycle;
+mod limits;
 mod log;
 mod quiescence;
 mod resources;

@@ -1,0 +1,162 @@
+//! Checks everything that state machines and clients observe.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+};
+
+use kontiki::{EntryId, GroupId, Index, NodeId, Term};
+
+use super::{Costs, Coverage};
+
+/// The state of a [`Ledger`](super::Ledger).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct State {
+    pub(super) applied: Index,
+    pub(super) count: u64,
+    pub(super) hash: u64,
+}
+
+/// The behavior of a group's state machine on one host.
+#[derive(Debug, Default)]
+pub(super) struct Workload {
+    pub(super) costs: Costs,
+    pub(super) is_blocked: bool,
+    pub(super) snapshots_taken: u64,
+}
+
+/// Counts the objects that hold one of its tokens.
+#[derive(Debug, Default)]
+pub(super) struct Gauge {
+    tokens: Arc<()>,
+    pub(super) max: usize,
+}
+
+impl Gauge {
+    pub(super) fn now(&self) -> usize {
+        Arc::strong_count(&self.tokens) - 1
+    }
+
+    pub(super) fn token(&mut self) -> Arc<()> {
+        self.max = self.max.max(self.now() + 1);
+        Arc::clone(&self.tokens)
+    }
+}
+
+pub(super) type SharedChecker = Arc<Mutex<Checker>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Checker {
+    pub(super) violation: Option<String>,
+    pub(super) coverage: Coverage,
+    pub(super) expects_panics: bool,
+    /// The blocked state machine that the running job has called.
+    pub(super) blocked_by: Option<GroupId>,
+    /// The tokens of the snapshots that the running job has written.
+    pub(super) written: Vec<Arc<()>>,
+    workloads: BTreeMap<(u64, GroupId), Workload>,
+    /// The frozen snapshots on each host.
+    frozen: BTreeMap<u64, Gauge>,
+    groups: BTreeMap<GroupId, History>,
+    /// The commands that were applied, and those that a client was told would never be.
+    applied: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
+    /// The durable state of persistent replicas.
+    pub(super) stored: BTreeMap<(u64, GroupId), State>,
+    /// The latest replica seen on each host, and whether its tombstone is durable.
+    replicas: BTreeMap<(u64, GroupId), (NodeId, bool)>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// The entry and the hash after each command.
+    commands: Vec<(EntryId, u64)>,
+    /// The highest count that a client has seen.
+    acknowledged: u64,
+    leaders: BTreeMap<Term, NodeId>,
+}
+
+impl Checker {
+    pub(super) fn count(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
+    }
+
+    pub(super) fn require(&mut self, holds: bool, what: impl FnOnce() -> String) {
+        if !holds {
+            self.violation.get_or_insert_with(what);
+        }
+    }
+
+    pub(super) fn workload_of(&mut self, replica: (u64, GroupId)) -> &mut Workload {
+        self.workloads.entry(replica).or_default()
+    }
+
+    pub(super) fn frozen_on(&mut self, host: u64) -> &mut Gauge {
+        self.frozen.entry(host).or_default()
+    }
+
+    pub(super) fn acknowledged(&self, group: GroupId) -> u64 {
+        self.groups.get(&group).map_or(0, |history| history.acknowledged)
+    }
+
+    /// A client has seen `count`, in a request that must observe at least `floor`.
+    pub(super) fn on_response(&mut self, group: GroupId, floor: u64, count: u64) {
+        self.require(floor <= count, || format!("{group} returned {count} after {floor}"));
+        let history = self.groups.entry(group).or_default();
+        history.acknowledged = history.acknowledged.max(count);
+    }
+
+    pub(super) fn on_rejected(&mut self, id: u64) {
+        self.rejected.insert(id);
+        self.require(!self.applied.contains(&id), || format!("rejected command {id} was applied"));
+    }
+
+    pub(super) fn on_leader(&mut self, group: GroupId, term: Term, node: NodeId) {
+        let leaders = &mut self.groups.entry(group).or_default().leaders;
+        match leaders.insert(term, node) {
+            None => self.count("elections"),
+            Some(other) => {
+                self.require(other == node, || format!("{group} has two leaders in {term}"));
+            }
+        }
+    }
+
+    pub(super) fn on_running(&mut self, host: u64, group: GroupId, node: NodeId) {
+        let (known, is_gone) = *self.replicas.entry((host, group)).or_insert((node, false));
+        let is_alive = known < node || (known == node && !is_gone);
+        self.require(is_alive, || format!("{node} of {group} has returned to host {host}"));
+        if known < node {
+            self.replicas.insert((host, group), (node, false));
+            self.count("groups that returned to a host");
+        }
+    }
+
+    pub(super) fn has_stored(&self, group: GroupId) -> bool {
+        self.stored.keys().any(|(_, stored)| *stored == group)
+    }
+
+    pub(super) fn on_removed(&mut self, replica: (u64, GroupId)) {
+        self.stored.remove(&replica);
+        self.replicas.entry(replica).and_modify(|(_, is_gone)| *is_gone = true);
+        self.count("replicas discarded");
+    }
+
+    pub(super) fn on_applied(
+        &mut self,
+        (host, group): (u64, GroupId),
+        at: EntryId,
+        id: u64,
+        state: State,
+    ) {
+        let commands = &mut self.groups.entry(group).or_default().commands;
+        let position = usize::try_from(state.count - 1).unwrap_or(usize::MAX);
+        if let Some(&known) = commands.get(position) {
+            let is_same = known == (at, state.hash);
+            return self
+                .require(is_same, || format!("{group} has diverged at {at} on host {host}"));
+        }
+        commands.push((at, state.hash));
+        let is_first = self.applied.insert(id) && !self.rejected.contains(&id);
+        self.require(is_first, || format!("command {id} was applied twice or after its rejection"));
+    }
+}

@@ -1,0 +1,24 @@
+//! The parts that all simulations share: virtual time, scheduling and finite resources.
+//!
+//! The types are independent of each other. None of them reads a real clock or starts a thread.
+
+mod channel;
+mod events;
+mod meter;
+mod tasks;
+mod threads;
+mod timers;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub(crate) use channel::Channel;
+pub(crate) use events::{EventId, EventQueue};
+pub(crate) use meter::{Meter, MeteredDisk, Usage};
+pub(crate) use tasks::{Tasks, Wakeups};
+pub(crate) use threads::{Thread, ThreadPool};
+pub(crate) use timers::Timers;
+
+/// Locks a mutex even if it is poisoned, because simulated code may panic on purpose.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
