@@ -27,7 +27,7 @@ use crate::{
 };
 
 pub use crate::{
-    environment::{BoxFuture, Environment, NodeInfo, Replication},
+    environment::{BoxFuture, Completion, Environment, NodeInfo, Replication},
     state::machine::Reply,
 };
 pub use tonic::{Code, Status};

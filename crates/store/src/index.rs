@@ -574,7 +574,12 @@ impl KeyIndex {
     /// How many keys between two bounds have a value now, if that is known without a look at
     /// each of them.
     pub(crate) fn count_live(&self, bounds: Bounds<'_>) -> Option<usize> {
-        (self.deleted == 0).then(|| self.keys.count(bounds))
+        (self.deleted == 0).then(|| self.count(bounds))
+    }
+
+    /// Returns the number of keys within `bounds`, including deleted keys that are not compacted.
+    pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
+        self.keys.count(bounds)
     }
 
     /// Puts a value that a read had to fetch back into memory, if it is still the newest.

@@ -6,12 +6,12 @@
 //! ([`Store::read_missed`]). So a watcher costs nothing while other keys change, and none slows
 //! down another or the writes.
 
+mod catch_up;
 mod hub;
 mod spans;
 
 use std::{
     fmt,
-    ops::ControlFlow,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -21,11 +21,8 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{
-    error::StoreError, history::StoredEvent, range_end::Span, request::RangeRequest,
-    response::KeyValue, state::State, store::Store,
-};
-use hub::{Found, Hub, Missed};
+use crate::{error::StoreError, response::KeyValue, state::State, store::Store};
+use hub::{Found, Hub};
 
 /// What an event takes in memory beside key and value. Rounded up.
 const EVENT_BYTES: usize = 256;
@@ -77,7 +74,7 @@ pub struct WatcherId(u64);
 pub struct WatchRequest {
     /// The key, or the start of the range.
     pub key: Bytes,
-    /// The end of the range. See [`RangeRequest::range_end`].
+    /// The end of the range. See [`RangeRequest::range_end`](crate::RangeRequest::range_end).
     pub range_end: Bytes,
     /// The first revision to deliver. Zero or less delivers only future events.
     pub start_revision: i64,
@@ -106,6 +103,15 @@ pub struct MissedEvents {
     pub events: Vec<Arc<WatchEvent>>,
     /// The first revision that is left, if it is not all.
     rest: Option<i64>,
+}
+
+impl MissedEvents {
+    /// Returns `true` if the batch includes every missed event that was applied before the read
+    /// began.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.rest.is_none()
+    }
 }
 
 /// Watch statistics for metrics.
@@ -311,89 +317,6 @@ impl Store {
     pub fn watch_counts(&self) -> WatchCounts {
         self.watchers().hub.lock().counts()
     }
-
-    /// Reads the next batch of events, about `bytes_max` in size, for a lagging watcher. This
-    /// method blocks on disk I/O. Pass the result to [`WatchStream::go_on`] after delivering it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`StoreError::Compacted`] if the events have been compacted, and
-    /// [`StoreError::Fatal`] if the store has failed.
-    #[doc(alias = "catch_up")]
-    pub fn read_missed(
-        &self,
-        watcher: WatcherId,
-        bytes_max: usize,
-    ) -> Result<MissedEvents, StoreError> {
-        let (missed, revision) = self.hold_still(|state| {
-            let revision = state.position.revision;
-            (self.watchers().hub.lock().begin_history(watcher.0, revision), revision)
-        })?;
-        let mut found = MissedEvents { events: Vec::new(), rest: None };
-        let Some(Missed { keys: (key, range_end), from, wants_prev }) = missed else {
-            return Ok(found);
-        };
-        let span = Span::new(&key, &range_end);
-        let (mut bytes, mut last) = (0, 0);
-        self.scan_events(from, &mut |event| {
-            if revision < event.mod_revision {
-                return ControlFlow::Break(());
-            }
-            if bytes_max <= bytes && last != event.mod_revision {
-                found.rest = Some(event.mod_revision);
-                return ControlFlow::Break(());
-            }
-            if span.contains(event.key) {
-                let event = WatchEvent::new(copy(event), None);
-                bytes += event.cost();
-                last = event.kv.mod_revision;
-                found.events.push(Arc::new(event));
-            }
-            ControlFlow::Continue(())
-        })?;
-        if wants_prev {
-            self.add_previous(&mut found, bytes_max)?;
-        }
-        Ok(found)
-    }
-
-    /// Adds the previous values to events. These can be far larger than the events, so the revisions
-    /// beyond `bytes_max` are left for the next read.
-    fn add_previous(&self, found: &mut MissedEvents, bytes_max: usize) -> Result<(), StoreError> {
-        let (mut bytes, mut last) = (0, 0);
-        for event in std::mem::take(&mut found.events) {
-            let revision = event.kv.mod_revision;
-            if bytes_max <= bytes && last != revision {
-                found.rest = Some(revision);
-                break;
-            }
-            let event = WatchEvent::new(event.kv.clone(), self.before(&event.kv)?);
-            bytes += event.cost();
-            last = revision;
-            found.events.push(Arc::new(event));
-        }
-        Ok(())
-    }
-
-    /// What a key was before a write, unless that is compacted.
-    fn before(&self, kv: &KeyValue) -> Result<Option<KeyValue>, StoreError> {
-        if kv.create_revision == kv.mod_revision || kv.mod_revision <= 1 {
-            return Ok(None);
-        }
-        let revision = kv.mod_revision - 1;
-        let request = RangeRequest { key: kv.key.clone(), revision, ..RangeRequest::default() };
-        match self.range(&request) {
-            Ok(mut response) => Ok(response.kvs.pop()),
-            Err(StoreError::Compacted) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-}
-
-fn copy(event: StoredEvent<'_>) -> KeyValue {
-    let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
-    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-    KeyValue { key, value, create_revision, mod_revision, version, lease }
 }
 
 #[cfg(test)]

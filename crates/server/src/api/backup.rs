@@ -8,7 +8,11 @@ use crate::{
     api::access::{self, Caller},
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
-    state::{backup::Backup, service::Service},
+    state::{
+        backup::Backup,
+        lanes::{Lane, NO_CONNECTION},
+        service::Service,
+    },
     status::{self, Failure, Refusal},
     storage::repair,
 };
@@ -45,7 +49,7 @@ pub(crate) async fn snapshot(
             );
         }
         let slot = Arc::clone(&service.backup_slot).acquire_owned().await;
-        let prepared = service.run_blocking(move |service, is_wanted| {
+        let prepared = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, is_wanted| {
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
@@ -76,7 +80,7 @@ async fn send(
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
     while 0 < backup.remaining() {
-        let read = service.run_blocking(move |service, _| {
+        let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
             let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
             Ok((backup, bytes))
         });

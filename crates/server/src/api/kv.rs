@@ -18,7 +18,10 @@ use crate::{
     config::features,
     net::grpc,
     proto::etcdserverpb as pb,
-    state::service::Service,
+    state::{
+        lanes::{Lane, NO_CONNECTION},
+        service::Service,
+    },
     status::{Failure, Refusal},
 };
 
@@ -133,7 +136,7 @@ pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Re
         service.store.check().map_err(StoreError::from)?;
         Ok(service.store.wait_compacted(revision, Duration::ZERO))
     };
-    while !service.run_blocking(is_done).await? {
+    while !service.run_on(Lane::Bulk, NO_CONNECTION, is_done).await? {
         service.env.sleep(COMPACTION_INTERVAL).await;
     }
     Ok(())
@@ -172,11 +175,7 @@ pub(crate) async fn write(
         Outcome::Response(response) => Ok(response),
         // Read the results off the apply thread, to avoid delaying other writes.
         Outcome::Unread(unread) => {
-            let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
-                let bounds = ReadBounds { is_wanted, ..ReadBounds::NONE };
-                Ok(service.report_corruption(unread.read(bounds))?)
-            };
-            Box::pin(service.run_blocking(read)).await
+            Box::pin(service.run_read(move |_, bounds| unread.read(bounds))).await
         }
         other => unreachable!("unexpected response to a request: {other:?}"),
     }

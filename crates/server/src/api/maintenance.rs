@@ -12,7 +12,7 @@ use crate::{
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         kontikipb::{TopRequest, TopResponse},
     },
-    state::{alarms, command, restrictions, service::Service},
+    state::{alarms, command, lanes::Lane, restrictions, service::Service},
     status::{self, Failure, Refusal},
 };
 
@@ -84,8 +84,10 @@ pub(crate) async fn hash_kv(
     call: Admitted<pb::HashKvRequest>,
 ) -> Result<pb::HashKvResponse, Failure> {
     let revision = call.message.revision;
+    let slot = Arc::clone(&service.hash_slot).acquire_owned().await;
     service
-        .run_blocking(move |service, _| {
+        .run_on(Lane::Bulk, call.share.connection_id(), move |service, _| {
+            let _slot = slot; // held even if the client cancels
             let found = service.report_corruption(service.store.hash_kv(revision))?;
             Ok(pb::HashKvResponse {
                 header: Some(service.header(found.revision)),

@@ -18,6 +18,9 @@ pub(crate) use system::System;
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Publishes the result of blocking work and releases what the work held.
+pub type Completion = Box<dyn FnOnce() + Send>;
+
 pub(crate) type Env = Arc<dyn Environment>;
 
 /// Time, randomness and task execution for one member.
@@ -37,8 +40,9 @@ pub trait Environment: fmt::Debug + Send + Sync {
     /// Runs a detached task. May be called while another task is being dropped.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
-    /// Runs blocking work without delaying tasks.
-    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
+    /// Runs blocking work without delaying tasks, and then its completion. The simulator lets the
+    /// duration of the work elapse in between.
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() -> Completion + Send>);
 
     /// The number of CPUs available for blocking work.
     fn parallelism(&self) -> usize;
@@ -66,8 +70,24 @@ impl dyn Environment {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
+        self.run_blocking_with((), work).await
+    }
+
+    /// Like [`run_blocking`](Self::run_blocking), but holds `guard` until the work ends, even if the
+    /// caller is canceled.
+    pub(crate) async fn run_blocking_with<T: Send + 'static>(
+        &self,
+        guard: impl Send + 'static,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
         let (sender, result) = oneshot::channel();
-        self.spawn_blocking(Box::new(move || drop(sender.send(work()))));
+        self.spawn_blocking(Box::new(move || -> Completion {
+            let output = work();
+            Box::new(move || {
+                drop(guard);
+                drop(sender.send(output));
+            })
+        }));
         result.await.ok()
     }
 

@@ -11,7 +11,7 @@ use kontiki::{Clock as _, MonotonicClock, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 
-use super::{BoxFuture, Env, Environment};
+use super::{BoxFuture, Completion, Env, Environment};
 
 #[derive(Debug)]
 pub(crate) struct System {
@@ -47,8 +47,8 @@ impl Environment for System {
         self.runtime.spawn(task);
     }
 
-    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        self.runtime.spawn_blocking(work);
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() -> Completion + Send>) {
+        self.runtime.spawn_blocking(move || work()());
     }
 
     fn parallelism(&self) -> usize {

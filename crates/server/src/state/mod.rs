@@ -8,6 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod command;
 mod founding;
 pub(crate) mod import;
+pub(crate) mod lanes;
 pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;

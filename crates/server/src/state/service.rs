@@ -12,7 +12,7 @@ use crate::{
     config::{features, settings::Settings},
     environment::{Env, Replication},
     net::{
-        budget::{Budget, SMALL_BYTES_MAX, Share},
+        budget::{Budget, Charge, ConnectionId, SMALL_BYTES_MAX, Share},
         connections::Connections,
         grpc,
         handshakes::Handshakes,
@@ -24,6 +24,7 @@ use crate::{
         admission::WriteWindow,
         auth::{AuthStore, Guard},
         command,
+        lanes::{Lane, Lanes, NO_CONNECTION, Slot},
         leases::LeaseClock,
         machine::{KvMachine, Reply, Signals},
         members::MemberRegistry,
@@ -40,15 +41,14 @@ use crate::{
 /// How often a request that waits for a feature level checks it.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The maximum number of concurrent blocking reads. It exceeds a small machine's core count,
-/// because some reads wait for the disk.
-const LARGE_READS_MAX: usize = 8;
-
 /// The threshold for a slow read barrier. It matches etcd's read index retry interval.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// A response is briefly in memory twice: as read, and encoded.
 const ANSWER_COPIES: usize = 2;
+
+/// The size limit for a response in the quick lane.
+const SMALL_READ_BYTES: usize = SMALL_BYTES_MAX / ANSWER_COPIES;
 
 /// The shared state of one member.
 pub(crate) struct Service {
@@ -75,11 +75,12 @@ pub(crate) struct Service {
     pub(crate) in_flight: InFlightBytes,
     pub(crate) reserve: Arc<Reserve>,
     pub(super) write_window: WriteWindow,
-    /// Limits blocking reads. A queued read does not occupy a thread.
-    large_reads: Arc<Semaphore>,
+    lanes: Lanes,
     bcrypt_slots: Arc<Semaphore>,
     /// Backups are prepared one at a time, which bounds their memory.
     pub(crate) backup_slot: Arc<Semaphore>,
+    /// Hashes of the whole history cannot be canceled, so they run one at a time.
+    pub(crate) hash_slot: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Service {
@@ -125,7 +126,8 @@ impl Service {
             reserve: machine.reserve,
             write_window: WriteWindow::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
-            large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+            hash_slot: Arc::new(Semaphore::new(1)),
+            lanes: Lanes::default(),
         }
     }
 
@@ -251,11 +253,7 @@ impl Service {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let slot = Arc::clone(&self.bcrypt_slots).acquire_owned().await;
-        let work = move || {
-            let _slot = slot; // held even if the client cancels
-            work()
-        };
-        Ok(trace::working(self.env.run_blocking(work)).await.ok_or(Refusal::Stopped)?)
+        Ok(trace::working(self.env.run_blocking_with(slot, work)).await.ok_or(Refusal::Stopped)?)
     }
 
     /// Signals a fatal store error from a read, which Raft would not see, and returns the result.
@@ -313,50 +311,108 @@ impl Service {
         share: &Share,
         read: impl Fn(&Self, ReadBounds<'_>) -> Result<(M, T), StoreError> + Clone + Send + 'static,
     ) -> Result<(Bytes, T), Failure> {
-        let mut bytes_max = SMALL_BYTES_MAX / ANSWER_COPIES;
+        let (mut lane, mut bytes_max) = (Lane::Quick, SMALL_READ_BYTES);
         loop {
-            let charge = share.take(bytes_max.saturating_mul(ANSWER_COPIES)).await?;
+            let bytes = bytes_max.saturating_mul(ANSWER_COPIES);
+            let (slot, charge) = self.acquire_with_memory(lane, share, bytes).await?;
             let read = read.clone();
             let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
-                let answer = read(service, ReadBounds { bytes_max, is_wanted });
+                let answer =
+                    read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
                 match service.report_corruption(answer) {
                     Ok((answer, beside)) => Ok(Ok((grpc::encode_answer(&answer)?, beside, charge))),
-                    Err(StoreError::NeedsRoom { bytes }) => Ok(Err(bytes)),
+                    Err(StoreError::NeedsRoom { bytes }) => Ok(Err(Some(bytes))),
+                    Err(StoreError::Unwanted) => Ok(Err(None)),
                     Err(error) => Err(error.into()),
                 }
             };
-            match self.run_blocking(work).await? {
+            match self.run_in(slot, work).await? {
                 Ok((frame, beside, charge)) => return Ok((share.hold(frame, charge), beside)),
-                Err(bytes) if share.answer_bytes_max() < bytes => {
+                Err(None) => lane = Lane::Bulk,
+                Err(Some(bytes)) if share.answer_bytes_max() < bytes => {
                     return Err(StoreError::TooLarge.into());
                 }
                 // Leave headroom for concurrent writes.
-                Err(bytes) => bytes_max = bytes.saturating_add(bytes / 8),
+                Err(Some(bytes)) => {
+                    (lane, bytes_max) = (Lane::Bulk, bytes.saturating_add(bytes / 8))
+                }
             }
         }
     }
 
-    /// Runs slow work off the network thread, so that heartbeats are not delayed. `work` receives a
-    /// callback that returns `false` once the request is cancelled.
+    /// Acquires a slot and memory. A read holds no slot while it waits for memory. It also holds no
+    /// memory while it waits for a slot, unless it has already waited for that memory.
+    async fn acquire_with_memory(
+        &self,
+        lane: Lane,
+        share: &Share,
+        bytes: usize,
+    ) -> Result<(Slot, Charge), Failure> {
+        let acquire = || trace::working(self.lanes.acquire(lane, share.connection_id()));
+        let slot = acquire().await;
+        // A slow read prefers the large pool, to leave the small one to quick requests.
+        let preferred = if lane == Lane::Bulk { bytes.max(SMALL_BYTES_MAX + 1) } else { bytes };
+        if let Some(charge) = share.try_take(preferred).or_else(|| share.try_take(bytes)) {
+            return Ok((slot, charge));
+        }
+        drop(slot);
+        let charge = share.take(bytes).await?;
+        Ok((acquire().await, charge))
+    }
+
+    /// Runs a store read of unknown size, without a memory limit.
+    pub(crate) async fn run_read<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl Fn(&Self, ReadBounds<'_>) -> Result<T, StoreError> + Clone + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (mut lane, mut bytes_max) = (Lane::Quick, SMALL_READ_BYTES);
+        loop {
+            let read = read.clone();
+            let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
+                let answer =
+                    read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
+                Ok(service.report_corruption(answer))
+            };
+            match self.run_on(lane, NO_CONNECTION, work).await? {
+                Err(StoreError::Unwanted | StoreError::NeedsRoom { .. }) if lane == Lane::Quick => {
+                    (lane, bytes_max) = (Lane::Bulk, usize::MAX);
+                }
+                answer => return Ok(answer?),
+            }
+        }
+    }
+
+    /// Like [`run_on`](Self::run_on), for short work that is not attributed to a connection.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &dyn Fn() -> bool) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        trace::working(async {
-            let place = Arc::clone(&self.large_reads).acquire_owned().await;
-            let place = place.map_err(|_| Refusal::Stopped)?;
-            let service = Arc::clone(self);
-            let waiting = Arc::new(()); // dropped with this future
-            let wanted = Arc::downgrade(&waiting);
-            let answer = self.env.run_blocking(move || {
-                let answer = work(&service, &|| 0 < wanted.strong_count());
-                drop(place); // held until the work ends, even if the client cancels
-                answer
-            });
-            let answer = answer.await.unwrap_or_else(|| Err(Refusal::Stopped.into()));
-            drop(waiting);
-            answer
-        })
-        .await
+        self.run_on(Lane::Quick, NO_CONNECTION, work).await
+    }
+
+    /// Runs blocking work off the network thread, so that heartbeats are not delayed. `work` receives
+    /// a callback that returns `false` once the request is cancelled.
+    pub(crate) async fn run_on<T: Send + 'static>(
+        self: &Arc<Self>,
+        lane: Lane,
+        connection: ConnectionId,
+        work: impl FnOnce(&Self, &dyn Fn() -> bool) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let slot = trace::working(self.lanes.acquire(lane, connection)).await;
+        self.run_in(slot, work).await
+    }
+
+    async fn run_in<T: Send + 'static>(
+        self: &Arc<Self>,
+        slot: Slot,
+        work: impl FnOnce(&Self, &dyn Fn() -> bool) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let service = Arc::clone(self);
+        let waiting = Arc::new(()); // dropped with this future
+        let wanted = Arc::downgrade(&waiting);
+        let work = move || work(&service, &|| 0 < wanted.strong_count());
+        let answer = trace::working(self.env.run_blocking_with(slot, work)).await;
+        drop(waiting);
+        answer.unwrap_or_else(|| Err(Refusal::Stopped.into()))
     }
 }

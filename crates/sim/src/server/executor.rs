@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_server::simulation::{BoxFuture, Environment};
+use kontiki_server::simulation::{BoxFuture, Completion, Environment};
 
 use super::draw::Parameters;
 use crate::{
@@ -137,11 +137,11 @@ impl Environment for Scheduler {
         self.spawn_for(self.current_rpc(), task);
     }
 
-    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() -> Completion + Send>) {
         let queued = self.sleep_up_to(self.parameters.blocking_micros_max);
         self.spawn(Box::pin(async move {
             queued.await;
-            work();
+            work()();
         }));
     }
 

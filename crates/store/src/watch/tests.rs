@@ -2,13 +2,15 @@
 //! compacted and replaced.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicUsize, Ordering},
 };
 
 use super::*;
 use crate::{
-    CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestOp, StoreOptions, TxnRequest,
+    CompactRequest, DeleteRangeRequest, PutRequest, ReadBounds, Request, RequestOp, StoreOptions,
+    TxnRequest, range_end::Span,
 };
 
 /// An event as a test compares it: revision, key, value, and what it was before.
@@ -369,4 +371,58 @@ fn what_is_compacted_is_not_told() {
     world.apply(Request::Compact(CompactRequest { revision, physical: false }));
     let refused = world.store.read_missed(id, 300);
     assert!(matches!(refused, Err(StoreError::Compacted)), "{refused:?}");
+}
+
+/// Unwatched writes make each batch switch from the scan to the index lookup.
+#[test]
+fn sparse_history_is_delivered_exactly_once_despite_cancellations() {
+    for seed in 0..20 {
+        let mut world = World::new(seed);
+        for _ in 0..150 {
+            match world.random.below(10) {
+                0 => world.store.flush().unwrap(),
+                1..=3 => {
+                    let (key, value) = ("other".into(), vec![0; 40_000].into());
+                    world.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+                }
+                _ => world.write(),
+            }
+        }
+        let start_revision = i64::try_from(2 + world.random.below(40)).unwrap();
+        let revision = start_revision - 1;
+        world.apply(Request::Compact(CompactRequest { revision, physical: false }));
+        world.store.flush().unwrap();
+        while seed % 2 == 0 && world.store.compact_step().unwrap() {}
+        let mut client = Client::new(&world.store);
+        for (key, range_end) in [("k1", ""), ("k", "l"), ("k2", "k5"), ("k5", "k2")] {
+            let (key, range_end, prev_kv) = (key.into(), range_end.into(), seed % 3 == 0);
+            client.watch(&world.store, WatchRequest { key, range_end, start_revision, prev_kv });
+        }
+        while let Some(Told::Behind(id)) = client.stream.take(300) {
+            let steps = Cell::new(world.random.below(200));
+            let is_wanted = || 0 < steps.replace(steps.get().saturating_sub(1));
+            let bytes_max = 1 << (8 + world.random.below(9));
+            let bounds = ReadBounds { bytes_max, is_wanted: &is_wanted };
+            let missed = world.store.read_missed_within(id, bounds).unwrap();
+            client.stream.go_on(id, &missed);
+            client.hear(id, &missed.events);
+        }
+        client.check(&world.truth);
+    }
+}
+
+#[test]
+fn a_canceled_history_read_stops_at_once() {
+    let mut world = World::new(1);
+    (0..10).for_each(|_| world.write());
+    let mut client = Client::new(&world.store);
+    let (key, range_end) = ("k".into(), "l".into());
+    client.watch(&world.store, WatchRequest { key, range_end, start_revision: 2, prev_kv: false });
+    let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("the watcher is behind") };
+    let canceled = ReadBounds { is_wanted: &|| false, ..ReadBounds::NONE };
+    let missed = world.store.read_missed_within(id, canceled).unwrap();
+    assert!(missed.events.is_empty() && !missed.is_complete());
+    client.stream.go_on(id, &missed);
+    while client.take(&world.store) {}
+    client.check(&world.truth);
 }

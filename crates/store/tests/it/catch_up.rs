@@ -10,9 +10,9 @@ use std::{
 };
 
 use kontiki_disk::Call;
-use kontiki_store::{Store, StoreOptions};
+use kontiki_store::{Store, StoreOptions, Told, WatchRequest};
 
-use crate::support::{apply_compact, apply_put, compact_fully, disk::MemoryDisk, quiet};
+use crate::support::{apply_compact, apply_put, bytes, compact_fully, disk::MemoryDisk, quiet};
 
 const VALUE_BYTES: usize = 32 << 10;
 
@@ -87,5 +87,36 @@ fn a_scan_resumes_within_a_rewritten_segment() {
     for revision in revisions {
         let bytes = metered.cost_of_event(revision);
         assert!(bytes < 3 << 20, "{bytes} bytes for revision {revision}");
+    }
+}
+
+#[test]
+fn a_watcher_of_quiet_keys_does_not_read_the_history_of_other_keys() {
+    let metered = Metered::new(2 * VALUE_BYTES as u64);
+    let start_revision = metered.store.revision() + 1;
+    let mut expected = Vec::new();
+    for number in 1..=200 {
+        metered.put(&format!("busy/{number}"));
+        if number % 100 == 0 {
+            expected.push(metered.put("quiet/key"));
+        }
+    }
+    metered.cost_of_event(start_revision); // finds the first revision of each segment
+
+    for (key, range_end) in [("quiet/key", ""), ("quiet/", "quiet0")] {
+        metered.bytes_read.store(0, Relaxed);
+        let stream = metered.store.open_watch_stream(Arc::new(|| ()));
+        let (key, range_end) = (bytes(key), bytes(range_end));
+        let request = WatchRequest { key, range_end, start_revision, prev_kv: false };
+        metered.store.watch(&stream, &request).unwrap();
+        let mut revisions = Vec::new();
+        while let Some(Told::Behind(watcher)) = stream.take(1 << 20) {
+            let missed = metered.store.read_missed(watcher, 1 << 20).unwrap();
+            revisions.extend(missed.events.iter().map(|event| event.kv.mod_revision));
+            stream.go_on(watcher, &missed);
+        }
+        assert_eq!(revisions, expected);
+        let bytes_read = metered.bytes_read.load(Relaxed);
+        assert!(bytes_read < 40 * VALUE_BYTES, "{request:?} read {bytes_read} bytes");
     }
 }

@@ -474,11 +474,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "take apart for a watcher what was written at one revision",
         krate: "store",
-        patches: &[(
-            "read_missed",
-            "if bytes_max <= bytes && last != event.mod_revision {",
-            "if bytes_max <= bytes {",
-        )],
+        patches: &[("ends_before", "self.last != revision &&", "")],
     },
     Mutant {
         name: "end a lease after half its time",

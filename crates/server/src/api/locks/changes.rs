@@ -3,10 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kontiki_store::{StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId};
+use kontiki_store::{
+    ReadBounds, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
+};
 use tokio::sync::Notify;
 
-use crate::{api::access::queue_range, state::service::Service, status::Failure};
+use crate::{
+    api::access::queue_range,
+    state::{
+        lanes::{Lane, NO_CONNECTION},
+        service::Service,
+    },
+    status::Failure,
+};
 
 /// The maximum size of a batch of events.
 const BATCH_BYTES: usize = 1 << 20;
@@ -69,10 +78,11 @@ impl Changes {
 
     /// Reads missed events from history, after the caller lagged or a snapshot was installed.
     async fn catch_up(&mut self, watcher: WatcherId) -> Result<Change, Failure> {
-        let read = move |service: &Service, _: &dyn Fn() -> bool| {
-            Ok(service.report_corruption(service.store.read_missed(watcher, BATCH_BYTES)))
+        let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
+            let bounds = ReadBounds { bytes_max: BATCH_BYTES, is_wanted };
+            Ok(service.report_corruption(service.store.read_missed_within(watcher, bounds)))
         };
-        match self.service.run_blocking(read).await? {
+        match self.service.run_on(Lane::Bulk, NO_CONNECTION, read).await? {
             Ok(missed) => {
                 self.stream.go_on(watcher, &missed);
                 Ok(Change::Events(missed.events))

@@ -264,9 +264,7 @@ pub(super) async fn find(
 
 async fn read(service: &Arc<Service>, range: RangeRequest) -> Result<Option<KeyValue>, Failure> {
     service
-        .run_blocking(move |service, _| {
-            Ok(service.report_corruption(service.store.range(&range))?.kvs.pop())
-        })
+        .run_read(move |service, bounds| Ok(service.store.range_within(&range, bounds)?.kvs.pop()))
         .await
 }
 

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use kontiki_store::{
-    MissedEvents, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
+    MissedEvents, ReadBounds, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
 use tokio::sync::Notify;
 use tonic::{Code, Status};
@@ -24,11 +24,11 @@ use crate::{
     api::access::{self, Caller, Permit},
     environment::BoxFuture,
     net::{
-        budget::Share,
+        budget::{ConnectionId, Share},
         grpc::{self, Requests, ResponseSender},
     },
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
-    state::service::Service,
+    state::{lanes::Lane, service::Service},
     status::{Failure, Refusal},
 };
 use outbox::{EncodedEvents, EventOptions, Outbox};
@@ -81,6 +81,7 @@ pub(crate) async fn watch(
         deferred: Vec::new(),
         starved_since: None,
         behind: VecDeque::new(),
+        reading: None,
         may_read_history: true,
         wants_progress: false,
     };
@@ -109,6 +110,8 @@ struct Session {
     starved_since: Option<Duration>,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
+    /// The watcher whose history is being read.
+    reading: Option<WatcherId>,
     /// The outbox has had room since history was last queued. Without this, a slow client would
     /// buffer a batch of history for each of its watchers.
     may_read_history: bool,
@@ -185,12 +188,7 @@ impl Session {
                     Err(failure) => break failure,
                 }
             }
-            if reading.is_none()
-                && self.may_read_history
-                && let Some(watcher) = self.behind.pop_front()
-            {
-                reading = Some(Box::pin(read_missed(Arc::clone(&service), watcher)));
-            }
+            self.read_history(&mut reading);
             tokio::select! {
                 biased;
                 () = &mut shutdown => break Refusal::Stopped.into(),
@@ -202,7 +200,7 @@ impl Session {
                     Err(failure) => break failure,
                 },
                 Some((watcher, read)) = maybe(&mut reading) => {
-                    reading = None;
+                    self.reading = None;
                     if let Err(failure) = read.and_then(|read| self.send_missed(watcher, read)) {
                         break failure;
                     }
@@ -226,6 +224,21 @@ impl Session {
         };
         // This fails only if the client has disconnected.
         drop(responses.send(Err(end.0)).await);
+    }
+
+    /// Drops a history read that has ended or whose watcher was canceled, and starts the next one.
+    fn read_history(&mut self, read: &mut Option<BoxFuture<'_, Read>>) {
+        if self.reading.is_some() {
+            return;
+        }
+        *read = None;
+        if self.may_read_history
+            && let Some(watcher) = self.behind.pop_front()
+        {
+            let (service, connection) = (Arc::clone(&self.service), self.share.connection_id());
+            self.reading = Some(watcher);
+            *read = Some(Box::pin(read_missed(service, connection, watcher)));
+        }
     }
 
     /// Moves events from the store to the outbox until it is full. Returns whether there is
@@ -270,7 +283,8 @@ impl Session {
     async fn encode_deferred(&mut self) -> Result<(), Failure> {
         for Batch { watcher, header, events } in mem::take(&mut self.deferred) {
             let Some(&Watcher { id, wanted, .. }) = self.watchers.get(&watcher) else { continue };
-            let encoded = self.service.run_blocking(move |service, _| {
+            let connection = self.share.connection_id();
+            let encoded = self.service.run_on(Lane::Bulk, connection, move |service, _| {
                 wanted.check_length(&header, &events, grpc::ANSWER_BYTES_MAX)?;
                 let bytes_max = service.settings.limits.message_bytes_max();
                 let responses = EncodedEvents::new(&header, &events, wanted, bytes_max);
@@ -412,7 +426,12 @@ impl Session {
             return Ok(added);
         }
         let stream = Arc::clone(&self.stream);
-        self.service.run_blocking(move |service, _| Ok(service.store.watch(&stream, &wanted))).await
+        let connection = self.share.connection_id();
+        self.service
+            .run_on(Lane::Quick, connection, move |service, _| {
+                Ok(service.store.watch(&stream, &wanted))
+            })
+            .await
     }
 
     /// Returns the requested ID unless it is in use. For 0, assigns the next free ID.
@@ -432,6 +451,7 @@ impl Session {
         let Some(watcher) = self.ids.remove(&id) else { return false };
         self.watchers.remove(&watcher);
         self.behind.retain(|behind| *behind != watcher);
+        self.reading.take_if(|reading| *reading == watcher);
         self.stream.unwatch(watcher);
         true
     }
@@ -575,12 +595,12 @@ impl Session {
 }
 
 /// Reads what a watcher has missed, on another thread.
-async fn read_missed(service: Arc<Service>, watcher: WatcherId) -> Read {
-    let read = service.run_blocking(move |service, _| {
+async fn read_missed(service: Arc<Service>, connection: ConnectionId, watcher: WatcherId) -> Read {
+    let read = service.run_on(Lane::Bulk, connection, move |service, is_wanted| {
         let revision = service.store.revision();
-        Ok(service.store.read_missed(watcher, BATCH_BYTES).map(|missed| {
-            // The store stops early only at the size limit.
-            let complete_to = if cost(&missed.events) < BATCH_BYTES { revision } else { 0 };
+        let bounds = ReadBounds { bytes_max: BATCH_BYTES, is_wanted };
+        Ok(service.store.read_missed_within(watcher, bounds).map(|missed| {
+            let complete_to = if missed.is_complete() { revision } else { 0 };
             History { missed, complete_to }
         }))
     });

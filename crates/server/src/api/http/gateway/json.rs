@@ -23,7 +23,14 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::{net::grpc::Body, state::service::Service, status::Failure};
+use crate::{
+    net::grpc::Body,
+    state::{
+        lanes::{Lane, NO_CONNECTION},
+        service::Service,
+    },
+    status::Failure,
+};
 
 /// The approximate size of one piece of output.
 const PIECE_BYTES: usize = 64 << 10;
@@ -175,7 +182,7 @@ pub(super) fn body(service: &Arc<Service>, mut json: Json) -> Result<Body, Failu
 
 async fn send(service: Arc<Service>, mut json: Json, pieces: mpsc::Sender<Result<Bytes, Status>>) {
     while let Ok(place) = pieces.reserve().await {
-        let made = service.run_blocking(move |_, _| {
+        let made = service.run_on(Lane::Bulk, NO_CONNECTION, move |_, _| {
             let mut text = String::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
             let has_more = json.add_piece(&mut text)?;
             Ok((text, has_more.then_some(json)))

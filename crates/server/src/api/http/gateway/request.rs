@@ -16,7 +16,7 @@ use crate::{
         budget::Share,
         grpc::{self, Request},
     },
-    state::service::Service,
+    state::{lanes::Lane, service::Service},
     status::{Failure, Refusal},
 };
 
@@ -65,7 +65,7 @@ pub(super) async fn translate(
     let elements = count_elements(&text, list_max, limits.elements_max()).ok_or(refusal)?;
     let charge = share.take(JSON_FACTOR * text.len() + elements * ELEMENT_BYTES).await?;
     let method = method.clone();
-    let translated = service.run_blocking(move |_, _| {
+    let translated = service.run_on(Lane::Bulk, share.connection_id(), move |_, _| {
         let _charge = charge;
         Ok(encode(&method, &text)?)
     });

@@ -1,0 +1,313 @@
+//! Reads the events that a lagging watcher has missed.
+//!
+//! There are two ways to find them. A *scan* reads the history in revision order, which is cheapest
+//! if many of its events match. A *lookup* walks the watched keys in the index and reads only their
+//! records, which is cheapest if few do. Each batch starts with a scan, and switches to a lookup
+//! once the scan has cost about as much as the lookup will. The work for one batch therefore depends
+//! on the batch size and the number of watched keys, but not on the size of the history.
+
+use std::{
+    collections::BTreeMap,
+    iter, mem,
+    ops::{Bound, ControlFlow},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+
+use super::{EVENT_BYTES, MissedEvents, WatchEvent, WatcherId, hub::Missed};
+use crate::{
+    error::{Fatal, StoreError},
+    history::StoredEvent,
+    index::KeyEntry,
+    key::Key,
+    range_end::{Bounds, Span},
+    read::key_value,
+    record::{Event, HEADER_BYTES, Revision},
+    request::RangeRequest,
+    response::KeyValue,
+    state::file_of,
+    store::{ReadBounds, STEP_KEYS, Shared, Store},
+};
+
+/// A scan may always read this many bytes of records.
+const SCAN_BYTES_MIN: usize = 16 << 10;
+
+/// Visiting one key in the index takes about as long as scanning this many bytes.
+const SCAN_BYTES_PER_KEY: usize = 64;
+
+/// A scan continues while at least one part in this many of the scanned bytes matches.
+const SCAN_BYTES_PER_MATCH: usize = 8;
+
+impl Store {
+    /// Reads the next batch of events, about `bytes_max` in size, for a lagging watcher. This
+    /// method blocks on disk I/O. Pass the result to
+    /// [`WatchStream::go_on`](super::WatchStream::go_on) after delivering it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::Compacted`] if the events have been compacted, and
+    /// [`StoreError::Fatal`] if the store has failed.
+    #[doc(alias = "catch_up")]
+    pub fn read_missed(
+        &self,
+        watcher: WatcherId,
+        bytes_max: usize,
+    ) -> Result<MissedEvents, StoreError> {
+        self.read_missed_within(watcher, ReadBounds { bytes_max, ..ReadBounds::NONE })
+    }
+
+    /// Like [`read_missed`](Self::read_missed), but with cancellation. A canceled read returns a
+    /// shorter, possibly empty batch, after which the watcher can continue.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`read_missed`](Self::read_missed).
+    pub fn read_missed_within(
+        &self,
+        watcher: WatcherId,
+        bounds: ReadBounds<'_>,
+    ) -> Result<MissedEvents, StoreError> {
+        let (missed, upto) = self.hold_still(|state| {
+            let revision = state.position.revision;
+            (self.watchers().hub.lock().begin_history(watcher.0, revision), revision)
+        })?;
+        let found = MissedEvents { events: Vec::new(), rest: None };
+        let Some(Missed { keys: (key, range_end), from, wants_prev }) = missed else {
+            return Ok(found);
+        };
+        let span = Span::new(&key, &range_end);
+        let mut batch = Batch { span, upto, bounds, found, bytes: 0, last: 0 };
+        let key_count = match span.bounds() {
+            Some(keys) => self.hold_still(|state| state.index.count(keys))?,
+            None => 0,
+        };
+        if batch.scan(self, from, key_count)?
+            && let Some(from) = batch.found.rest
+        {
+            batch.look_up(&self.shared(), from)?;
+        }
+        if wants_prev {
+            batch.add_previous(self)?;
+        }
+        Ok(batch.found)
+    }
+
+    /// Returns the version that `kv` replaced, unless it is compacted.
+    fn before(&self, kv: &KeyValue) -> Result<Option<KeyValue>, StoreError> {
+        if kv.create_revision == kv.mod_revision || kv.mod_revision <= 1 {
+            return Ok(None);
+        }
+        let revision = kv.mod_revision - 1;
+        let request = RangeRequest { key: kv.key.clone(), revision, ..RangeRequest::default() };
+        match self.range(&request) {
+            Ok(mut response) => Ok(response.kvs.pop()),
+            Err(StoreError::Compacted) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// A batch of missed events that is being read.
+struct Batch<'a> {
+    span: Span<'a>,
+    /// The last revision to read. Later events reach the watcher through the hub.
+    upto: i64,
+    bounds: ReadBounds<'a>,
+    found: MissedEvents,
+    /// The total cost of the events in `found`.
+    bytes: usize,
+    /// The revision of the last event in `found`.
+    last: i64,
+}
+
+impl Batch<'_> {
+    fn push(&mut self, event: WatchEvent) {
+        self.bytes += event.cost();
+        self.last = event.kv.mod_revision;
+        self.found.events.push(Arc::new(event));
+    }
+
+    /// Ends the batch before `revision` if it is full or canceled. A revision is never split.
+    fn ends_before(&mut self, revision: i64) -> bool {
+        let is_full = self.bounds.bytes_max <= self.bytes;
+        let ends = self.last != revision && (is_full || !(self.bounds.is_wanted)());
+        if ends {
+            self.found.rest = Some(revision);
+        }
+        ends
+    }
+
+    /// Scans the history from revision `from`. Returns `true` if it stopped because a lookup of the
+    /// `key_count` watched keys is cheaper.
+    fn scan(&mut self, store: &Store, from: i64, key_count: usize) -> Result<bool, StoreError> {
+        let allowance = SCAN_BYTES_MIN + key_count * SCAN_BYTES_PER_KEY;
+        let (mut scanned, mut current, mut is_sparse) = (0, 0, false);
+        store.scan_events(from, &mut |event| {
+            let revision = event.mod_revision;
+            if self.upto < revision || self.ends_before(revision) {
+                return ControlFlow::Break(());
+            }
+            let starts_revision = mem::replace(&mut current, revision) != revision;
+            if starts_revision && allowance + self.bytes * SCAN_BYTES_PER_MATCH < scanned {
+                (self.found.rest, is_sparse) = (Some(revision), true);
+                return ControlFlow::Break(());
+            }
+            scanned += HEADER_BYTES + event.key.len() + event.value.len();
+            if self.span.contains(event.key) {
+                self.push(WatchEvent::new(copy(event), None));
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(is_sparse)
+    }
+
+    /// Fills the batch with the events from revision `from`, found through the index.
+    fn look_up(&mut self, shared: &Shared, from: i64) -> Result<(), StoreError> {
+        let Some(keys) = self.span.bounds() else {
+            self.found.rest = None;
+            return Ok(());
+        };
+        let Some(selected) = self.select(shared, keys, from)? else { return Ok(()) };
+        self.found.rest = (selected.upto < self.upto).then_some(selected.upto + 1);
+        let mut buf = Vec::new();
+        for (at, (key, _)) in selected.versions {
+            if self.ends_before(at.main) {
+                break;
+            }
+            let kv = read_version(shared, &key, at, &mut buf).map_err(|it| shared.fail(it))?;
+            self.push(WatchEvent::new(kv.ok_or(StoreError::Compacted)?, None));
+        }
+        Ok(())
+    }
+
+    /// Walks the watched keys, and releases the lock between steps. Returns `None` if the read is
+    /// canceled or a compaction has reached `from`. The next scan handles the latter case.
+    fn select(
+        &self,
+        shared: &Shared,
+        (first, end): Bounds<'_>,
+        from: i64,
+    ) -> Result<Option<Selected>, Fatal> {
+        let bytes_max = self.bounds.bytes_max.saturating_sub(self.bytes);
+        let mut selected =
+            Selected { from, upto: self.upto, versions: BTreeMap::new(), bytes: 0, bytes_max };
+        let mut cursor: Option<Key> = None;
+        loop {
+            let state = shared.read_state()?;
+            if from <= state.position.compact_revision || !(self.bounds.is_wanted)() {
+                return Ok(None);
+            }
+            let mut keys =
+                state.index.between((cursor.as_deref().map_or(first, Bound::Excluded), end));
+            let (mut work, mut last) = (0, None);
+            while work < STEP_KEYS
+                && let Some((key, entry)) = keys.next()
+            {
+                work += 1 + selected.add(key, entry);
+                last = Some(key);
+            }
+            if keys.next().is_none() {
+                return Ok(Some(selected));
+            }
+            cursor = last.cloned();
+        }
+    }
+
+    /// Adds the previous values to the events. These can be far larger than the events, so the batch
+    /// may become shorter.
+    fn add_previous(&mut self, store: &Store) -> Result<(), StoreError> {
+        (self.bytes, self.last) = (0, 0);
+        for event in mem::take(&mut self.found.events) {
+            if self.ends_before(event.kv.mod_revision) {
+                break;
+            }
+            self.push(WatchEvent::new(event.kv.clone(), store.before(&event.kv)?));
+        }
+        Ok(())
+    }
+}
+
+/// The versions of the visited keys in the revisions `from..=upto`. `upto` decreases as needed to
+/// keep them within about `bytes_max`.
+struct Selected {
+    from: i64,
+    upto: i64,
+    /// The key and the approximate event cost of each version.
+    versions: BTreeMap<Revision, (Key, usize)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Selected {
+    /// Adds the versions of a key, and returns their number.
+    fn add(&mut self, key: &Key, entry: &KeyEntry) -> usize {
+        let (newest, place) = entry.newest();
+        if newest.at.main < self.from {
+            return 0;
+        }
+        let older = entry.older();
+        let first = older.partition_point(|version| version.at().main < self.from);
+        let older = older[first..].iter().map(|version| (version.at(), version.place()));
+        let mut count = 0;
+        for (at, place) in older.chain(iter::once((newest.at, place))) {
+            if self.upto < at.main {
+                break;
+            }
+            let cost = EVENT_BYTES + 2 * place.record_len().saturating_sub(HEADER_BYTES);
+            self.versions.insert(at, (key.clone(), cost));
+            self.bytes += cost;
+            count += 1;
+            self.trim();
+        }
+        count
+    }
+
+    /// Removes the newest revisions until the rest fits. The oldest one always remains, so that the
+    /// watcher makes progress.
+    fn trim(&mut self) {
+        while self.bytes_max < self.bytes
+            && let Some((oldest, _)) = self.versions.first_key_value()
+            && let Some((&Revision { main, .. }, _)) = self.versions.last_key_value()
+            && oldest.main < main
+        {
+            let removed = self.versions.split_off(&Revision { main, sub: 0 });
+            self.bytes -= removed.values().map(|(_, cost)| cost).sum::<usize>();
+            self.upto = main - 1;
+        }
+    }
+}
+
+/// Reads one version of a key, without holding the lock during disk I/O. Returns `None` if
+/// compaction has removed it.
+fn read_version(
+    shared: &Shared,
+    key: &[u8],
+    at: Revision,
+    buf: &mut Vec<u8>,
+) -> Result<Option<KeyValue>, Fatal> {
+    let owned = |event: Event<'_>| {
+        Some(key_value(event.key, &event.version, Bytes::copy_from_slice(event.value)))
+    };
+    let state = shared.read_state()?;
+    let Some(place) = state.index.get(key).and_then(|entry| entry.place_of(at)) else {
+        return Ok(None);
+    };
+    if let Some(event) = state.tail.find(place)? {
+        return Ok(owned(event));
+    }
+    let segment = Arc::clone(file_of(&state.segments, place)?);
+    drop(state);
+    let event = segment.read(place, buf)?;
+    if event.key != key || event.version.at != at {
+        let what = "record key or revision does not match the index";
+        return Err(segment.damaged(place.offset.into(), what));
+    }
+    Ok(owned(event))
+}
+
+fn copy(event: StoredEvent<'_>) -> KeyValue {
+    let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
+    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+    KeyValue { key, value, create_revision, mod_revision, version, lease }
+}
