@@ -17,6 +17,7 @@ use bytes::Bytes;
 use kontiki_store::{
     MissedEvents, ReadBounds, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
+use prost::Message as _;
 use tokio::sync::Notify;
 use tonic::{Code, Status};
 
@@ -51,6 +52,9 @@ const INLINE_COST_MAX: usize = 16 << 20;
 /// The maximum number of revisions in one response of history, as in etcd.
 const BATCH_REVISIONS_MAX: usize = 1000;
 
+/// A stream stops reading requests while this many bytes of replies wait for its client.
+const REPLY_BYTES_MAX: usize = 256 << 10;
+
 /// The `watch_id` of responses that belong to no single watcher.
 const NO_WATCHER: i64 = -1;
 
@@ -78,6 +82,7 @@ pub(crate) async fn watch(
         ids: BTreeMap::new(),
         next_id: 0,
         outbox: Outbox::default(),
+        reply_bytes: 0,
         deferred: Vec::new(),
         starved_since: None,
         behind: VecDeque::new(),
@@ -104,6 +109,8 @@ struct Session {
     auth_version: i64,
     /// Encoded responses that are not sent yet.
     outbox: Outbox,
+    /// The size of the responses without events that were queued since the outbox last had room.
+    reply_bytes: usize,
     /// Must be encoded before anything else is added to the outbox.
     deferred: Vec<Batch>,
     /// When the next frame first found no memory.
@@ -192,7 +199,7 @@ impl Session {
             tokio::select! {
                 biased;
                 () = &mut shutdown => break Refusal::Stopped.into(),
-                request = requests.next(), if has_requests => match request {
+                request = requests.next(), if has_requests && self.accepts_requests() => match request {
                     Ok(Some(request)) => if let Err(failure) = self.on_request(request).await {
                         break failure;
                     },
@@ -226,6 +233,11 @@ impl Session {
         drop(responses.send(Err(end.0)).await);
     }
 
+    /// Applies backpressure to a client that sends requests and does not read the replies.
+    fn accepts_requests(&self) -> bool {
+        self.reply_bytes < REPLY_BYTES_MAX
+    }
+
     /// Drops a history read that has ended or whose watcher was canceled, and starts the next one.
     fn read_history(&mut self, read: &mut Option<BoxFuture<'_, Read>>) {
         if self.reading.is_some() {
@@ -244,7 +256,9 @@ impl Session {
     /// Moves events from the store to the outbox until it is full. Returns whether there is
     /// anything to send.
     fn collect(&mut self) -> bool {
-        self.may_read_history |= self.outbox.has_room();
+        if self.outbox.has_room() {
+            (self.may_read_history, self.reply_bytes) = (true, 0);
+        }
         while self.outbox.has_room() && self.deferred.is_empty() {
             match self.stream.take(BATCH_BYTES) {
                 Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
@@ -590,6 +604,7 @@ impl Session {
     }
 
     fn send(&mut self, response: &pb::WatchResponse) {
+        self.reply_bytes += response.encoded_len();
         self.outbox.push(response);
     }
 }
