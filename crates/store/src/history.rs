@@ -1,7 +1,7 @@
-//! All that a store holds at one moment, in the order of revisions: segments up to where they
-//! are durable, and after them what was in memory.
+//! A point-in-time view of the store's events in revision order: the durable part of each segment,
+//! followed by the unflushed chunks.
 //!
-//! Whoever holds it keeps the files readable, not their names: compaction goes on beside.
+//! The view holds its files open, so they stay readable if a concurrent compaction deletes them.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -14,27 +14,28 @@ use crate::{
     tail::Chunk,
 };
 
-/// Frozen when it is made, in microseconds: a reference for each segment and each chunk.
+/// An immutable view. Creating one takes microseconds, because it only references the segments and
+/// chunks.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) position: Position,
     pub(crate) parts: Vec<Part>,
 }
 
-/// A segment, or what there is of it.
+/// The durable and unflushed frames of one segment.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) header: SegmentHeader,
-    /// The file, and how far it is durable.
+    /// The file and its durable length.
     pub(crate) file: Option<(Arc<Segment>, u64)>,
-    /// What comes after that.
+    /// The unflushed frames that follow.
     pub(crate) chunks: Vec<Arc<Chunk>>,
 }
 
-/// A frame on its way: its header and its bytes.
+/// A callback that receives a frame's header and bytes.
 pub(crate) type EachFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<(), Fatal> + 'a;
 
-/// The same, until it breaks.
+/// Like [`EachFrame`], but can stop the iteration.
 type UntilFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
 
 /// A put or deletion in the store's history.
@@ -100,7 +101,8 @@ impl Store {
             }
             History::of(&mut state)
         };
-        // At the compact revision itself some are dead: only those after it surely are not.
+        // Events at the compact revision may be obsolete and must be checked. Later events are
+        // always retained.
         let compact_revision = history.position.compact_revision;
         let (mut is_enough, mut is_overtaken) = (false, false);
         let scanned = history.frames_from(revision, &mut |header, frame| {
@@ -135,13 +137,13 @@ impl Store {
             }
             Ok(if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
-        scanned.map_err(|fatal| shared.fail(fatal))?; // whoever repairs a store hears of it so
+        scanned.map_err(|fatal| shared.fail(fatal))?; // failing the store triggers its repair
         if is_overtaken { Err(StoreError::Compacted) } else { Ok(()) }
     }
 }
 
 impl History {
-    /// What `state` holds now, the position included.
+    /// Captures the current events and position of `state`.
     pub(crate) fn of(state: &mut State) -> Self {
         let position = state.position;
         state.mark();
@@ -168,13 +170,14 @@ impl History {
         Self { position, parts }
     }
 
-    /// Hands all frames to `each`, in order. Those of files are verified.
+    /// Calls `each` for all frames, in order. Verifies the checksums of frames that are read from
+    /// files.
     pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
         self.parts.iter().try_for_each(|part| part.frames(each))
     }
 
-    /// Hands all frames that may hold events from `revision` on to `each`, until that has
-    /// enough.
+    /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
+    /// `Break`.
     fn frames_from(&self, revision: i64, each: &mut UntilFrame<'_>) -> Result<(), Fatal> {
         // If a part's first frame ends before `revision`, so do all earlier parts. The search starts
         // at the newest part, because most watchers are only slightly behind.
@@ -205,14 +208,14 @@ impl Part {
         Self { header, file, chunks: Vec::new() }
     }
 
-    /// The length of its frames.
+    /// Returns the total size of the frames.
     pub(crate) fn len(&self) -> u64 {
         let chunks: usize = self.chunks.iter().map(|chunk| chunk.bytes.len()).sum();
         let file = self.file.as_ref().map_or(0, |(_, end)| end - SEGMENT_HEADER_BYTES as u64);
         file + chunks as u64
     }
 
-    /// The revision after its first frame, if it has one.
+    /// Returns the store's revision after the first frame, if there is one.
     fn first_revision(&self) -> Result<Option<i64>, Fatal> {
         if let Some((segment, end)) = &self.file {
             if let Some(revision) = segment.marks.first_revision() {
@@ -232,14 +235,15 @@ impl Part {
         }))
     }
 
-    /// Hands its frames to `each`, in order.
+    /// Calls `each` for all frames, in order.
     pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
         let flow = self
             .frames_after(0, &mut |header, frame| each(header, frame).map(ControlFlow::Continue));
         flow.map(drop)
     }
 
-    /// The same until `each` has enough. Those that end before `revision` may be left out.
+    /// Like [`frames`](Self::frames), but stops at `Break`, and may skip frames that end before
+    /// `revision`.
     fn frames_after(
         &self,
         revision: i64,

@@ -1,9 +1,9 @@
-//! Ranges: which keys a request selects, in which order, and how they get their values.
+//! Range reads: selects the keys of a request, sorts them and fetches their values.
 //!
-//! A range is read at a fixed revision, so it need not be read at one go. A large one is
-//! collected in steps, between which the lock is free; then the values that are not in memory
-//! are fetched without any lock, from files that stay readable for as long as somebody holds
-//! them, whatever compaction does to their names.
+//! A range is read at a fixed revision, so it does not need to hold the lock throughout. A large
+//! range is collected in steps, and the lock is released between them. Values that are not in
+//! memory are then fetched without a lock. Their files are held open, so they stay readable if
+//! compaction deletes them.
 
 use std::{
     cmp::Ordering,
@@ -28,70 +28,69 @@ use crate::{
     store::ReadBounds,
 };
 
-/// For how many rows room is made ahead: what an ordinary answer has.
+/// The maximum number of rows to preallocate. It covers a typical response.
 const EXPECTED_MAX: usize = 1024;
 
-/// How many bytes a step copies before it lets writers pass: about 50 µs. One value more may come
-/// on top.
+/// A step releases the lock after copying this many bytes, which takes about 50 µs. It can exceed
+/// the limit by one value.
 const STEP_BYTES: usize = 256 << 10;
 
-/// No piece of an answer is longer than this, or than a value.
+/// The maximum size of a response buffer, unless a single value is larger.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
-/// What a row takes beside the bytes of its key and value, here and in the answer that is made of
-/// it: about that.
+/// The approximate overhead of a row, here and in the response, excluding its key and value.
 const ROW_BYTES: usize = 256;
 
-/// How many bytes of fetched values are put back into memory, at most: those of one read, and those
-/// that wait for it. More would push out what is read more often, and takes memory twice.
+/// The maximum size of the fetched values that one read adds to the cache, and of all that are
+/// queued for it. A higher limit would evict hotter values, and queued values are in memory twice.
 pub(crate) const FETCHED_BYTES_MAX: usize = 4 << 20;
 
-/// How many keys are looked at ahead, so that their values come from memory side by side and
-/// not one after the other: about as many cache lines as a processor waits for at once.
+/// The number of keys whose values are prefetched together. It is about the number of cache misses
+/// that a processor can have in flight.
 const BLOCK_KEYS: usize = 16;
 
 /// Counting this many keys takes about as long as reading one.
 const COUNTED_PER_VISIT: usize = 16;
 
-/// A range that is being answered.
+/// A range read in progress.
 #[derive(Debug)]
 pub(crate) struct Selection<'a> {
     request: &'a RangeRequest,
     /// The revision that is read.
     at: i64,
-    /// Instead of `at`: versions from here on are not seen.
+    /// Overrides `at`: versions from this revision onward are invisible.
     before: Option<Revision>,
-    /// The current revision when the reading began.
+    /// The store's revision when the read began.
     current: i64,
     rows: Vec<Row>,
-    /// How many rows there are, or would be: see `is_over`.
+    /// The number of selected rows, including those discarded because of `is_over`.
     picked: usize,
     /// The bytes of keys and values.
     bytes: Chunks,
-    /// What the answer needs in memory, and what it may.
+    /// The memory that the response needs so far. `bounds` limits it.
     needed: usize,
     bounds: ReadBounds<'a>,
-    /// With so much the answer is a page that is full. Pages count no keys.
+    /// The size at which a page is full. A paged read does not count the remaining keys.
     page_bytes: usize,
-    /// It needs more than it may: nothing is kept any more, only added up.
+    /// The memory limit is exceeded. Rows are discarded, and only their size is accumulated.
     is_over: bool,
-    /// How many rows there will be, about.
+    /// The estimated number of rows.
     expected: usize,
-    /// Those of `rows` that still have to be fetched.
+    /// The rows whose values must be fetched from disk.
     cold: Vec<Cold>,
-    /// The files that hold them.
+    /// The files that contain those values.
     sources: BTreeMap<u32, Arc<Segment>>,
-    /// Keys in the range,
+    /// The number of keys in the range.
     count: i64,
-    /// all of them, be they visited or not.
+    /// `count` is final, and includes keys that were not visited.
     is_counted: bool,
-    /// Of these, keys that pass the filters.
+    /// The number of keys in the range that pass the filters.
     matched: usize,
     /// The last key seen.
     cursor: Option<Key>,
 }
 
-/// A key that will be answered, and where its bytes and those of its value are.
+/// A key of the response, with the locations of its key and value bytes.
 #[derive(Clone, Debug)]
 struct Row {
     version: Version,
@@ -105,11 +104,11 @@ struct Cold {
     place: Place,
     at: Revision,
     is_newest: bool,
-    /// In `rows`, before those are sorted.
+    /// The index in `rows` before sorting.
     position: usize,
 }
 
-/// A value that was fetched from disk and may be worth keeping.
+/// A value that was fetched from disk and is a candidate for the cache.
 #[derive(Debug)]
 pub(crate) struct Fetched {
     pub(crate) key: Box<[u8]>,
@@ -130,8 +129,8 @@ pub(crate) fn readable_in_txn(asked: i64, state: &Position) -> Result<i64, Store
     if asked != 0 {
         check_revision(asked, state)?;
     }
-    // etcd refuses a negative revision as compacted, except -1 in a store that never was:
-    // there it is its own mark for "nothing compacted", and reads the current revision.
+    // etcd rejects a negative revision as compacted. The exception is -1 in a store that was never
+    // compacted: it equals etcd's marker for that state, and reads the current revision.
     Ok(if asked <= 0 { state.revision } else { asked })
 }
 
@@ -169,7 +168,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// What a command sees whose next write is `bound`.
+    /// Reads the state that a command sees before its write at `bound`.
     pub(crate) fn before(request: &'a RangeRequest, bound: Revision, current: i64) -> Self {
         Self { before: Some(bound), ..Self::new(request, bound.main, current) }
     }
@@ -178,22 +177,22 @@ impl<'a> Selection<'a> {
         Self { bounds, ..self }
     }
 
-    /// Reads only as much as takes so many bytes, and one key at least.
+    /// Limits the read to about `page_bytes`, and at least one key.
     pub(crate) fn page(self, page_bytes: usize) -> Self {
         Self { page_bytes, is_counted: true, ..self }
     }
 
-    /// What the answer needs in memory, as far as keys have been looked at.
+    /// Returns the memory needed for the keys visited so far.
     pub(crate) fn needed(&self) -> usize {
         self.needed
     }
 
-    /// Whether some of it is on disk.
+    /// Whether any selected value must be fetched from disk.
     pub(crate) fn reads_files(&self) -> bool {
         !self.cold.is_empty()
     }
 
-    /// Whether what it reads stays, whatever is compacted.
+    /// Whether the versions being read are protected from compaction.
     pub(crate) fn is_pinned(&self) -> bool {
         self.before.is_some()
     }
@@ -203,11 +202,12 @@ impl<'a> Selection<'a> {
         self.at
     }
 
-    /// Looks at up to `keys_max` more keys, fewer if they are large. Returns whether that was all.
+    /// Visits up to `keys_max` more keys, or fewer if they are large. Returns `true` if the
+    /// selection is complete.
     pub(crate) fn advance(&mut self, state: &State, keys_max: usize) -> Result<bool, Fatal> {
         let span = Span::new(&self.request.key, &self.request.range_end);
         if let Span::One(key) = span {
-            // Most reads. A search for a range takes twice the time.
+            // The common case. A range search takes twice as long.
             let entry = state.index.get(key);
             return entry.map_or(Ok(()), |entry| self.visit(key, entry, state)).map(|()| true);
         }
@@ -227,7 +227,7 @@ impl<'a> Selection<'a> {
         }
         let cursor = self.cursor.take();
         let cursor = cursor.as_deref().map(Bound::Excluded);
-        // Two calls, as the two directions are two types.
+        // The two directions have different iterator types.
         self.cursor = if self.is_descending() {
             let keys = state.index.between((first, cursor.unwrap_or(end))).rev();
             self.walk(keys, keys_max, state)?
@@ -237,7 +237,8 @@ impl<'a> Selection<'a> {
         Ok(self.cursor.is_none())
     }
 
-    /// Visits up to `keys_max` keys. Returns the last one, unless no other can count.
+    /// Visits up to `keys_max` keys. Returns the last one, or `None` if no later key affects the
+    /// result.
     fn walk<'k>(
         &mut self,
         mut keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
@@ -299,8 +300,8 @@ impl<'a> Selection<'a> {
         last.filter(|_| seen == keys_max).cloned()
     }
 
-    /// Whether this is a limited range of the current revision, of which every key that has a
-    /// value counts.
+    /// Whether this is an unfiltered, limited or count-only read of the current revision, so that
+    /// the index can supply the count.
     fn is_plain(&self) -> bool {
         self.before.is_none()
             && self.at == self.current
@@ -309,20 +310,21 @@ impl<'a> Selection<'a> {
             && !self.has_filters()
     }
 
-    /// Whether the rest of the keys makes no difference.
+    /// Whether the remaining keys cannot affect the result.
     fn is_complete(&self) -> bool {
         self.is_counted && (self.picked_max() <= self.picked || self.page_bytes <= self.needed)
     }
 
-    /// Whether keys are visited from the last to the first, so that the limit can be kept
-    /// while collecting.
+    /// Whether keys are visited in descending order, which allows the limit to be applied during
+    /// collection.
     pub(crate) fn is_descending(&self) -> bool {
         self.request.sort_target == SortTarget::Key && self.request.sort_order == SortOrder::Descend
     }
 
-    /// How many keys have to be collected before they are sorted.
+    /// Returns the number of keys to collect before sorting.
     ///
-    /// With a target and no order etcd takes one more than the limit by their keys, and sorts those.
+    /// With a sort target but no order, etcd takes the first `limit + 1` keys in key order and
+    /// sorts only those.
     pub(crate) fn picked_max(&self) -> usize {
         match (self.request.sort_target, self.request.sort_order) {
             (SortTarget::Key, _) => self.limit(),
@@ -331,7 +333,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Whether some keys of the range may not count, by their revisions.
+    /// Whether the request filters by create or mod revision.
     fn has_filters(&self) -> bool {
         let RangeRequest { min_mod_revision, max_mod_revision, .. } = *self.request;
         let RangeRequest { min_create_revision, max_create_revision, .. } = *self.request;
@@ -365,12 +367,12 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// Whether values have to be collected, be it for sorting.
+    /// Whether values are needed for the response or for sorting.
     pub(crate) fn needs_values(&self) -> bool {
         !self.request.keys_only || self.request.sort_target == SortTarget::Value
     }
 
-    /// Whether the filters let a version pass.
+    /// Whether a version passes the filters.
     pub(crate) fn passes(&self, key: &[u8], hit: Hit<'_>, state: &State) -> Result<bool, Fatal> {
         let is_within = |revision: i64, min: i64, max: i64| {
             (min == 0 || min <= revision) && (max == 0 || revision <= max)
@@ -385,13 +387,15 @@ impl<'a> Selection<'a> {
         }
         let create_revision = match hit.newest {
             Some(version) => version.create_revision,
-            // Few ask this of history: then it is read, here and now.
+            // Filtering an old version by create revision is rare, so its record is read under the
+            // lock.
             None => complete(&state.tail, &state.segments, key, hit)?.create_revision,
         };
         Ok(is_within(create_revision, min, max))
     }
 
-    /// Adds up what one more row needs: its place in the index tells. False if that is too much.
+    /// Adds the size of a row, which the index supplies. Returns `false` if the memory limit is
+    /// exceeded.
     fn has_room(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
         let value = if self.needs_values() {
             hit.place.record_len().saturating_sub(HEADER_BYTES + key.len())
@@ -425,7 +429,7 @@ impl<'a> Selection<'a> {
 
     fn push(&mut self, key: &[u8], version: Version, value: &[u8]) {
         if self.rows.is_empty() {
-            // The others may be as long, or not.
+            // Estimate the total size from the first row.
             self.bytes.expect(self.expected.saturating_mul(key.len() + value.len()));
         }
         let key = self.bytes.add(key);
@@ -433,7 +437,7 @@ impl<'a> Selection<'a> {
         self.rows.push(Row { version, key, value });
     }
 
-    /// Notes that the next of `rows` is on disk, and where.
+    /// Records the disk location of the next row's value.
     fn fetch_later(&mut self, hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
         let Hit { at, place, .. } = hit;
         let is_newest = hit.newest.is_some();
@@ -444,8 +448,8 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// Fetches what is not in memory, sorts and cuts. `fetched` gets the values that belong to
-    /// newest versions.
+    /// Fetches the uncached values, sorts the rows and applies the limit. Adds the fetched values
+    /// of latest versions to `fetched`.
     pub(crate) fn finish(
         mut self,
         fetched: &mut Vec<Fetched>,
@@ -476,7 +480,7 @@ impl<'a> Selection<'a> {
     fn sort(&mut self) {
         let Self { rows, bytes, request, .. } = self;
         let compare = |a: &Row, b: &Row| match request.sort_target {
-            // In order already: that is how keys are visited.
+            // Keys were visited in this order.
             SortTarget::Key | SortTarget::Unknown => Ordering::Equal,
             SortTarget::Version => a.version.version.cmp(&b.version.version),
             SortTarget::Create => a.version.create_revision.cmp(&b.version.create_revision),
@@ -486,14 +490,14 @@ impl<'a> Selection<'a> {
         if matches!(request.sort_target, SortTarget::Key | SortTarget::Unknown) {
             return;
         }
-        // Stable: keys that are equal stay in the order of keys. etcd promises none.
+        // The sort is stable, so ties stay in key order. etcd leaves their order unspecified.
         match request.sort_order {
             SortOrder::Descend => rows.sort_by(|a, b| compare(b, a)),
             SortOrder::None | SortOrder::Ascend | SortOrder::Unknown => rows.sort_by(compare),
         }
     }
 
-    /// Fetches the records that are on disk, in the order in which they lie there.
+    /// Fetches the uncached records in file order.
     fn fetch(&mut self, fetched: &mut Vec<Fetched>) -> Result<(), StoreError> {
         self.cold.sort_unstable_by_key(|cold| cold.place);
         let mut buf = Vec::new();
@@ -524,14 +528,14 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Bytes in pieces: none is copied again when more come, as in a vector that grows.
+/// An append-only byte buffer made of chunks. Unlike a `Vec`, it never copies its contents to grow.
 #[derive(Debug, Default)]
 struct Chunks {
     chunks: Vec<Vec<u8>>,
     len: usize,
 }
 
-/// Where some of them are.
+/// A byte range within [`Chunks`].
 #[derive(Clone, Copy, Debug)]
 struct Slice {
     chunk: usize,
@@ -540,17 +544,17 @@ struct Slice {
 }
 
 impl Chunks {
-    /// Makes the first piece as long as all of them, or as long as any.
+    /// Allocates the first chunk for an expected total of `bytes`, up to one step's worth.
     fn expect(&mut self, bytes: usize) {
         self.chunks.push(Vec::with_capacity(bytes.min(STEP_BYTES)));
     }
 
-    /// Appends bytes, and says where they are.
+    /// Appends bytes and returns their location.
     fn add(&mut self, new: &[u8]) -> Slice {
         let has_room = |chunk: &Vec<u8>| new.len() <= chunk.capacity() - chunk.len();
         if !self.chunks.last().is_some_and(has_room) {
-            // Each as long as all before: large ones are given back to the system at once, while
-            // the allocator keeps many small ones. What is not written to takes no memory.
+            // Chunks grow geometrically, because the allocator returns large ones to the system at
+            // once but retains small ones. Untouched pages use no memory.
             let bytes = self.len.clamp(STEP_BYTES, CHUNK_BYTES_MAX);
             self.chunks.push(Vec::with_capacity(new.len().max(bytes)));
         }
@@ -581,7 +585,7 @@ impl Slice {
     }
 }
 
-/// What clients see of a version.
+/// Converts a version to its client-visible form.
 pub(crate) fn key_value(key: &[u8], version: &Version, value: Bytes) -> KeyValue {
     KeyValue {
         key: Bytes::copy_from_slice(key),

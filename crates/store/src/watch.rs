@@ -1,10 +1,10 @@
-//! Watchers: who is told of which writes, in order and without a gap, however slow they are.
+//! Delivers writes to watchers in revision order and without gaps, however slow the watchers are.
 //!
-//! Whoever serves clients opens a [`WatchStream`] for each of theirs, adds watchers to it, and takes
-//! out what there is for them when it is woken up. What is in memory is shared by all who watch the
-//! same keys; whoever is too slow for that reads on in the history on disk
-//! ([`Store::read_missed`]). So a watcher costs nothing while other keys change, and none slows
-//! down another or the writes.
+//! A server opens a [`WatchStream`] per client stream, adds watchers to it, and takes its
+//! notifications when it is woken. Watchers of the same keys share one in-memory event buffer. A
+//! watcher that falls behind the buffer catches up from the history on disk
+//! ([`Store::read_missed`]). A watcher therefore costs nothing while other keys change, and a slow
+//! one delays neither other watchers nor writes.
 
 mod catch_up;
 mod hub;
@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::{error::StoreError, response::KeyValue, state::State, store::Store};
 use hub::{Found, Hub};
 
-/// What an event takes in memory beside key and value. Rounded up.
+/// The memory overhead of an event, excluding its key and value. Rounded up.
 const EVENT_BYTES: usize = 256;
 
 /// A put or deletion of one key, as delivered to watchers.
@@ -58,7 +58,7 @@ impl WatchEvent {
     /// Returns the approximate memory usage of the event, in bytes.
     #[must_use]
     pub fn cost(&self) -> usize {
-        // Once as it is here, and once as it is sent.
+        // The event is in memory twice: decoded and encoded.
         let bytes = |kv: &KeyValue| 2 * (kv.key.len() + kv.value.len());
         EVENT_BYTES + bytes(&self.kv) + self.prev_kv.as_ref().map_or(0, bytes)
     }
@@ -70,7 +70,7 @@ pub struct WatcherId(u64);
 
 /// The keys and start revision to watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers make it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct it")]
 pub struct WatchRequest {
     /// The key, or the start of the range.
     pub key: Bytes,
@@ -85,7 +85,7 @@ pub struct WatchRequest {
 /// A notification returned by [`WatchStream::take`].
 #[doc(alias = "WatchNotification")]
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "there is no third thing")]
+#[expect(clippy::exhaustive_enums, reason = "callers must handle every notification")]
 pub enum Told {
     /// Events to deliver to the listed watchers, in revision order. A revision is never split
     /// across notifications.
@@ -101,7 +101,7 @@ pub enum Told {
 pub struct MissedEvents {
     /// The events, in revision order. A revision is never split across batches.
     pub events: Vec<Arc<WatchEvent>>,
-    /// The first revision that is left, if it is not all.
+    /// The revision at which the next batch starts, or `None` if this is the last one.
     rest: Option<i64>,
 }
 
@@ -133,7 +133,7 @@ pub struct WatchCounts {
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     hub: Mutex<Hub>,
-    /// There are some: without, a write does not look for them.
+    /// Set once a watcher has been added. Until then, writes skip the hub's lock.
     are_there: AtomicBool,
 }
 
@@ -143,14 +143,14 @@ impl Watchers {
     }
 }
 
-/// What a batch of commands has written and somebody is to be told of.
+/// The events of the current batch that match a watcher.
 #[derive(Debug, Default)]
 pub(crate) struct News {
     watchers: Arc<Watchers>,
     events: Vec<WatchEvent>,
 }
 
-/// A place to tell it, from which no one can have a look before.
+/// Holds the hub's lock until the events of a batch are published.
 pub(crate) struct Publisher<'a>(Option<MutexGuard<'a, Hub>>);
 
 impl News {
@@ -158,7 +158,8 @@ impl News {
         Self { watchers: Arc::clone(watchers), events: Vec::new() }
     }
 
-    /// Whether somebody watches this key; if so, whether what it was before is wanted.
+    /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
+    /// value.
     pub(crate) fn interest(&self, key: &[u8]) -> Option<bool> {
         let are_there = self.watchers.are_there.load(Ordering::Acquire);
         if are_there { self.watchers.hub.lock().interest(key) } else { None }
@@ -174,8 +175,8 @@ impl News {
 }
 
 impl Publisher<'_> {
-    /// To be made while the state is locked, so that whoever reads a revision there finds it told
-    /// here.
+    /// Must be called under the state lock, so that a reader who sees a revision in the state also
+    /// finds it published in the hub.
     pub(crate) fn of(watchers: &Watchers) -> Publisher<'_> {
         Publisher(watchers.are_there.load(Ordering::Acquire).then(|| watchers.hub.lock()))
     }
@@ -323,7 +324,7 @@ impl Store {
 mod tests;
 
 impl State {
-    /// Lets watchers hear of what is applied from here on.
+    /// Publishes all later writes to `watchers`.
     pub(crate) fn tell(&mut self, watchers: &Arc<Watchers>) {
         self.news = News::for_watchers(watchers);
     }

@@ -1,19 +1,22 @@
-//! Who watches what, and how far each has come. No clock, no thread: what is applied goes in, and each
-//! stream takes out what is for it.
+//! Tracks the watchers and their positions. The hub has no clock and no thread: the apply path
+//! publishes events, and each stream takes its own.
 //!
-//! All who watch the same keys are a group with one log of events, in which each has a place:
+//! Watchers of the same keys form a group, which has one event log. Each watcher has a position in
+//! that log:
 //!
 //! ```text
-//!   log of a group   │ 7 │ 8 │ 9 │        event 7 goes when the slowest has taken it,
-//!                      ▲       ▲   ▲      or when memory runs short
+//!   log of a group   │ 7 │ 8 │ 9 │        event 7 is removed once the slowest cursor
+//!                      ▲       ▲   ▲      has taken it, or when the buffer is full
 //!                    slow     …    idle
 //! ```
 //!
-//! A place is a *cursor*. All watchers of a stream that have taken everything share one: an event costs
-//! by the stream, and not by the watcher. They part again when one of them would get too much at once.
+//! A position is a *cursor*. The idle watchers of one stream and group share a cursor, so the cost
+//! of an event grows with the number of streams, not of watchers. A shared cursor is split when its
+//! watchers together would exceed the size limit of a batch.
 //!
-//! Whoever finds its place gone is *behind*. It reads what it has missed in the store's history, from
-//! the first revision that it was not told of up to the one of that moment, and goes on in the log.
+//! A cursor whose position was evicted is *behind*. Its watcher reads the missed events from the
+//! store's history, from its first undelivered revision through the current one, and then continues
+//! in the log.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,15 +28,15 @@ use bytes::Bytes;
 
 use super::{WatchCounts, WatchEvent, spans::Spans};
 
-/// Events that wait for slow watchers take no more than this; then the oldest go.
+/// The default limit for buffered events. Above it, the oldest are evicted.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Wakes up whoever serves a stream.
+/// Wakes the task that serves a stream.
 pub(super) type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// All watchers of a store.
 pub(super) struct Hub {
-    /// Whoever is idle was told of everything up to here.
+    /// Idle cursors have received all events up to this revision.
     revision: i64,
     spans: Spans,
     group_ids: BTreeMap<(Bytes, Bytes), u64>,
@@ -41,36 +44,37 @@ pub(super) struct Hub {
     watchers: BTreeMap<u64, Watcher>,
     cursors: BTreeMap<u64, Cursor>,
     streams: BTreeMap<u64, Stream>,
-    /// To be called when all that was applied is in the logs.
+    /// The streams to wake once the whole batch is in the logs.
     woken: Vec<Wake>,
     next_id: u64,
-    /// The group and the number of each event in a log, the oldest first. Some are gone already.
+    /// The group and sequence number of each buffered event, oldest first. It may still list events
+    /// that were removed.
     order: VecDeque<(u64, u64)>,
     event_count: usize,
     bytes: usize,
     pub(super) bytes_max: usize,
 }
 
-/// All who watch the same keys.
+/// The watchers of one key or range.
 #[derive(Debug)]
 struct Group {
     keys: (Bytes, Bytes),
     log: VecDeque<Logged>,
-    /// The number of the first event in the log.
+    /// The sequence number of the first event in the log.
     first: u64,
     watchers: usize,
-    /// Cursors with a place in the log.
+    /// The number of cursors that have a position in the log.
     followers: usize,
-    /// Who wants to know what a key was before.
+    /// The number of watchers that need previous values.
     want_prev: usize,
-    /// Cursors that have taken everything, and perhaps some that are gone.
+    /// The cursors at the end of the log. It may still list cursors that were removed.
     idle: Vec<u64>,
 }
 
 #[derive(Debug)]
 struct Logged {
     event: Arc<WatchEvent>,
-    /// Followers that have not taken it.
+    /// The number of cursors that have not taken this event.
     left: usize,
 }
 
@@ -80,51 +84,51 @@ struct Watcher {
     wants_prev: bool,
 }
 
-/// How far some watchers of a stream are, which watch the same keys. More than one only if they are told
-/// of the same events from here on.
+/// The position of one or more watchers of the same stream and group. Watchers share a cursor only
+/// if they will receive the same events.
 #[derive(Clone, Debug)]
 struct Cursor {
     stream: u64,
     group: u64,
-    /// In order.
+    /// Sorted by ID.
     watchers: Vec<u64>,
-    /// They were told of everything before this revision, or do not want to know.
+    /// The first revision to deliver. Earlier events were delivered or not requested.
     from: i64,
-    /// The number of the next event in the log, if they go by that.
+    /// The sequence number of the next event, or `None` if the cursor has no position in the log.
     next: Option<u64>,
     state: CursorState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CursorState {
-    /// There is nothing for it.
+    /// The cursor has no pending events.
     Idle,
-    /// Its stream knows that there is something.
+    /// The cursor is in its stream's queue.
     Queued,
-    /// Its stream reads history for it.
+    /// The stream is reading history for the cursor.
     Reading,
 }
 
 struct Stream {
     wake: Wake,
     watchers: BTreeSet<u64>,
-    /// By group, the cursor that the next one joins when it has taken everything.
+    /// For each group, the cursor into which others merge when they become idle.
     shared: BTreeMap<u64, u64>,
     queue: VecDeque<u64>,
-    /// Watchers for which history is read.
+    /// The number of cursors for which history is being read.
     reading: usize,
 }
 
-/// What a stream finds.
+/// A notification for a stream.
 #[derive(Debug)]
 pub(super) enum Found {
-    /// Events for some of its watchers, in order. Those of one revision are together.
+    /// Events for the listed watchers, in revision order. A revision is never split.
     Events(Vec<u64>, Vec<Arc<WatchEvent>>),
-    /// History has to be read for this one.
+    /// This watcher must catch up from history.
     Behind(u64),
 }
 
-/// What a watcher has to read in history.
+/// The history that a watcher has missed.
 #[derive(Debug)]
 pub(super) struct Missed {
     pub(super) keys: (Bytes, Bytes),
@@ -184,9 +188,10 @@ impl Hub {
         self.next_id
     }
 
-    // -------------------------------------------------------------------- what is applied
+    // ------------------------------------------------------------------------- publishing
 
-    /// Whether somebody is to be told of a write to this key; if so, whether of what it was before.
+    /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
+    /// value.
     pub(super) fn interest(&self, key: &[u8]) -> Option<bool> {
         let mut interest = None;
         self.spans.each(key, &mut |group| {
@@ -196,7 +201,7 @@ impl Hub {
         interest
     }
 
-    /// These writes have brought the store to `revision`.
+    /// Publishes the events that advanced the store to `revision`.
     pub(super) fn publish(&mut self, revision: i64, events: Vec<WatchEvent>) {
         let mut groups = Vec::new();
         for event in events {
@@ -220,7 +225,7 @@ impl Hub {
     fn append(&mut self, id: u64, event: &Arc<WatchEvent>) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if group.followers == 0 {
-            return; // they will find it in history
+            return; // all of its watchers are behind and read from history
         }
         self.order.push_back((id, group.first + group.log.len() as u64));
         group.log.push_back(Logged { event: Arc::clone(event), left: group.followers });
@@ -235,10 +240,12 @@ impl Hub {
         }
     }
 
-    /// Another state has taken the place of the one before, and brings its own history.
+    /// Discards the logs after a snapshot was installed. Every watcher catches up from the new
+    /// history.
     pub(super) fn restored(&mut self, revision: i64) {
         for group in self.groups.values_mut() {
-            // Nobody finds its place there: one number is nobody's.
+            // Skipping one sequence number invalidates every position, including the end of the
+            // log.
             group.first += group.log.len() as u64 + 1;
             group.log.clear();
             group.idle.clear();
@@ -259,7 +266,7 @@ impl Hub {
         self.wake();
     }
 
-    /// Drops all before the event `upto` from a log.
+    /// Removes the events before sequence number `upto` from a log.
     fn forget(&mut self, group: u64, upto: u64) {
         let Some(group) = self.groups.get_mut(&group) else { return };
         while group.first < upto
@@ -282,11 +289,11 @@ impl Hub {
 
     pub(super) fn close_stream(&mut self, stream: u64) {
         let Some(closed) = self.streams.remove(&stream) else { return };
-        // From the end: so nothing moves in the cursors that they share.
+        // Reverse order avoids shifting the watcher lists of shared cursors.
         closed.watchers.into_iter().rev().for_each(|watcher| self.unwatch(watcher));
     }
 
-    /// The stream is to look at this cursor. It has to be [woken](Self::wake).
+    /// Adds a cursor to its stream's queue. The caller must then call [`wake`](Self::wake).
     fn enqueue(&mut self, id: u64) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         cursor.state = CursorState::Queued;
@@ -302,9 +309,9 @@ impl Hub {
         self.woken.drain(..).for_each(|wake| wake());
     }
 
-    /// What there is for a stream, one cursor after the other. `None` if all have everything, but for
-    /// those for which history is read. Events take `bytes_max` for all that are told of them, and more
-    /// only if those of one revision do for one watcher.
+    /// Returns the next notification of a stream, serving its cursors in turn. Returns `None` if
+    /// every cursor is idle or reading history. `bytes_max` limits the total over all notified
+    /// watchers, and is exceeded only to complete one revision for one watcher.
     pub(super) fn take(&mut self, stream: u64, bytes_max: usize) -> Option<Found> {
         loop {
             let id = self.streams.get_mut(&stream)?.queue.pop_front()?;
@@ -329,7 +336,8 @@ impl Hub {
         }
     }
 
-    /// Gives each watcher of a cursor one of its own. They are the next that their stream looks at.
+    /// Splits a shared cursor into one per watcher, and puts them at the front of the stream's
+    /// queue.
     fn part(&mut self, id: u64) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         let others = cursor.watchers.split_off(1);
@@ -378,7 +386,7 @@ impl Hub {
         let has_more = next < group.first + group.log.len() as u64;
         self.forget_taken(group_id);
         if has_more {
-            self.enqueue(id); // after the others
+            self.enqueue(id); // other cursors go first
             self.wake();
         } else {
             self.rest(id);
@@ -386,7 +394,8 @@ impl Hub {
         events
     }
 
-    /// A cursor is at the end of its log. If another of its stream is there, its watchers join that.
+    /// Marks a cursor at the end of its log as idle, and merges it into the stream's idle cursor
+    /// for that group, if there is one.
     fn rest(&mut self, id: u64) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         cursor.state = CursorState::Idle;
@@ -413,7 +422,7 @@ impl Hub {
         }
     }
 
-    /// Two cursors that are at the same place become one.
+    /// Merges two cursors that have the same position.
     fn join(&mut self, id: u64, shared: u64) {
         self.leave_log(id);
         let Some(joining) = self.cursors.remove(&id) else { return };
@@ -428,7 +437,7 @@ impl Hub {
         cursor.from = cursor.from.max(joining.from);
     }
 
-    /// Drops what nobody waits for from the beginning of a log.
+    /// Removes the events that all cursors have taken from the front of a log.
     fn forget_taken(&mut self, id: u64) {
         let Some(group) = self.groups.get(&id) else { return };
         let taken = group.log.iter().take_while(|logged| logged.left == 0).count() as u64;
@@ -436,7 +445,8 @@ impl Hub {
         self.forget(id, upto);
     }
 
-    /// Up to which revision every watcher of a stream has everything.
+    /// Returns the revision up to which all watchers of a stream have received their events, or
+    /// `None` if some are pending.
     pub(super) fn synced(&self, stream: u64) -> Option<i64> {
         let stream = self.streams.get(&stream)?;
         (stream.queue.is_empty() && stream.reading == 0).then_some(self.revision)
@@ -444,8 +454,8 @@ impl Hub {
 
     // -------------------------------------------------------------------------- watchers
 
-    /// Adds a watcher of all events from revision `start` on; 0 stands for those that are new. The
-    /// store is at `revision`, and nothing is applied meanwhile.
+    /// Adds a watcher that starts at revision `start`, or at the next revision for 0. The caller
+    /// must hold the state lock, with the store at `revision`.
     pub(super) fn watch(
         &mut self,
         stream: u64,
@@ -519,7 +529,7 @@ impl Hub {
         }
     }
 
-    /// A cursor goes by the log from its end on.
+    /// Positions a cursor at the end of its group's log.
     fn join_log(&mut self, id: u64) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         if let Some(group) = self.groups.get_mut(&cursor.group) {
@@ -528,7 +538,7 @@ impl Hub {
         }
     }
 
-    /// A cursor does not go by the log any more.
+    /// Removes a cursor's position in the log.
     fn leave_log(&mut self, id: u64) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         let Some(next) = cursor.next.take() else { return };
@@ -550,26 +560,27 @@ impl Hub {
 
     // --------------------------------------------------------------------------- history
 
-    /// The cursor of a watcher for which history is read.
+    /// Returns a watcher's cursor, if history is being read for it.
     fn reading(&self, watcher: u64) -> Option<u64> {
         let cursor = self.watchers.get(&watcher)?.cursor;
         (self.cursors.get(&cursor)?.state == CursorState::Reading).then_some(cursor)
     }
 
-    /// What a watcher that is behind has to read, up to `revision`, at which the store is now. From
-    /// there on it goes by the log. `None` if it is gone, or not behind.
+    /// Returns the history that a watcher must read, up to the current `revision`. Later events
+    /// reach it through the log. Returns `None` if the watcher was removed or is not behind.
     pub(super) fn begin_history(&mut self, id: u64, revision: i64) -> Option<Missed> {
         let cursor = self.reading(id)?;
         self.leave_log(cursor);
         self.join_log(cursor);
         let cursor = self.cursors.get_mut(&cursor)?;
         let from = cursor.from;
-        cursor.from = from.max(revision + 1); // it may begin later than the store is
+        cursor.from = from.max(revision + 1); // the watcher may start at a future revision
         let keys = self.groups.get(&cursor.group)?.keys.clone();
         Some(Missed { keys, from, wants_prev: self.watchers.get(&id)?.wants_prev })
     }
 
-    /// The watcher was told of its history, but for that from `rest` on.
+    /// Records that a watcher has received its history, except for the revisions from `rest`
+    /// onward.
     pub(super) fn end_history(&mut self, id: u64, rest: Option<i64>) {
         let Some(cursor) = self.reading(id) else { return };
         self.set_reading(cursor, false);
@@ -585,13 +596,13 @@ impl Hub {
 }
 
 impl Group {
-    /// The events from a place in the log on.
+    /// Iterates over the events from sequence number `next` onward.
     fn log_from(&mut self, next: u64) -> impl Iterator<Item = &mut Logged> {
         let skipped = usize::try_from(next.saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.log.iter_mut().skip(skipped)
     }
 
-    /// What the events of the next revision take.
+    /// Returns the total cost of the events of the next revision.
     fn next_bytes(&mut self, next: Option<u64>) -> usize {
         let mut events = self.log_from(next.unwrap_or_default()).map(|logged| &logged.event);
         let Some(first) = events.next() else { return 0 };

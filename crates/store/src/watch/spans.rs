@@ -1,7 +1,7 @@
-//! Which groups of watchers a key concerns, found without a look at the others.
+//! Finds the watcher groups that match a key, without visiting the others.
 //!
-//! Single keys are looked up. Ranges are sorted by where they begin, as a tree in which each node
-//! knows how far those below it reach:
+//! Single keys are in a map. Ranges form an interval tree: they are sorted by their start, and each
+//! node stores the highest end in its subtree (its *reach*):
 //!
 //! ```text
 //!                 d..h reaches p
@@ -11,7 +11,7 @@
 //!                              m..p reaches p
 //! ```
 //!
-//! New ranges wait in a short list until it is worth while to sort again.
+//! New ranges are kept in a short unsorted list, which amortizes the cost of rebuilding the tree.
 
 use std::{collections::BTreeMap, mem, ops::Range};
 
@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use crate::range_end::Span;
 
-/// The list of new ranges may always grow to this.
+/// The list of new ranges never triggers a rebuild below this length.
 const RECENT_MIN: usize = 32;
 
 /// The keys of all groups.
@@ -28,14 +28,14 @@ pub(super) struct Spans {
     single: BTreeMap<Bytes, u64>,
     sorted: Vec<Node>,
     recent: Vec<Interval>,
-    /// Of those in `sorted`.
+    /// The number of removed ranges that are still in `sorted`.
     removed: usize,
 }
 
 #[derive(Clone, Debug)]
 struct Interval {
     first: Bytes,
-    /// The key after the last one. `None`: there is no end.
+    /// The exclusive end, or `None` if the range is unbounded.
     end: Option<Bytes>,
     /// `None` if it was removed.
     group: Option<u64>,
@@ -44,7 +44,7 @@ struct Interval {
 #[derive(Debug)]
 struct Node {
     interval: Interval,
-    /// The highest end of this one and all below it.
+    /// The highest end in this node's subtree.
     reach: Option<Bytes>,
 }
 
@@ -59,7 +59,7 @@ fn is_before(key: &[u8], end: Option<&Bytes>) -> bool {
 }
 
 impl Spans {
-    /// Adds a group. Its keys are those of no other one.
+    /// Adds a group. No other group may have the same `key` and `range_end`.
     pub(super) fn insert(&mut self, key: &Bytes, range_end: &Bytes, group: u64) {
         let first = key.clone();
         let end = match Span::new(key, range_end) {
@@ -98,7 +98,7 @@ impl Spans {
         }
     }
 
-    /// Calls `each` with every group that has this key.
+    /// Calls `each` for every group that matches `key`.
     pub(super) fn each(&self, key: &[u8], each: &mut dyn FnMut(u64)) {
         if let Some(&group) = self.single.get(key) {
             each(group);
@@ -134,7 +134,8 @@ impl Spans {
         self.reach(0..self.sorted.len());
     }
 
-    /// Finds out how far the nodes of a subtree reach. `None` if there are none.
+    /// Computes the reach of every node in a subtree, and returns that of its root. Returns `None`
+    /// for an empty subtree.
     fn reach(&mut self, nodes: Range<usize>) -> Option<Option<Bytes>> {
         if nodes.is_empty() {
             return None;
@@ -171,7 +172,7 @@ mod tests {
         groups
     }
 
-    /// Against a look at all of them, while they come and go.
+    /// Compares lookups with a linear search, while ranges are added and removed.
     #[test]
     fn a_key_finds_the_ranges_that_contain_it() {
         let mut seed = 7_u64;

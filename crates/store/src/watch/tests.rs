@@ -1,5 +1,5 @@
-//! Watchers against what really happened, while they are slow, come and go, and the store is
-//! compacted and replaced.
+//! Checks watchers against a reference history, with slow consumers, cancellations, compaction and
+//! snapshots.
 
 use std::{
     cell::Cell,
@@ -13,7 +13,7 @@ use crate::{
     TxnRequest, range_end::Span,
 };
 
-/// An event as a test compares it: revision, key, value, and what it was before.
+/// An event for comparison: revision, key, value and previous value.
 type Seen = (i64, Bytes, Bytes, Option<Bytes>);
 
 fn seen(event: &WatchEvent) -> Seen {
@@ -34,7 +34,7 @@ impl Random {
     }
 }
 
-/// A store, and all that was ever written to it.
+/// A store and the reference history of its writes.
 struct World {
     store: Store,
     index: u64,
@@ -63,7 +63,7 @@ impl World {
         self.store.apply(&[(at.0, at.1, request)], at).unwrap().remove(0).unwrap();
     }
 
-    /// A transaction of some puts and a deletion.
+    /// Applies a transaction with a deletion and several puts.
     fn write(&mut self) {
         let revision = self.store.revision() + 1;
         let mut success = Vec::new();
@@ -87,7 +87,7 @@ impl World {
     }
 }
 
-/// A client that keeps what it was told.
+/// A client that records the events it receives.
 struct Client {
     stream: WatchStream,
     takes: usize,
@@ -97,7 +97,7 @@ struct Client {
 
 struct Watched {
     request: WatchRequest,
-    /// The first revision that it is to be told of.
+    /// The first revision that the watcher must receive.
     from: i64,
     told: Vec<Seen>,
 }
@@ -119,7 +119,7 @@ impl Client {
         self.watchers.insert(id, Watched { request, from, told: Vec::new() });
     }
 
-    /// Takes one thing out. False if there is nothing.
+    /// Processes one notification. Returns `false` if there is none.
     fn take(&mut self, store: &Store) -> bool {
         self.takes += 1;
         let bytes_max = [300, 2_000, 1 << 20][self.takes % 3];
@@ -142,10 +142,10 @@ impl Client {
         let watched = self.watchers.get_mut(&id).unwrap();
         let last = watched.told.last().map_or(0, |seen| seen.0);
         if let Some(first) = events.first() {
-            assert!(last < first.kv.mod_revision, "a revision is told at once");
+            assert!(last < first.kv.mod_revision, "a revision must not be split");
         }
         let wants_prev = watched.request.prev_kv;
-        // Others who watch the same keys may want to know what was before.
+        // Another watcher of the same keys may have requested previous values.
         watched.told.extend(events.iter().map(|event| {
             let (at, key, value, prev) = seen(event);
             (at, key, value, prev.filter(|_| wants_prev))
@@ -166,10 +166,10 @@ impl Client {
     }
 }
 
-/// Ordered, unique, atomic, without a gap, with what was before: whatever their pace, however little
-/// is kept for them.
+/// Events are ordered, unique, complete and grouped by revision, and have their previous values,
+/// regardless of the consumer's pace and the buffer size.
 #[test]
-fn every_watcher_is_told_everything_once() {
+fn every_watcher_receives_each_event_exactly_once() {
     let (mut behind, mut idle) = (0, 0);
     for seed in 0..40 {
         let mut world = World::new(seed);
@@ -218,9 +218,9 @@ fn every_watcher_is_told_everything_once() {
     assert!(0 < behind && 0 < idle);
 }
 
-/// A snapshot jumps over writes that were never applied here: watchers are told of them all the same.
+/// Watchers also receive the writes that a snapshot contains and this store never applied.
 #[test]
-fn watchers_outlive_a_restore() {
+fn watchers_receive_the_events_of_a_restored_snapshot() {
     let (mut world, mut ahead) = (World::new(1), World::new(1));
     for _ in 0..5 {
         world.write();
@@ -248,10 +248,10 @@ fn watchers_outlive_a_restore() {
     client.check(&world.truth);
 }
 
-/// A client comes from a server that was ahead of this one, and this one catches up: so fast that its
-/// watchers read on from the disk, or by a snapshot.
+/// A client resumes from a member that was ahead of this one. This member then catches up, either
+/// by a snapshot or so fast that the watcher must read from disk.
 #[test]
-fn a_watcher_that_begins_later_hears_of_nothing_before() {
+fn a_watcher_at_a_future_revision_receives_no_earlier_events() {
     for by_snapshot in [false, true] {
         let (mut world, mut ahead) = (World::new(1), World::new(1));
         (0..5).for_each(|_| world.write());
@@ -277,9 +277,10 @@ fn a_watcher_that_begins_later_hears_of_nothing_before() {
     }
 }
 
-/// Who watches the same keys on a stream is told of an event at once, unless that is too much.
+/// Watchers of the same keys on one stream share a notification, unless it would exceed the size
+/// limit.
 #[test]
-fn watchers_of_a_stream_are_told_together() {
+fn watchers_of_a_stream_share_notifications() {
     let mut world = World::new(4);
     let mut client = Client::new(&world.store);
     let all = || WatchRequest { key: "k".into(), range_end: "l".into(), ..WatchRequest::default() };
@@ -299,11 +300,11 @@ fn watchers_of_a_stream_are_told_together() {
     };
     assert_eq!(told(1 << 20), [3]);
     assert_eq!(told(600), [1, 1, 1]);
-    assert_eq!(told(1 << 20), [3], "they have come together again");
+    assert_eq!(told(1 << 20), [3], "the cursors must merge again");
 }
 
 #[test]
-fn watchers_are_counted_by_how_far_they_are() {
+fn watch_counts_include_lagging_watchers_and_pending_events() {
     let mut world = World::new(3);
     (0..5).for_each(|_| world.write());
     let mut client = Client::new(&world.store);
@@ -311,7 +312,11 @@ fn watchers_are_counted_by_how_far_they_are() {
     client.watch(&world.store, all());
     client.watch(&world.store, WatchRequest { start_revision: 2, ..all() });
     let counts = world.store.watch_counts();
-    assert_eq!((counts.streams, counts.watchers, counts.behind), (1, 2, 1), "one reads history");
+    assert_eq!(
+        (counts.streams, counts.watchers, counts.behind),
+        (1, 2, 1),
+        "one watcher is behind"
+    );
     world.write();
     assert!(0 < world.store.watch_counts().pending_events);
     while client.take(&world.store) {}
@@ -341,11 +346,11 @@ fn previous_values_count_towards_the_size_of_a_history_read() {
         counts.push(missed.events.len());
         client.stream.go_on(id, &missed);
     }
-    assert_eq!(counts, [10; 4], "each read is one whole revision");
+    assert_eq!(counts, [10; 4], "each read must return exactly one revision");
 }
 
 #[test]
-fn what_is_compacted_is_not_told() {
+fn compacted_events_are_not_delivered() {
     let mut world = World::new(2);
     (0..10).for_each(|_| world.write());
     let revision = world.store.revision();
@@ -363,9 +368,11 @@ fn what_is_compacted_is_not_told() {
     while client.take(&world.store) {}
     client.check(&world.truth);
 
-    // It has not read on before history ends there.
+    // The history is compacted before the watcher reads it.
     client.watch(&world.store, from(revision - 1));
-    let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("it begins in the past") };
+    let Some(Told::Behind(id)) = client.stream.take(300) else {
+        panic!("the watcher must be behind")
+    };
     world.write();
     let revision = world.store.revision();
     world.apply(Request::Compact(CompactRequest { revision, physical: false }));
