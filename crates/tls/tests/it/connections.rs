@@ -6,7 +6,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use kontiki_tls::{SelfMade, Stream, Tls, TlsOptions, TlsVersion, make_certificates};
+use kontiki_tls::{Stream, Tls, TlsOptions, TlsVersion, make_certificates};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -15,64 +15,11 @@ use rcgen::{
 use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject as _};
 use tempfile::TempDir;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
 };
 
-fn made(dir: &Path) -> SelfMade {
-    make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
-}
-
-/// An end that shows its certificate and believes the same authority.
-fn member(made: &SelfMade) -> TlsOptions {
-    let mut options = TlsOptions::default();
-    options.cert_file = Some(made.cert_file.clone());
-    options.key_file = Some(made.key_file.clone());
-    options.trusted_ca_file = Some(made.ca_file.clone());
-    options
-}
-
-fn tls(options: &TlsOptions) -> Tls {
-    Tls::new(options.clone()).expect("good settings")
-}
-
-/// What the end that connects and the end that accepts make of each other.
-async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<Stream>; 2] {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let at = listener.local_addr().expect("an address");
-    let stream = TcpStream::connect(at).await.expect("a connection");
-    let hosts = [host.to_owned()];
-    let connects = async {
-        let mut stream = caller.connect(stream, &hosts).await?;
-        stream.write_all(b"hello").await?;
-        stream.flush().await?;
-        let mut answer = [0; 5];
-        stream.read_exact(&mut answer).await?;
-        assert_eq!(&answer, b"world");
-        Ok(stream)
-    };
-    let accepts = async {
-        loop {
-            let accepted = called.accept(listener.accept().await?.0).await;
-            if called.allows_plain_text() && accepted.is_err() {
-                continue; // it comes back
-            }
-            let mut stream = accepted?;
-            let mut word = [0; 5];
-            stream.read_exact(&mut word).await?;
-            assert_eq!(&word, b"hello");
-            stream.write_all(b"world").await?;
-            stream.flush().await?;
-            return Ok(stream);
-        }
-    };
-    let (connected, accepted) = tokio::join!(connects, accepts);
-    [connected, accepted]
-}
-
-fn told(result: &io::Result<Stream>) -> String {
-    result.as_ref().expect_err("they do not meet").to_string()
-}
+use crate::common::{made, meet, member, tls, told};
 
 #[tokio::test]
 async fn members_of_one_authority_meet_and_others_hear_why_not() {

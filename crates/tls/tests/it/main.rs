@@ -1,0 +1,4 @@
+//! Handshakes over loopback sockets, with generated certificates.
+
+mod common;
+mod connections;
