@@ -101,6 +101,11 @@ impl TlsError {
     }
 }
 
+/// A certificate error for which rustls has no variant. [`explain`] reports `why` unchanged.
+pub(crate) fn rejection(why: String) -> CertificateError {
+    CertificateError::Other(OtherError(Box::<dyn Error + Send + Sync>::from(why).into()))
+}
+
 fn of_rustls(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
@@ -146,7 +151,7 @@ fn meaning_of(alert: AlertDescription) -> String {
         }
         // What servers say for whom they have no other word.
         AlertDescription::AccessDenied | AlertDescription::CertificateUnknown => {
-            ": its name may not be on the allowlist"
+            ": its name may not be on the allowlist, or one of its CAs may be invalid"
         }
         AlertDescription::CertificateRequired => {
             return "the remote host requires a client certificate".to_owned();

@@ -8,11 +8,11 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
-    client::WebPkiServerVerifier,
+    ClientConfig, ServerConfig, SupportedProtocolVersion,
+    client::Resumption,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-    server::WebPkiClientVerifier,
+    server::NoServerSessionStorage,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
@@ -20,7 +20,8 @@ use rustls::{
 use crate::{
     TlsError, TlsOptions, TlsVersion, cipher_suites, ecdsa, leaf,
     revocation::Revoked,
-    verify::{Anybody, CallerVerifier, PeerVerifier, Trust, is_for_host, valid_from, valid_until},
+    trust::Trust,
+    verify::{ClientVerifier, Policy, ServerVerifier, is_for_host, valid_from, valid_until},
 };
 
 /// Tells a file from the one that takes its place.
@@ -35,8 +36,8 @@ pub(crate) struct Loaded {
     /// `None` without a certificate.
     pub(crate) acceptor: Option<Arc<ServerConfig>>,
     pub(crate) connector: Arc<ClientConfig>,
-    /// That of `connector`. `None` if anybody will do.
-    pub(crate) verifier: Option<Arc<PeerVerifier>>,
+    /// The requirements for servers. `None` if they are not verified.
+    pub(crate) server_policy: Option<Arc<Policy>>,
     own: Option<CertificateDer<'static>>,
     pub(crate) validities: Vec<Validity>,
 }
@@ -134,13 +135,15 @@ impl Loaded {
         let validities = chains.chain(authorities).collect();
 
         let protocols = options.protocols.iter().map(|name| name.clone().into_bytes()).collect();
-        let revoked = Arc::new(revoked.unwrap_or_default());
-        let read = Read { options, provider, versions, trusted, revoked, protocols };
-        let acceptor = own.as_ref().map(|own| read.acceptor(own)).transpose()?.map(Arc::new);
+        let policy = policy(options, trusted, revoked.unwrap_or_default())?.map(Arc::new);
+        let client_policy = policy.clone().filter(|_| options.trusted_ca_file.is_some());
+        let server_policy = policy.filter(|_| verifies_servers(options));
+        let read = Read { provider, versions, protocols };
+        let acceptor = own.as_ref().map(|own| read.acceptor(own, client_policy));
+        let acceptor = acceptor.transpose()?.map(Arc::new);
         let shown = own.as_ref().map(|own| own.cert[0].clone());
-        let verifier = read.verifier()?.map(Arc::new);
-        let connector = Arc::new(read.connector(verifier.clone(), outgoing.or(own))?);
-        Ok(Self { acceptor, connector, verifier, own: shown, validities })
+        let connector = Arc::new(read.connector(server_policy.clone(), outgoing.or(own))?);
+        Ok(Self { acceptor, connector, server_policy, own: shown, validities })
     }
 
     /// Whether nobody would connect any more.
@@ -161,81 +164,76 @@ impl Loaded {
 }
 
 /// What the settings of both sides are made of.
-struct Read<'a> {
-    options: &'a TlsOptions,
+struct Read {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    trusted: Option<Vec<CertificateDer<'static>>>,
-    revoked: Arc<Revoked>,
     protocols: Vec<Vec<u8>>,
 }
 
-impl Read<'_> {
-    fn trust(&self, roots: Arc<RootCertStore>) -> Trust {
-        let pinned = self.trusted.clone().unwrap_or_default();
-        Trust { roots, pinned, revoked: Arc::clone(&self.revoked) }
-    }
-
-    fn acceptor(&self, own: &Own) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::clone(&self.provider);
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+impl Read {
+    fn acceptor(&self, own: &Own, policy: Option<Arc<Policy>>) -> Result<ServerConfig, TlsError> {
+        let builder = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
             .map_err(|_| TlsError::NoVersion)?;
-        let builder = match &self.trusted {
-            Some(trusted) => {
-                let roots = roots(trusted)?;
-                let inner =
-                    WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-                builder.with_client_cert_verifier(Arc::new(CallerVerifier {
-                    inner: inner.build().map_err(refused)?,
-                    trust: self.trust(roots),
-                    common_names: self.options.allowed_common_names.clone(),
-                    hosts: self.options.allowed_hosts.clone(),
-                }))
+        let verifies_clients = policy.is_some();
+        let builder = match policy {
+            Some(policy) => {
+                builder.with_client_cert_verifier(Arc::new(ClientVerifier::new(policy)))
             }
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(resolver(Arc::clone(own)));
         config.alpn_protocols.clone_from(&self.protocols);
-        Ok(config)
-    }
-
-    /// `None` if anybody will do.
-    fn verifier(&self) -> Result<Option<PeerVerifier>, TlsError> {
-        if self.options.skips_verification {
-            return Ok(None);
+        if verifies_clients {
+            // rustls does not verify the certificate of a resumed session, and each resumption
+            // issues new tickets. A client could thus reconnect long after its certificate expired.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
         }
-        let roots = self.trusted.as_deref().map_or_else(system_roots, roots)?;
-        let provider = Arc::clone(&self.provider);
-        let inner = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        let inner = inner.build().map_err(refused)?;
-        Ok(Some(PeerVerifier { inner, trust: Arc::new(self.trust(roots)), also: Vec::new() }))
+        Ok(config)
     }
 
     fn connector(
         self,
-        verifier: Option<Arc<PeerVerifier>>,
+        policy: Option<Arc<Policy>>,
         shown: Option<Own>,
     ) -> Result<ClientConfig, TlsError> {
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+        let verifier = ServerVerifier { policy, other_names: Vec::new() };
+        let builder = ClientConfig::builder_with_provider(self.provider)
             .with_protocol_versions(&self.versions)
             .map_err(|_| TlsError::NoVersion)?
-            .dangerous();
-        let builder = match verifier {
-            Some(verifier) => builder.with_custom_certificate_verifier(verifier),
-            None => builder.with_custom_certificate_verifier(Arc::new(Anybody(self.provider))),
-        };
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match shown {
             Some(own) => builder.with_client_cert_resolver(resolver(own)),
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = self.protocols;
+        // A resumed session would skip the verification of the server.
+        config.resumption = Resumption::disabled();
         Ok(config)
     }
 }
 
-fn refused(error: impl std::error::Error + Send + Sync + 'static) -> TlsError {
-    TlsError::Refused(Box::new(error))
+/// An allowlist overrides `skips_verification`, because the names of an unverified certificate
+/// prove nothing.
+fn verifies_servers(options: &TlsOptions) -> bool {
+    !options.skips_verification || options.has_allowlist()
+}
+
+/// Returns `None` if neither clients nor servers are verified.
+fn policy(
+    options: &TlsOptions,
+    trusted: Option<Vec<CertificateDer<'static>>>,
+    revoked: Revoked,
+) -> Result<Option<Policy>, TlsError> {
+    let trust = match trusted {
+        Some(trusted) => Trust::new(trusted, revoked)?,
+        None if verifies_servers(options) => Trust::system(revoked)?,
+        None => return Ok(None),
+    };
+    let common_names = options.allowed_common_names.clone();
+    Ok(Some(Policy { trust, common_names, hosts: options.allowed_hosts.clone() }))
 }
 
 fn resolver(own: Own) -> Arc<SingleCertAndKey> {
@@ -342,19 +340,4 @@ fn certified(
         return Err(TlsError::Mismatch { cert: cert_path.to_owned(), key: key_path.to_owned() });
     }
     Ok(Arc::new(CertifiedKey::new(chain, key)))
-}
-
-fn roots(trusted: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in trusted {
-        roots.add(certificate.clone()).map_err(refused)?;
-    }
-    Ok(Arc::new(roots))
-}
-
-/// The authorities that this machine trusts.
-fn system_roots() -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() { Err(TlsError::NoAuthority) } else { Ok(Arc::new(roots)) }
 }

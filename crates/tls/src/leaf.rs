@@ -7,16 +7,11 @@
 //!
 //! Weak algorithms are not adapted. They are reported when the files are loaded.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
-use rustls::{
-    CertificateError, Error, OtherError, RootCertStore,
-    pki_types::{
-        AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
-        UnixTime,
-    },
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
-use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::{
     certificate::X509Certificate,
     oid_registry::{
@@ -74,22 +69,9 @@ impl Adapted {
         &self.der
     }
 
-    /// Verifies that the leaf chains to one of `roots`.
-    pub(crate) fn verify(
-        &self,
-        roots: &RootCertStore,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-        usage: KeyUsage,
-    ) -> Result<(), Error> {
-        let algorithms: Vec<OverOriginal<'_>> =
-            ecdsa::algorithms().all.iter().map(|inner| OverOriginal(*inner, self)).collect();
-        let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
-            algorithms.iter().map(|it| it as _).collect();
-        let leaf = EndEntityCert::try_from(&self.der).map_err(certificate_error)?;
-        let path =
-            leaf.verify_for_usage(&algorithms, &roots.roots, intermediates, now, usage, None, None);
-        Ok(path.map(drop).map_err(certificate_error)?)
+    /// The algorithms with which a path from the copy must be verified.
+    pub(crate) fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
+        ecdsa::algorithms().all.iter().map(|inner| OverOriginal(*inner, self)).collect()
     }
 }
 
@@ -115,17 +97,6 @@ impl SignatureVerificationAlgorithm for OverOriginal<'_> {
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
         self.0.signature_alg_id()
-    }
-}
-
-fn certificate_error(error: webpki::Error) -> CertificateError {
-    match error {
-        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
-        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        webpki::Error::CertExpired { .. } => CertificateError::Expired,
-        webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet,
-        webpki::Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-        other => CertificateError::Other(OtherError(Arc::new(other))),
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod address;
 mod cipher_suites;
+mod constraints;
 mod ecdsa;
 mod error;
 mod files;
@@ -13,6 +14,7 @@ mod leaf;
 mod protected;
 mod revocation;
 mod self_made;
+mod trust;
 mod verify;
 
 use std::{
@@ -38,7 +40,7 @@ pub use self_made::{SelfMade, make_certificates};
 
 use error::explain;
 use files::{Loaded, Stamp};
-use verify::PeerVerifier;
+use verify::ServerVerifier;
 
 /// A plaintext or TLS connection.
 pub type Stream = Either<TcpStream, Box<Protected>>;
@@ -62,8 +64,9 @@ pub struct TlsOptions {
     pub cert_file: Option<PathBuf>,
     /// The private key of the certificate. If `None`, it is read from the certificate file.
     pub key_file: Option<PathBuf>,
-    /// The trusted CA certificates, which may include self-signed certificates. If set, clients
-    /// must present a certificate. If `None`, servers are verified against the system trust store.
+    /// The trusted certificates. One that is not a CA authenticates only itself. If set, clients
+    /// must present a certificate, and cannot resume sessions. If `None`, servers are verified
+    /// against the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
     /// The certificate revocation lists (CRLs), in PEM or DER format. They apply to every
     /// certificate that the remote host presents.
@@ -72,9 +75,11 @@ pub struct TlsOptions {
     pub client_cert_file: Option<PathBuf>,
     /// The private key of [`client_cert_file`](Self::client_cert_file).
     pub client_key_file: Option<PathBuf>,
-    /// The common names allowed in client certificates. An empty list allows all.
+    /// The common names allowed in remote certificates, on both incoming and outgoing connections.
+    /// An empty list allows all.
     pub allowed_common_names: Vec<String>,
-    /// A client certificate must be valid for one of these hosts. An empty list allows all.
+    /// A remote certificate must be valid for one of these hosts, on both incoming and outgoing
+    /// connections. An empty list allows all.
     pub allowed_hosts: Vec<String>,
     /// Whether a client certificate with subject alternative names must be valid for the address
     /// that the client connects from. DNS names are matched by forward and reverse lookup.
@@ -91,11 +96,18 @@ pub struct TlsOptions {
     #[doc(alias = "alpn")]
     pub protocols: Vec<String>,
     /// Whether to skip verification of server certificates. Connections are still encrypted.
+    /// Ignored if the allowed common names or hosts are restricted.
     #[doc(alias = "insecure_skip_verify")]
     pub skips_verification: bool,
     /// Whether to accept plaintext connections, and to fall back to plaintext if a server does not
     /// support TLS. Use this while enabling TLS in a cluster one member at a time.
     pub allows_plain_text: bool,
+}
+
+impl TlsOptions {
+    fn has_allowlist(&self) -> bool {
+        !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty()
+    }
 }
 
 /// A TLS protocol version.
@@ -199,9 +211,7 @@ impl Tls {
         match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => {
                 let stream = Protected::new(stream);
-                let TlsOptions { allowed_common_names, allowed_hosts, .. } = &self.0.options;
-                let is_for_all = allowed_common_names.is_empty() && allowed_hosts.is_empty();
-                if !is_for_all && stream.peer_certificates().is_none() {
+                if self.0.options.has_allowlist() && stream.peer_certificates().is_none() {
                     let why = "the client must present a certificate with an allowed name";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
@@ -222,7 +232,7 @@ impl Tls {
     }
 
     /// Performs the client side of the handshake. The server's certificate must be valid for at
-    /// least one of `hosts`, which are DNS names or IP addresses.
+    /// least one of `hosts`, which are DNS names or IP addresses, and must satisfy the allowlists.
     ///
     /// # Errors
     ///
@@ -252,10 +262,8 @@ impl Tls {
         }
         let first = names.remove(0);
         let mut config = ClientConfig::clone(&loaded.connector);
-        if let Some(verifier) = &loaded.verifier {
-            let verifier = PeerVerifier { also: names, ..PeerVerifier::clone(verifier) };
-            config.dangerous().set_certificate_verifier(Arc::new(verifier));
-        }
+        let verifier = ServerVerifier { policy: loaded.server_policy.clone(), other_names: names };
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
         let connector = TlsConnector::from(Arc::new(config));
         Ok(Box::new(Protected::new(connector.connect(first, stream).await?)))
     }
@@ -316,7 +324,8 @@ impl Tls {
     }
 }
 
-/// Returns the common name of the remote certificate, if one was presented.
+/// Returns the common name of the remote certificate, if one was presented. If the subject has
+/// several, returns the last.
 #[must_use]
 pub fn common_name(stream: &Stream) -> Option<String> {
     let Stream::Right(stream) = stream else { return None };

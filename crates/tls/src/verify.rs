@@ -1,54 +1,75 @@
-//! Who is believed. The chain to an authority is checked by rustls; beside it a certificate counts
-//! that stands itself in the file of authorities, as those do that sign themselves, and a peer may go
-//! by several names.
+//! The certificate verifiers for both sides of a handshake. Both apply the same [`Policy`].
 
-use std::{error::Error as StdError, sync::Arc};
+use std::sync::Arc;
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::{
-        WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_name,
     },
-    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
+    crypto::{verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         ParsedCertificate,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use webpki::KeyUsage;
 use x509_parser::parse_x509_certificate;
 
-use crate::{leaf::Adapted, revocation::Revoked};
+use crate::{constraints::Purpose, ecdsa, error::rejection, leaf::Adapted, trust::Trust};
 
-/// The certificates that an endpoint trusts.
+/// The requirements for a remote certificate, whichever side opened the connection.
 #[derive(Debug)]
-pub(crate) struct Trust {
-    pub(crate) roots: Arc<RootCertStore>,
-    /// The contents of the CA file, which are also trusted as leaf certificates.
-    pub(crate) pinned: Vec<CertificateDer<'static>>,
-    pub(crate) revoked: Arc<Revoked>,
+pub(crate) struct Policy {
+    pub(crate) trust: Trust,
+    /// The leaf must have one of these common names, unless the list is empty.
+    pub(crate) common_names: Vec<String>,
+    /// The leaf must be valid for one of these hosts, unless the list is empty.
+    pub(crate) hosts: Vec<String>,
 }
 
-impl Trust {
-    /// Checks revocation, and verifies the chain of a pinned or adapted leaf. Returns `false` if
-    /// the chain is an ordinary one, which the caller must still verify.
+impl Policy {
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
         now: UnixTime,
-        usage: KeyUsage,
-    ) -> Result<bool, Error> {
-        if std::iter::once(leaf).chain(intermediates).any(|it| self.revoked.contains(it)) {
-            return Err(CertificateError::Revoked.into());
+    ) -> Result<(), CertificateError> {
+        self.trust.verify(leaf, intermediates, purpose, now)?;
+        if !self.common_names.is_empty() {
+            let name = common_name(leaf).unwrap_or_default();
+            if !self.common_names.contains(&name) {
+                return Err(rejection(format!("certificate common name {name:?} is not allowed")));
+            }
         }
-        let verified = check_pinned(&self.pinned, leaf, now)
-            .or_else(|| Some(Adapted::of(leaf)?.verify(&self.roots, intermediates, now, usage)));
-        Ok(verified.transpose()?.is_some())
+        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_for_host(leaf, host)) {
+            return Err(rejection("certificate is not valid for any allowed hostname".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Verifies the server of an outgoing connection.
+#[derive(Debug)]
+pub(crate) struct ServerVerifier {
+    /// If `None`, the server only has to prove that it has the private key of its certificate.
+    pub(crate) policy: Option<Arc<Policy>>,
+    /// Names that are accepted in addition to the one sent in the handshake.
+    pub(crate) other_names: Vec<ServerName<'static>>,
+}
+
+/// Verifies the client of an incoming connection.
+#[derive(Debug)]
+pub(crate) struct ClientVerifier {
+    policy: Arc<Policy>,
+    subjects: Vec<DistinguishedName>,
+}
+
+impl ClientVerifier {
+    pub(crate) fn new(policy: Arc<Policy>) -> Self {
+        Self { subjects: policy.trust.subjects(), policy }
     }
 }
 
@@ -60,183 +81,47 @@ fn parsable<T>(leaf: &CertificateDer<'_>, check: impl FnOnce(&CertificateDer<'_>
     }
 }
 
-/// Checks whom we connect to.
-#[derive(Clone, Debug)]
-pub(crate) struct PeerVerifier {
-    pub(crate) inner: Arc<WebPkiServerVerifier>,
-    pub(crate) trust: Arc<Trust>,
-    /// Names that will do beside the one that is asked for.
-    pub(crate) also: Vec<ServerName<'static>>,
-}
-
-/// Checks who connects.
-#[derive(Debug)]
-pub(crate) struct CallerVerifier {
-    pub(crate) inner: Arc<dyn ClientCertVerifier>,
-    pub(crate) trust: Trust,
-    /// It must have one of these common names. Empty: any.
-    pub(crate) common_names: Vec<String>,
-    /// It must be for one of these hosts. Empty: any.
-    pub(crate) hosts: Vec<String>,
-}
-
-impl CallerVerifier {
-    fn check_name(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
-        let refused = |why: String| {
-            let why: Box<dyn StdError + Send + Sync> = why.into();
-            Err(CertificateError::Other(OtherError(why.into())).into())
-        };
-        let name = common_name(shown).unwrap_or_default();
-        if !self.common_names.is_empty() && !self.common_names.contains(&name) {
-            return refused(format!("certificate common name {name:?} is not allowed"));
-        }
-        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_for_host(shown, host)) {
-            return refused("certificate is not valid for any allowed hostname".to_owned());
-        }
-        Ok(())
-    }
-}
-
-/// Takes anybody who has the key of the certificate that is shown.
-#[derive(Debug)]
-pub(crate) struct Anybody(pub(crate) Arc<CryptoProvider>);
-
-/// The common name in a certificate.
+/// The common name of a certificate's subject. As in Go, the last one applies if there are several,
+/// as in Active Directory's `CN=Users,CN=alice`.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    Some(parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
+    Some(parsed.subject().iter_common_name().last()?.as_str().ok()?.to_owned())
 }
 
-/// The second, since 1970, until which a certificate is valid.
+/// A certificate's `notAfter`, in seconds since the Unix epoch.
 pub(crate) fn valid_until(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     u64::try_from(parsed.validity().not_after.timestamp()).ok()
 }
 
-/// The second, since 1970, from which on a certificate is valid.
+/// A certificate's `notBefore`, in seconds since the Unix epoch.
 pub(crate) fn valid_from(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     u64::try_from(parsed.validity().not_before.timestamp()).ok()
 }
 
-/// Whether a certificate is for this name or address.
+/// Returns whether a certificate is valid for `host`, a DNS name or IP address.
 pub(crate) fn is_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(name) = ServerName::try_from(host) else { return false };
     ParsedCertificate::try_from(certificate).is_ok_and(|it| verify_server_name(&it, &name).is_ok())
 }
 
-/// Whether a certificate counts by itself, now.
-fn check_pinned(
-    pinned: &[CertificateDer<'static>],
-    shown: &CertificateDer<'_>,
-    now: UnixTime,
-) -> Option<Result<(), Error>> {
-    let is_pinned = pinned.iter().any(|pinned| pinned.as_ref() == shown.as_ref());
-    let is_over = || valid_until(shown).is_none_or(|end| end < now.as_secs());
-    is_pinned.then(|| if is_over() { Err(CertificateError::Expired.into()) } else { Ok(()) })
-}
-
-impl ServerCertVerifier for PeerVerifier {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let names = || std::iter::once(name).chain(&self.also);
-        if self.trust.verify(shown, intermediates, now, KeyUsage::server_auth())? {
-            let parsed = ParsedCertificate::try_from(shown)?;
-            let mut checked = names().map(|name| verify_server_name(&parsed, name));
-            let first = checked.next().unwrap_or(Ok(()));
-            return match first {
-                Err(_) if checked.any(|it| it.is_ok()) => Ok(ServerCertVerified::assertion()),
-                first => first.map(|()| ServerCertVerified::assertion()),
-            };
+        if let Some(policy) = &self.policy {
+            policy.verify(leaf, intermediates, Purpose::Server, now)?;
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            if !self.other_names.iter().any(|other| verify_server_name(&parsed, other).is_ok()) {
+                verify_server_name(&parsed, name)?;
+            }
         }
-        let check = |name| self.inner.verify_server_cert(shown, intermediates, name, ocsp, now);
-        let first = check(name);
-        match first {
-            Err(Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => names().skip(1).find_map(|name| check(name).ok()).map_or(first, Ok),
-            first => first,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| self.inner.verify_tls12_signature(message, cert, signed))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| self.inner.verify_tls13_signature(message, cert, signed))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-impl ClientCertVerifier for CallerVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        shown: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        if !self.trust.verify(shown, intermediates, now, KeyUsage::client_auth())? {
-            self.inner.verify_client_cert(shown, intermediates, now)?;
-        }
-        self.check_name(shown).map(|()| ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| self.inner.verify_tls12_signature(message, cert, signed))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| self.inner.verify_tls13_signature(message, cert, signed))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
         Ok(ServerCertVerified::assertion())
     }
 
@@ -246,8 +131,7 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, algorithms))
+        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, &ecdsa::algorithms()))
     }
 
     fn verify_tls13_signature(
@@ -256,11 +140,48 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, algorithms))
+        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, &ecdsa::algorithms()))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        ecdsa::algorithms().supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.policy.verify(leaf, intermediates, Purpose::Client, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, &ecdsa::algorithms()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, &ecdsa::algorithms()))
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ecdsa::algorithms().supported_schemes()
     }
 }
