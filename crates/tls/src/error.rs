@@ -89,7 +89,7 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// The error and what caused it.
+    /// Formats the error with its chain of causes.
     pub(crate) fn with_causes(&self) -> String {
         let mut text = self.to_string();
         let mut cause = self.source();
@@ -110,8 +110,8 @@ fn of_rustls(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Whether the other end has answered with something else than TLS, or has hung up at once, as those
-/// do who expect something else.
+/// Whether the server responded with something other than TLS, or closed the connection, as a
+/// plaintext server does when it receives a handshake.
 pub(crate) fn is_no_tls(error: &io::Error) -> bool {
     let is_gone = matches!(
         error.kind(),
@@ -120,14 +120,14 @@ pub(crate) fn is_no_tls(error: &io::Error) -> bool {
     is_gone || matches!(of_rustls(error), Some(rustls::Error::InvalidMessage(_)))
 }
 
-/// Whether the other end was told, by an alert, why it is not let in.
+/// Whether this endpoint rejected the handshake and sent an alert with the reason.
 pub(crate) fn is_refusal(error: &io::Error) -> bool {
     of_rustls(error).is_some_and(|why| {
         !matches!(why, rustls::Error::InvalidMessage(_) | rustls::Error::AlertReceived(_))
     })
 }
 
-/// Says what the other end means by an alert. Any other error stays as it is.
+/// Replaces a received alert with a description of it. Other errors are unchanged.
 pub(crate) fn explain_alert(error: io::Error) -> io::Error {
     match of_rustls(&error) {
         Some(rustls::Error::AlertReceived(alert)) => {
@@ -140,7 +140,7 @@ pub(crate) fn explain_alert(error: io::Error) -> io::Error {
 fn meaning_of(alert: AlertDescription) -> String {
     let why = match alert {
         AlertDescription::BadCertificate => "",
-        // The second is of an authority that has only the name of one that it trusts.
+        // `DecryptError` results if the issuer has the name of a trusted CA, but a different key.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             ": it is not signed by a trusted CA"
         }
@@ -149,7 +149,7 @@ fn meaning_of(alert: AlertDescription) -> String {
         AlertDescription::UnsupportedCertificate => {
             ": wrong extended key usage; clients need clientAuth and servers need serverAuth"
         }
-        // What servers say for whom they have no other word.
+        // Servers send these when no more specific alert applies.
         AlertDescription::AccessDenied | AlertDescription::CertificateUnknown => {
             ": its name may not be on the allowlist, or one of its CAs may be invalid"
         }
@@ -164,7 +164,7 @@ fn meaning_of(alert: AlertDescription) -> String {
     format!("the remote host rejected our certificate ({alert:?}){why}")
 }
 
-/// Says what went wrong with a handshake, and what to look at.
+/// Describes a failed handshake, with its likely cause.
 pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
     use rustls::Error::{
         AlertReceived, InvalidCertificate, InvalidMessage as Invalid, NoCertificatesPresented,

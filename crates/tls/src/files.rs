@@ -1,4 +1,4 @@
-//! What the files hold, made ready for connections.
+//! Loads the certificate files, and builds the rustls configurations from them.
 
 use std::{
     fs,
@@ -24,13 +24,13 @@ use crate::{
     verify::{ClientVerifier, Policy, ServerVerifier, is_for_host, valid_from, valid_until},
 };
 
-/// Tells a file from the one that takes its place.
+/// A file's modification time and length, which reveal that it has changed.
 pub(crate) type Stamp = Option<(SystemTime, u64)>;
 
-/// A certificate that expires within this time is warned of.
+/// A certificate that expires within this time causes a warning.
 const EXPIRY_SECONDS: u64 = 14 * 24 * 60 * 60;
 
-/// Everything that connections need.
+/// The configuration built from one version of the files.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     /// `None` without a certificate.
@@ -51,7 +51,7 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// `pick` selects the deciding end among those of `certificates`.
+    /// `pick` selects which of the certificates' expiry times applies to the file.
     fn of(
         path: &Path,
         certificates: &[CertificateDer<'_>],
@@ -90,7 +90,7 @@ impl Validity {
 /// A certificate chain and its private key.
 type Own = Arc<CertifiedKey>;
 
-/// The present state of all files that are named.
+/// The current stamps of all configured files.
 pub(crate) fn stamps(options: &TlsOptions) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
         let found = fs::metadata(path).ok()?;
@@ -146,13 +146,13 @@ impl Loaded {
         Ok(Self { acceptor, connector, server_policy, own: shown, validities })
     }
 
-    /// Whether nobody would connect any more.
+    /// Whether this endpoint's certificate has expired.
     pub(crate) fn has_expired(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.own.as_ref().and_then(valid_until).is_some_and(|end| end <= now.as_secs())
     }
 
-    /// Whether the certificate of this end is for this name or address.
+    /// Whether this endpoint's certificate is valid for `host`, a DNS name or IP address.
     pub(crate) fn names(&self, host: &str) -> bool {
         self.own.as_ref().is_none_or(|own| is_for_host(own, host))
     }
@@ -163,7 +163,7 @@ impl Loaded {
     }
 }
 
-/// What the settings of both sides are made of.
+/// The settings that the server and client configurations share.
 struct Read {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
@@ -263,7 +263,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
 }
 
-/// What seems to be in a file that holds something else.
+/// Describes the contents of a file that lacks the `wanted` item, for an error message.
 pub(crate) fn found(bytes: &[u8], wanted: &str) -> &'static str {
     let has = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
     if bytes.is_empty() {
@@ -292,7 +292,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     }
 }
 
-/// A certificate and its key, which may stand in one file.
+/// Reads a certificate chain and its private key, which may be in the same file.
 fn read_own(
     cert: Option<&Path>,
     key: Option<&Path>,

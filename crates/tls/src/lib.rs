@@ -45,13 +45,13 @@ use verify::ServerVerifier;
 /// A plaintext or TLS connection.
 pub type Stream = Either<TcpStream, Box<Protected>>;
 
-/// The files are looked at again after so long, when somebody connects.
+/// The minimum interval between the checks for changed files that new connections trigger.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between warnings about the same expiring certificate.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// An end that is not let in has so long to take the reason.
+/// How long a rejected client has to read the alert and close the connection.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TLS configuration. Certificates and keys are in PEM format. Start from the default and
@@ -112,7 +112,10 @@ impl TlsOptions {
 
 /// A TLS protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::exhaustive_enums, reason = "older ones are broken, and a newer one is far away")]
+#[expect(
+    clippy::exhaustive_enums,
+    reason = "older versions are insecure, and no newer one is planned"
+)]
 pub enum TlsVersion {
     /// TLS 1.2.
     Tls12,
@@ -241,7 +244,7 @@ impl Tls {
         let address = stream.peer_addr();
         match self.connect_with_tls(stream, hosts).await {
             Err(error) if self.allows_plain_text() && error::is_no_tls(&error) => {
-                // What it has heard is no beginning of anything else.
+                // The server has received a TLS record, so plaintext needs a new connection.
                 Ok(Either::Left(reconnect(address?).await?))
             }
             Err(error) => Err(explain(error, &self.0.options)),
@@ -268,7 +271,7 @@ impl Tls {
         Ok(Box::new(Protected::new(connector.connect(first, stream).await?)))
     }
 
-    /// What the files say, or said a second ago.
+    /// Returns the loaded configuration, after reloading changed files if a check is due.
     async fn loaded(&self) -> Arc<Loaded> {
         let is_due = {
             let mut state = self.state();
@@ -280,14 +283,14 @@ impl Tls {
         };
         if is_due {
             let own = self.clone();
-            // If it panicked it has said so, and the files are as they were.
+            // A panic has already been printed, and leaves the previous configuration in place.
             drop(tokio::task::spawn_blocking(move || own.look_again()).await);
         }
         Arc::clone(&self.state().loaded)
     }
 
-    /// Takes up files that were renewed. What is wrong with them is told once for each change: a
-    /// certificate may be there before its key.
+    /// Reloads the files if any has changed. An error is logged once per change, and the previous
+    /// configuration stays in use: a new certificate may be installed before its key.
     fn look_again(&self) {
         let options = &self.0.options;
         let stamps = files::stamps(options);
@@ -319,7 +322,7 @@ impl Tls {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Each change is whole.
+        // A panic cannot leave the state inconsistent.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -332,13 +335,13 @@ pub fn common_name(stream: &Stream) -> Option<String> {
     verify::common_name(stream.peer_certificates()?.first()?)
 }
 
-/// An address of IPv6 without its brackets.
+/// Removes the brackets from an IPv6 address.
 fn bare(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-/// Whether the other end begins as TLS does: with a record of a handshake. A word of the peer protocol
-/// begins with its length, of which the second byte is never 3.
+/// Returns whether the client starts with a TLS handshake record. A plaintext peer message starts
+/// with its length, whose second byte is never 3.
 async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
     loop {
@@ -356,8 +359,8 @@ async fn reconnect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Closes a connection whose other end was told why. What it sends meanwhile is read: left unread it would
-/// reset the connection, and the reason could be lost.
+/// Closes a connection after sending an alert, and drains its input. Closing with unread input
+/// would reset the connection, and the client could lose the alert.
 async fn part(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut rest = [0; 1024];

@@ -1,7 +1,8 @@
-//! A connection after its handshake.
+//! An established TLS connection.
 //!
-//! In TLS 1.3 whoever connects has done its part before the other end has seen its certificate. A refusal
-//! comes later, as an alert in place of the first answer, and may come after a write has failed already.
+//! In TLS 1.3, a client finishes its handshake before the server has verified the client's
+//! certificate. A rejection arrives later, as an alert instead of the first response, and possibly
+//! after a write has already failed.
 
 use std::{
     io::{self, IoSlice},
@@ -33,8 +34,8 @@ impl Protected {
         self.0.get_ref().1.peer_certificates()
     }
 
-    /// Why a write has failed: an alert that has come before says more than a connection that is closed.
-    /// What else has come stays to be read.
+    /// Returns the cause of a failed write. A received alert is more informative than a closed
+    /// connection. Received application data remains available for reading.
     fn reason(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
         match Pin::new(&mut self.0).poll_fill_buf(cx) {
             Poll::Ready(Err(alert)) => explain_alert(alert),

@@ -1,5 +1,5 @@
-//! Certificates of one's own: an authority that signs one certificate, for a cluster on one machine and
-//! for whoever wants encryption before there is an authority.
+//! Generates a CA and one certificate, for local clusters and for deployments that want encryption
+//! before they have a CA.
 
 use std::{
     fs::{self, OpenOptions},
@@ -48,7 +48,8 @@ pub fn make_certificates(dir: &Path, names: Vec<String>) -> Result<SelfMade, Tls
         |source| TlsError::Write { path, source }
     };
     fs::create_dir_all(dir).map_err(failed(dir))?;
-    // The key first, for nobody but its owner: what is there in the end is whole.
+    // Write the key first, readable only by its owner. The CA is written last, so the others are
+    // complete once it exists.
     for (path, mode, text) in
         [(&made.key_file, 0o600, key), (&made.cert_file, 0o644, cert), (&made.ca_file, 0o644, ca)]
     {
@@ -59,7 +60,8 @@ pub fn make_certificates(dir: &Path, names: Vec<String>) -> Result<SelfMade, Tls
     Ok(made)
 }
 
-/// The authority, a certificate of it and its key, in PEM. Nobody keeps the authority's own key.
+/// Returns the CA certificate, the leaf certificate and the leaf's key, in PEM format. The CA's key
+/// is discarded.
 fn make(names: Vec<String>) -> Result<[String; 3], rcgen::Error> {
     let ca_key = KeyPair::generate()?;
     let mut ca = CertificateParams::new(Vec::new())?;

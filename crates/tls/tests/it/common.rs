@@ -12,7 +12,7 @@ pub(crate) fn made(dir: &Path) -> SelfMade {
     make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
 }
 
-/// An end that shows its certificate and believes the same authority.
+/// The options of an endpoint that presents the generated certificate and trusts its CA.
 pub(crate) fn member(made: &SelfMade) -> TlsOptions {
     let mut options = TlsOptions::default();
     options.cert_file = Some(made.cert_file.clone());
@@ -22,10 +22,10 @@ pub(crate) fn member(made: &SelfMade) -> TlsOptions {
 }
 
 pub(crate) fn tls(options: &TlsOptions) -> Tls {
-    Tls::new(options.clone()).expect("good settings")
+    Tls::new(options.clone()).expect("valid options")
 }
 
-/// What the end that connects and the end that accepts make of each other.
+/// Connects two endpoints and exchanges a message. Returns the client's and the server's result.
 pub(crate) async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<Stream>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address");
@@ -44,7 +44,7 @@ pub(crate) async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<
         loop {
             let accepted = called.accept(listener.accept().await?.0).await;
             if called.allows_plain_text() && accepted.is_err() {
-                continue; // it comes back
+                continue; // the client reconnects in plaintext
             }
             let mut stream = accepted?;
             let mut word = [0; 5];
@@ -60,5 +60,5 @@ pub(crate) async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<
 }
 
 pub(crate) fn told(result: &io::Result<Stream>) -> String {
-    result.as_ref().expect_err("they do not meet").to_string()
+    result.as_ref().expect_err("the handshake must fail").to_string()
 }

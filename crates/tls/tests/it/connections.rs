@@ -1,4 +1,4 @@
-//! Both ends over real sockets, with certificates that are made for it.
+//! Handshakes, error messages and the reloading of files.
 
 use std::{
     fs, io,
@@ -22,7 +22,7 @@ use tokio::{
 use crate::common::{made, meet, member, tls, told};
 
 #[tokio::test]
-async fn members_of_one_authority_meet_and_others_hear_why_not() {
+async fn endpoints_of_one_ca_connect_and_other_errors_are_explained() {
     let dir = TempDir::new().unwrap();
     let (ours, theirs) = (made(&dir.path().join("a")), made(&dir.path().join("b")));
     let member = member(&ours);
@@ -51,7 +51,7 @@ async fn members_of_one_authority_meet_and_others_hear_why_not() {
 }
 
 #[tokio::test]
-async fn only_names_that_are_allowed_come_in() {
+async fn only_clients_with_allowed_names_are_accepted() {
     let dir = TempDir::new().unwrap();
     let member = member(&made(dir.path()));
     let mut called = member.clone();
@@ -69,7 +69,7 @@ async fn only_names_that_are_allowed_come_in() {
     }
 }
 
-/// Files of an authority, and of the certificates that it has signed.
+/// A CA, with a directory for its files and the certificates that it issues.
 struct Authority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -87,7 +87,7 @@ impl Authority {
         Self { dir, issuer: Issuer::new(params, key) }
     }
 
-    /// An end with a certificate of its own, as `change` makes it.
+    /// Issues a certificate, modified by `change`. Returns the options of an endpoint that uses it.
     fn end(&self, serial: u64, change: impl FnOnce(&mut CertificateParams)) -> TlsOptions {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec!["localhost".into()]).expect("a certificate");
@@ -130,9 +130,10 @@ impl Authority {
     }
 }
 
-/// In TLS 1.3 it believes to be connected by then, and finds the reason in place of the first answer.
+/// In TLS 1.3, the client has finished its handshake, and receives the alert instead of the first
+/// response.
 #[tokio::test]
-async fn who_is_refused_hears_why() {
+async fn a_rejected_client_receives_the_reason() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let mut called = ours.end(1, |_| {});
     called.crl_file = Some(ours.revoke(3));
@@ -168,9 +169,9 @@ async fn who_is_refused_hears_why() {
     assert!(caller.is_ok() && accepted.is_ok(), "{caller:?} {accepted:?}");
 }
 
-/// Much that was sent before the refusal is read does not take the reason away.
+/// The alert must not be lost if the client sends a lot of data before it reads.
 #[tokio::test]
-async fn a_reason_is_heard_by_who_writes_first() {
+async fn a_rejected_client_that_only_writes_receives_the_reason() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let called = ours.end(1, |_| {});
     let mut stranger = theirs.end(2, |_| {});
@@ -194,7 +195,7 @@ async fn a_reason_is_heard_by_who_writes_first() {
 }
 
 #[tokio::test]
-async fn versions_are_kept_to() {
+async fn version_limits_are_enforced() {
     let dir = TempDir::new().unwrap();
     let member = member(&made(dir.path()));
     let (mut old, mut new) = (member.clone(), member);
@@ -290,7 +291,7 @@ async fn a_der_revocation_list_applies_to_intermediates() {
     let chain = caller.cert_file.clone().unwrap();
     fs::write(&chain, fs::read_to_string(&chain).unwrap() + &pem).unwrap();
     caller.trusted_ca_file.clone_from(&called.trusted_ca_file);
-    // Serial 8 of the root is another certificate than serial 8 of the intermediate.
+    // Serial numbers are per issuer: the root's list does not revoke the intermediate's serial 8.
     for (serial, is_accepted) in [(7, false), (8, true)] {
         let path = root.revoke(serial);
         fs::write(&path, CertificateRevocationListDer::from_pem_file(&path).unwrap()).unwrap();
@@ -331,9 +332,9 @@ fn a_refresh_updates_the_expiry() {
     assert_eq!(expiry(), 4_102_444_800 + 86_400);
 }
 
-/// While a cluster moves to TLS there are all four pairs.
+/// During a migration to TLS, either side may or may not use it.
 #[tokio::test]
-async fn who_allows_plain_text_meets_everybody() {
+async fn a_peer_that_allows_plaintext_connects_to_tls_and_plaintext_peers() {
     let dir = TempDir::new().unwrap();
     let mut moving = member(&made(dir.path()));
     moving.allows_plain_text = true;
@@ -344,7 +345,7 @@ async fn who_allows_plain_text_meets_everybody() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     let plain = async {
-        drop(listener.accept().await.unwrap()); // it did not understand
+        drop(listener.accept().await.unwrap()); // as a plaintext server would
         listener.accept().await.unwrap()
     };
     let stream = TcpStream::connect(at).await.unwrap();
@@ -358,7 +359,7 @@ async fn who_allows_plain_text_meets_everybody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewed_files_are_taken_up_and_wrong_ones_are_not() {
+async fn renewed_files_are_reloaded_unless_they_are_invalid() {
     let dir = TempDir::new().unwrap();
     let (ours, theirs) = (made(&dir.path().join("a")), made(&dir.path().join("b")));
     let called = tls(&member(&ours));
@@ -375,28 +376,34 @@ async fn renewed_files_are_taken_up_and_wrong_ones_are_not() {
     let cert = fs::read(&ours.cert_file).unwrap();
     fs::write(&ours.cert_file, old.self_signed(&key).unwrap().pem()).unwrap();
     wait_for_check(&called).await;
-    assert!(meet(&called, &called, "localhost").await[0].is_ok(), "that one has expired");
+    assert!(
+        meet(&called, &called, "localhost").await[0].is_ok(),
+        "an expired certificate must not be loaded"
+    );
     fs::write(&ours.key_file, right).unwrap();
     fs::write(&ours.cert_file, cert).unwrap();
 
-    copy(&theirs.cert_file, &ours.cert_file); // not its key yet
+    copy(&theirs.cert_file, &ours.cert_file); // the key is still the old one
     wait_for_check(&called).await;
-    assert!(meet(&called, &called, "localhost").await[0].is_ok(), "the old ones stay in use");
+    assert!(
+        meet(&called, &called, "localhost").await[0].is_ok(),
+        "the previous files must stay in use"
+    );
     copy(&theirs.key_file, &ours.key_file);
     copy(&theirs.ca_file, &ours.ca_file);
     wait_for_check(&called).await;
     assert!(meet(&caller, &called, "localhost").await[0].is_ok());
 }
 
-/// The files are looked at again when somebody connects, once a second at most.
+/// A new connection triggers a check for changed files, at most once a second.
 async fn wait_for_check(tls: &Tls) {
     tokio::time::advance(Duration::from_secs(2)).await;
     drop(meet(tls, tls, "localhost").await);
 }
 
-/// As `openssl req -x509` makes them: an authority that is its own server.
+/// The CA file contains only the endpoint's own leaf certificate.
 #[tokio::test]
-async fn a_certificate_that_signed_itself_is_its_own_authority() {
+async fn a_certificate_in_the_ca_file_authenticates_itself() {
     let dir = TempDir::new().unwrap();
     let made = made(dir.path());
     let mut options = member(&made);
@@ -406,7 +413,7 @@ async fn a_certificate_that_signed_itself_is_its_own_authority() {
 }
 
 #[test]
-fn a_wrong_file_is_named_with_what_is_in_it() {
+fn an_error_names_the_invalid_file_and_its_contents() {
     let dir = TempDir::new().unwrap();
     let made = made(dir.path());
     let refused = |change: &dyn Fn(&mut TlsOptions)| {
