@@ -106,38 +106,38 @@ pub(crate) fn rejection(why: String) -> CertificateError {
     CertificateError::Other(OtherError(Box::<dyn Error + Send + Sync>::from(why).into()))
 }
 
-fn of_rustls(error: &io::Error) -> Option<&rustls::Error> {
+fn as_rustls(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
 /// Whether the server responded with something other than TLS, or closed the connection, as a
 /// plaintext server does when it receives a handshake.
 pub(crate) fn is_no_tls(error: &io::Error) -> bool {
-    let is_gone = matches!(
+    let is_closed = matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
     );
-    is_gone || matches!(of_rustls(error), Some(rustls::Error::InvalidMessage(_)))
+    is_closed || matches!(as_rustls(error), Some(rustls::Error::InvalidMessage(_)))
 }
 
 /// Whether this endpoint rejected the handshake and sent an alert with the reason.
-pub(crate) fn is_refusal(error: &io::Error) -> bool {
-    of_rustls(error).is_some_and(|why| {
+pub(crate) fn has_sent_alert(error: &io::Error) -> bool {
+    as_rustls(error).is_some_and(|why| {
         !matches!(why, rustls::Error::InvalidMessage(_) | rustls::Error::AlertReceived(_))
     })
 }
 
 /// Replaces a received alert with a description of it. Other errors are unchanged.
 pub(crate) fn explain_alert(error: io::Error) -> io::Error {
-    match of_rustls(&error) {
+    match as_rustls(&error) {
         Some(rustls::Error::AlertReceived(alert)) => {
-            io::Error::new(error.kind(), meaning_of(*alert))
+            io::Error::new(error.kind(), describe_alert(*alert))
         }
         _ => error,
     }
 }
 
-fn meaning_of(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     let why = match alert {
         AlertDescription::BadCertificate => "",
         // `DecryptError` results if the issuer has the name of a trusted CA, but a different key.
@@ -170,7 +170,7 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
         AlertReceived, InvalidCertificate, InvalidMessage as Invalid, NoCertificatesPresented,
         PeerIncompatible as Incompatible,
     };
-    let Some(why) = of_rustls(&error) else { return error };
+    let Some(why) = as_rustls(&error) else { return error };
     let text = match why {
         Invalid(InvalidMessage::InvalidContentType) => {
             "the remote host is not using TLS".to_owned()
@@ -211,7 +211,7 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
                 .to_owned()
         }
         InvalidCertificate(CertificateError::Other(OtherError(why))) => why.to_string(),
-        AlertReceived(alert) => meaning_of(*alert),
+        AlertReceived(alert) => describe_alert(*alert),
         Incompatible(
             PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::Tls12NotOffered

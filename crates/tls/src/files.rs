@@ -138,12 +138,12 @@ impl Loaded {
         let policy = policy(options, trusted, revoked.unwrap_or_default())?.map(Arc::new);
         let client_policy = policy.clone().filter(|_| options.trusted_ca_file.is_some());
         let server_policy = policy.filter(|_| verifies_servers(options));
-        let read = Read { provider, versions, protocols };
-        let acceptor = own.as_ref().map(|own| read.acceptor(own, client_policy));
+        let builder = Builder { provider, versions, protocols };
+        let acceptor = own.as_ref().map(|own| builder.acceptor(own, client_policy));
         let acceptor = acceptor.transpose()?.map(Arc::new);
-        let shown = own.as_ref().map(|own| own.cert[0].clone());
-        let connector = Arc::new(read.connector(server_policy.clone(), outgoing.or(own))?);
-        Ok(Self { acceptor, connector, server_policy, own: shown, validities })
+        let presented = own.as_ref().map(|own| own.cert[0].clone());
+        let connector = Arc::new(builder.connector(server_policy.clone(), outgoing.or(own))?);
+        Ok(Self { acceptor, connector, server_policy, own: presented, validities })
     }
 
     /// Whether this endpoint's certificate has expired.
@@ -164,13 +164,13 @@ impl Loaded {
 }
 
 /// The settings that the server and client configurations share.
-struct Read {
+struct Builder {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     protocols: Vec<Vec<u8>>,
 }
 
-impl Read {
+impl Builder {
     fn acceptor(&self, own: &Own, policy: Option<Arc<Policy>>) -> Result<ServerConfig, TlsError> {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
@@ -196,7 +196,7 @@ impl Read {
     fn connector(
         self,
         policy: Option<Arc<Policy>>,
-        shown: Option<Own>,
+        presented: Option<Own>,
     ) -> Result<ClientConfig, TlsError> {
         let verifier = ServerVerifier { policy, other_names: Vec::new() };
         let builder = ClientConfig::builder_with_provider(self.provider)
@@ -204,7 +204,7 @@ impl Read {
             .map_err(|_| TlsError::NoVersion)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match shown {
+        let mut config = match presented {
             Some(own) => builder.with_client_cert_resolver(resolver(own)),
             None => builder.with_no_client_auth(),
         };
@@ -264,7 +264,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Describes the contents of a file that lacks the `wanted` item, for an error message.
-pub(crate) fn found(bytes: &[u8], wanted: &str) -> &'static str {
+pub(crate) fn describe_contents(bytes: &[u8], wanted: &str) -> &'static str {
     let has = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
     if bytes.is_empty() {
         ": the file is empty"
@@ -288,7 +288,11 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     let (bytes, wanted) = (read(path)?, "certificate");
     match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(TlsError::Content { path: path.to_owned(), wanted, found: found(&bytes, wanted) }),
+        _ => Err(TlsError::Content {
+            path: path.to_owned(),
+            wanted,
+            found: describe_contents(&bytes, wanted),
+        }),
     }
 }
 
@@ -313,7 +317,7 @@ fn read_own(
             Err(TlsError::Content {
                 path,
                 wanted: "private key",
-                found: found(&bytes, "private key"),
+                found: describe_contents(&bytes, "private key"),
             })
         }
     }

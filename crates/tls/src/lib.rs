@@ -52,7 +52,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long a rejected client has to read the alert and close the connection.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TLS configuration. Certificates and keys are in PEM format. Start from the default and
 /// override fields.
@@ -164,7 +164,7 @@ impl Tls {
     ///
     /// New connections also trigger a reload. Call this periodically if connections are long-lived.
     pub fn refresh(&self) {
-        self.look_again();
+        self.reload_if_changed();
         self.warn_of_expiry(SystemTime::now());
     }
 
@@ -188,7 +188,7 @@ impl Tls {
     #[doc(alias = "subjectAltName")]
     #[must_use]
     pub fn names(&self, host: &str) -> bool {
-        self.state().loaded.names(bare(host))
+        self.state().loaded.names(strip_brackets(host))
     }
 
     /// Returns whether plaintext connections are also allowed.
@@ -203,7 +203,7 @@ impl Tls {
     ///
     /// Fails if the client does not use TLS or its certificate is rejected.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        if self.allows_plain_text() && !speaks_tls(&stream).await? {
+        if self.allows_plain_text() && !starts_with_tls(&stream).await? {
             return Ok(Either::Left(stream));
         }
         let loaded = self.loaded().await;
@@ -226,8 +226,8 @@ impl Tls {
                 Ok(Either::Right(stream))
             }
             Err((error, stream)) => {
-                if error::is_refusal(&error) {
-                    tokio::spawn(time::timeout(GOODBYE_TIMEOUT, part(stream)));
+                if error::has_sent_alert(&error) {
+                    tokio::spawn(time::timeout(DRAIN_TIMEOUT, close_after_alert(stream)));
                 }
                 Err(explain(error, &self.0.options))
             }
@@ -258,7 +258,7 @@ impl Tls {
         hosts: &[String],
     ) -> io::Result<Box<Protected>> {
         let loaded = self.loaded().await;
-        let name = |host: &String| ServerName::try_from(bare(host).to_owned()).ok();
+        let name = |host: &String| ServerName::try_from(strip_brackets(host).to_owned()).ok();
         let mut names: Vec<ServerName<'static>> = hosts.iter().filter_map(name).collect();
         if names.is_empty() {
             names.push(ServerName::from(stream.peer_addr()?.ip()));
@@ -284,14 +284,14 @@ impl Tls {
         if is_due {
             let own = self.clone();
             // A panic has already been printed, and leaves the previous configuration in place.
-            drop(tokio::task::spawn_blocking(move || own.look_again()).await);
+            drop(tokio::task::spawn_blocking(move || own.reload_if_changed()).await);
         }
         Arc::clone(&self.state().loaded)
     }
 
     /// Reloads the files if any has changed. An error is logged once per change, and the previous
     /// configuration stays in use: a new certificate may be installed before its key.
-    fn look_again(&self) {
+    fn reload_if_changed(&self) {
         let options = &self.0.options;
         let stamps = files::stamps(options);
         if stamps == self.state().stamps {
@@ -336,13 +336,13 @@ pub fn common_name(stream: &Stream) -> Option<String> {
 }
 
 /// Removes the brackets from an IPv6 address.
-fn bare(host: &str) -> &str {
+fn strip_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Returns whether the client starts with a TLS handshake record. A plaintext peer message starts
 /// with its length, whose second byte is never 3.
-async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
+async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
     loop {
         match stream.peek(&mut first).await? {
@@ -361,7 +361,7 @@ async fn reconnect(address: SocketAddr) -> io::Result<TcpStream> {
 
 /// Closes a connection after sending an alert, and drains its input. Closing with unread input
 /// would reset the connection, and the client could lose the alert.
-async fn part(mut stream: TcpStream) -> io::Result<()> {
+async fn close_after_alert(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut rest = [0; 1024];
     while stream.read(&mut rest).await? != 0 {}

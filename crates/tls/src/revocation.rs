@@ -28,7 +28,7 @@ impl Revoked {
             let wanted = "revocation list";
             let is_pem = bytes.is_empty() || bytes.windows(10).any(|it| it == b"-----BEGIN");
             let found = if is_pem {
-                files::found(&bytes, "X509 CRL")
+                files::describe_contents(&bytes, "X509 CRL")
             } else {
                 ": expected PEM or DER format"
             };

@@ -37,12 +37,12 @@ pub struct SelfMade {
 #[doc(alias = "generate_certificates")]
 pub fn make_certificates(dir: &Path, names: Vec<String>) -> Result<SelfMade, TlsError> {
     let at = |name| dir.join(name);
-    let made =
+    let files =
         SelfMade { ca_file: at("ca.crt"), cert_file: at("server.crt"), key_file: at("server.key") };
-    if [&made.ca_file, &made.cert_file, &made.key_file].iter().all(|path| path.exists()) {
-        return Ok(made);
+    if [&files.ca_file, &files.cert_file, &files.key_file].iter().all(|path| path.exists()) {
+        return Ok(files);
     }
-    let [ca, cert, key] = make(names).map_err(|error| TlsError::Refused(Box::new(error)))?;
+    let [ca, cert, key] = generate(names).map_err(|error| TlsError::Refused(Box::new(error)))?;
     let failed = |path: &Path| {
         let path = path.to_owned();
         |source| TlsError::Write { path, source }
@@ -50,19 +50,21 @@ pub fn make_certificates(dir: &Path, names: Vec<String>) -> Result<SelfMade, Tls
     fs::create_dir_all(dir).map_err(failed(dir))?;
     // Write the key first, readable only by its owner. The CA is written last, so the others are
     // complete once it exists.
-    for (path, mode, text) in
-        [(&made.key_file, 0o600, key), (&made.cert_file, 0o644, cert), (&made.ca_file, 0o644, ca)]
-    {
+    for (path, mode, text) in [
+        (&files.key_file, 0o600, key),
+        (&files.cert_file, 0o644, cert),
+        (&files.ca_file, 0o644, ca),
+    ] {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(mode).open(path);
         file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed(path))?;
     }
-    Ok(made)
+    Ok(files)
 }
 
 /// Returns the CA certificate, the leaf certificate and the leaf's key, in PEM format. The CA's key
 /// is discarded.
-fn make(names: Vec<String>) -> Result<[String; 3], rcgen::Error> {
+fn generate(names: Vec<String>) -> Result<[String; 3], rcgen::Error> {
     let ca_key = KeyPair::generate()?;
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -8,16 +8,16 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-pub(crate) fn made(dir: &Path) -> SelfMade {
+pub(crate) fn generate(dir: &Path) -> SelfMade {
     make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
 }
 
 /// The options of an endpoint that presents the generated certificate and trusts its CA.
-pub(crate) fn member(made: &SelfMade) -> TlsOptions {
+pub(crate) fn member(files: &SelfMade) -> TlsOptions {
     let mut options = TlsOptions::default();
-    options.cert_file = Some(made.cert_file.clone());
-    options.key_file = Some(made.key_file.clone());
-    options.trusted_ca_file = Some(made.ca_file.clone());
+    options.cert_file = Some(files.cert_file.clone());
+    options.key_file = Some(files.key_file.clone());
+    options.trusted_ca_file = Some(files.ca_file.clone());
     options
 }
 
@@ -26,30 +26,30 @@ pub(crate) fn tls(options: &TlsOptions) -> Tls {
 }
 
 /// Connects two endpoints and exchanges a message. Returns the client's and the server's result.
-pub(crate) async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<Stream>; 2] {
+pub(crate) async fn handshake(client: &Tls, server: &Tls, host: &str) -> [io::Result<Stream>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address");
     let stream = TcpStream::connect(at).await.expect("a connection");
     let hosts = [host.to_owned()];
     let connects = async {
-        let mut stream = caller.connect(stream, &hosts).await?;
+        let mut stream = client.connect(stream, &hosts).await?;
         stream.write_all(b"hello").await?;
         stream.flush().await?;
-        let mut answer = [0; 5];
-        stream.read_exact(&mut answer).await?;
-        assert_eq!(&answer, b"world");
+        let mut response = [0; 5];
+        stream.read_exact(&mut response).await?;
+        assert_eq!(&response, b"world");
         Ok(stream)
     };
     let accepts = async {
         loop {
-            let accepted = called.accept(listener.accept().await?.0).await;
-            if called.allows_plain_text() && accepted.is_err() {
+            let accepted = server.accept(listener.accept().await?.0).await;
+            if server.allows_plain_text() && accepted.is_err() {
                 continue; // the client reconnects in plaintext
             }
             let mut stream = accepted?;
-            let mut word = [0; 5];
-            stream.read_exact(&mut word).await?;
-            assert_eq!(&word, b"hello");
+            let mut request = [0; 5];
+            stream.read_exact(&mut request).await?;
+            assert_eq!(&request, b"hello");
             stream.write_all(b"world").await?;
             stream.flush().await?;
             return Ok(stream);
@@ -59,6 +59,6 @@ pub(crate) async fn meet(caller: &Tls, called: &Tls, host: &str) -> [io::Result<
     [connected, accepted]
 }
 
-pub(crate) fn told(result: &io::Result<Stream>) -> String {
+pub(crate) fn error_text(result: &io::Result<Stream>) -> String {
     result.as_ref().expect_err("the handshake must fail").to_string()
 }

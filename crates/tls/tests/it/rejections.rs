@@ -11,7 +11,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use crate::common::{made, meet, member, tls, told};
+use crate::common::{error_text, generate, handshake, member, tls};
 use Position::{Intermediate, Leaf, Listed, Root};
 use Role::{Client, DialedPeer, InboundPeer};
 
@@ -166,7 +166,7 @@ impl Chain {
         let mut presenter = TlsOptions::default();
         presenter.cert_file = Some(chain);
         presenter.skips_verification = true;
-        let mut verifier = member(&made(dir));
+        let mut verifier = member(&generate(dir));
         verifier.trusted_ca_file = Some(trusted);
         (tls(&presenter), verifier)
     }
@@ -177,10 +177,10 @@ async fn verify(presenter: &Tls, role: Role, verifier: &TlsOptions) -> io::Resul
     let mut verifier = verifier.clone();
     verifier.verifies_client_address = role != Client;
     if role == DialedPeer {
-        let [connected, _] = meet(&tls(&verifier), presenter, "localhost").await;
+        let [connected, _] = handshake(&tls(&verifier), presenter, "localhost").await;
         connected
     } else {
-        let [_, accepted] = meet(presenter, &tls(&verifier), "localhost").await;
+        let [_, accepted] = handshake(presenter, &tls(&verifier), "localhost").await;
         accepted
     }
 }
@@ -222,7 +222,7 @@ async fn a_listed_leaf_cannot_issue_certificates() {
     let (presenter, verifier) = chain.endpoints(dir.path());
     for &role in ROLES {
         assert_eq!(
-            told(&verify(&presenter, role, &verifier).await),
+            error_text(&verify(&presenter, role, &verifier).await),
             "the trusted certificate \"CN=app\" is not marked CA:TRUE, so it cannot issue \
              certificates"
         );
@@ -283,7 +283,9 @@ async fn an_allowlist_requires_verification() {
     verifier.skips_verification = true;
     verify(&presenter, DialedPeer, &verifier).await.unwrap();
     verifier.allowed_common_names = vec!["app".to_owned()];
-    assert!(told(&verify(&presenter, DialedPeer, &verifier).await).contains("not signed by a CA"));
+    assert!(
+        error_text(&verify(&presenter, DialedPeer, &verifier).await).contains("not signed by a CA")
+    );
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use crate::common::{made, member, tls};
+use crate::common::{generate, member, tls};
 
 /// A client that resumes sessions whenever the server allows it.
 fn client(files: &SelfMade, version: &'static SupportedProtocolVersion) -> TlsConnector {
@@ -57,7 +57,7 @@ async fn handshake(client: &TlsConnector, server: &Tls) -> Option<HandshakeKind>
 #[tokio::test]
 async fn sessions_are_resumed_only_without_client_certificates() {
     let dir = TempDir::new().unwrap();
-    let files = made(dir.path());
+    let files = generate(dir.path());
     let mutual = member(&files);
     let mut anonymous = mutual.clone();
     (anonymous.trusted_ca_file, anonymous.skips_verification) = (None, true);
