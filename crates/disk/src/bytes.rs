@@ -1,4 +1,4 @@
-//! Reading bytes that may be hostile: nothing here can panic, and nothing is trusted.
+//! Decodes untrusted bytes without panicking.
 
 /// Decodes values from the front of a byte slice. Methods return `None` if too few bytes remain.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_that_does_not_fit_is_none_and_takes_nothing() {
+    fn a_short_read_returns_none_and_consumes_nothing() {
         let mut reader = ByteReader::new(&[1, 2, 0, 0, 0, 9]);
         assert_eq!(reader.u8(), Some(1));
         assert_eq!(reader.u64(), None);

@@ -1,18 +1,18 @@
-//! The frame: the unit that a segment takes, checks and gives back.
+//! Frames: the checksummed records of a segment.
 //!
-//! Layout and reasons: `docs/log-format.md`, "Frame". This module encodes frames, and tells
-//! what the bytes at one place can be. What they *mean*, given what follows, is judged in
-//! [`scan`](crate::Scan).
+//! `docs/log-format.md`, "Frame", specifies the layout and its rationale. This module encodes
+//! frames and classifies the bytes at one offset. [`Scan`](crate::Scan) also considers the bytes
+//! that follow, to distinguish a torn write from corruption.
 //!
-//! Three properties carry that judgement; all are made here, by choosing the mask:
+//! That distinction relies on three properties, which the encoder establishes:
 //!
-//! - the first word of a frame has at least two bits set, so no single flipped bit makes a
-//!   frame look as if nothing had been written;
-//! - so has its last word, and the last word of each 512-byte sector that it fills. A sector
-//!   that was not written, or not to its end, shows by a zero word there, and a flipped bit
-//!   cannot make one;
-//! - a header carries a checksum seeded with a secret of its segment, so that what a client
-//!   stores in a value cannot pass for one.
+//! - The first word of a frame has at least two bits set. A single bit flip therefore cannot make a
+//!   frame look unwritten.
+//! - The same holds for its last word, and for the last word of each 512-byte sector that it fills.
+//!   The encoder chooses the payload mask to achieve this. A zero word there identifies a sector
+//!   that was not written to its end, and a single bit flip cannot produce one.
+//! - The header checksum is seeded with the segment's secret salt. A client therefore cannot store
+//!   a value that parses as a frame header.
 
 use crate::ByteReader;
 
@@ -23,7 +23,8 @@ pub const FRAME_ALIGN: usize = 64;
 /// The number of caller-defined bytes in a frame header.
 pub const FRAME_USER_BYTES: usize = 40;
 
-/// The unit that a disk writes whole, or in pieces of 8 bytes from the front, or not at all.
+/// The unit of a disk write. After a crash, a sector holds a prefix of the write in multiples of 8
+/// bytes, which may be empty or complete.
 pub(crate) const SECTOR: u64 = 512;
 
 const WORD: usize = 8;
@@ -98,8 +99,8 @@ pub fn encode_frame(
     buf[16..56].copy_from_slice(&spec.user);
 
     let fitting = (0..=u8::MAX).find(|&mask| has_telling_tails(buf, offset, pattern(salt, mask)));
-    // That none fits has a chance of less than one in 2^60 for a client who does not know the
-    // salt. The frame is sound even then; only, damage to it may pass for a torn write.
+    // If the client does not know the salt, the probability that no mask fits is below 2^-60. The
+    // frame is still valid then, but its corruption may be mistaken for a torn write.
     let mut mask = fitting.unwrap_or(u8::MAX);
     loop {
         unmask(salt, mask, &mut buf[FRAME_ALIGN..]);
@@ -111,7 +112,7 @@ pub fn encode_frame(
             buf[4..8].copy_from_slice(&crc.to_le_bytes());
             return Encoded { crc, mask };
         }
-        // One bit of `len` alone would be left in the first word.
+        // With a zero checksum, the first word could have only one bit set. Try the next mask.
         unmask(salt, mask, &mut buf[FRAME_ALIGN..]);
         mask += 1;
     }
@@ -130,31 +131,31 @@ pub fn unmask(salt: u32, mask: u8, bytes: &mut [u8]) {
     }
 }
 
-/// What each word of a payload is combined with. Mask 0 leaves it as it is.
+/// The value that is XORed with each payload word. Mask 0 leaves the payload unchanged.
 fn pattern(salt: u32, mask: u8) -> u64 {
     if mask == 0 {
         return 0;
     }
-    // The finalizer of splitmix64: a client who does not know the salt cannot aim at it.
+    // The splitmix64 finalizer. A client that does not know the salt cannot predict the result.
     let mut z = (u64::from(salt) << 8 | u64::from(mask)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)
 }
 
-/// Whether each tail word would have two bits set under this pattern.
+/// Returns whether every tail word would have at least two bits set under this pattern.
 fn has_telling_tails(frame: &[u8], offset: u64, pattern: u64) -> bool {
     tail_words(frame, offset)
-        .filter(|&(at, _)| FRAME_ALIGN <= at) // the last word of a header always has
+        .filter(|&(at, _)| FRAME_ALIGN <= at) // a header's last word always qualifies
         .all(|(_, word)| 2 <= (word ^ pattern).count_ones())
 }
 
-/// Whether a sector of this frame was not written, or not to its end.
+/// Returns whether a sector of this frame is unwritten or only partly written.
 pub(crate) fn has_unwritten_sector(frame: &[u8], offset: u64) -> bool {
     tail_words(frame, offset).any(|(_, word)| word == 0)
 }
 
-/// The last word of each sector that the frame reaches the end of, and its own last word.
+/// The last word of each sector that ends within the frame, and the frame's own last word.
 fn tail_words(frame: &[u8], offset: u64) -> impl Iterator<Item = (usize, u64)> {
     let into_sector = usize::try_from(offset % SECTOR).expect("a sector offset fits in usize");
     let sector = usize::try_from(SECTOR).expect("the sector size fits in usize");
@@ -173,7 +174,7 @@ fn header_crc(salt: u32, header: &[u8]) -> u32 {
     crc32c::crc32c_append(len, &header[8..60])
 }
 
-/// The header of a frame whose header checksum fits.
+/// A frame header with a valid header checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) len: usize,
@@ -183,16 +184,16 @@ pub(crate) struct FrameHeader {
     pub(crate) spec: FrameSpec,
 }
 
-/// What 64 bytes at the place of a header can be.
+/// The classification of the 64 bytes at a header's offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderAt {
-    /// A header, as it was written.
+    /// A valid header.
     Intact(FrameHeader),
-    /// The first word is missing: nothing was written here, or it was wiped.
+    /// The first word is zero: the header was never written, or was erased.
     Nothing,
-    /// The last word is missing: the disk stopped in the middle.
+    /// The last word is zero: the write was torn.
     Unfinished,
-    /// All of it was written, and it has changed since.
+    /// The header was fully written and has since been corrupted.
     Changed,
 }
 
@@ -233,7 +234,7 @@ impl FrameHeader {
     }
 }
 
-/// The newest version of the frame that can be read.
+/// The newest supported frame version.
 pub(crate) const fn frame_version() -> u8 {
     FRAME_VERSION
 }
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_reads_back() {
+    fn a_frame_round_trips() {
         let frame = encode(b"hello", 4096);
         assert_eq!(frame.len(), 128);
         let HeaderAt::Intact(header) = HeaderAt::read(head(&frame), 0x5A17) else { panic!() };
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_of_another_segment_is_none() {
+    fn a_header_with_another_salt_is_invalid() {
         let frame = encode(b"hello", 4096);
         assert_eq!(HeaderAt::read(head(&frame), 0x5A18), HeaderAt::Changed);
     }
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cut_at_any_word_shows_it() {
+    fn a_write_torn_at_any_word_is_detected() {
         let offset = 4096 + 320;
         let frame = encode(&[0; 1500], offset);
         let sectors = [0..192, 192..704, 704..1216, 1216..frame.len()];
@@ -317,7 +318,7 @@ mod tests {
                 torn[cut..sector_end].fill(0);
                 let shows = has_unwritten_sector(&torn, offset)
                     || !matches!(HeaderAt::read(head(&torn), 0x5A17), HeaderAt::Intact(_));
-                assert!(shows, "cut at {cut}");
+                assert!(shows, "torn at {cut}");
             }
         }
     }

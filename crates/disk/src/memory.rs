@@ -1,4 +1,4 @@
-//! A disk in memory that forgets what was not synced and fails when it is told to, for tests.
+//! An in-memory disk for tests, which injects errors and loses unsynced data in a crash.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use std::{
 
 use crate::{Disk, DiskFile, DiskLock};
 
-/// What a disk writes at once.
+/// The unit in which written data survives a crash or is lost.
 const SECTOR_BYTES: usize = 512;
 
 /// An in-memory disk with fault injection. Clones share the same files.
@@ -79,7 +79,7 @@ struct Shared {
     state: Mutex<State>,
     fault: Mutex<Option<Fault>>,
     calls: Mutex<CallCount>,
-    /// Nothing becomes durable, so files are held only once.
+    /// If set, no data becomes durable, so each file is stored only once.
     is_volatile: bool,
 }
 
@@ -107,12 +107,12 @@ struct State {
 
 #[derive(Clone, Debug, Default)]
 struct Content {
-    /// The name that it has or had last.
+    /// The file's current path, or its last one if it was removed.
     path: PathBuf,
-    /// As a process sees it.
+    /// The contents that a read returns, including unsynced writes.
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// The sectors of `live` that a sync writes.
+    /// The sectors of `live` that the next sync writes back.
     dirty: BTreeSet<usize>,
 }
 
@@ -210,7 +210,7 @@ impl MemoryDisk {
     }
 
     fn ask(&self, path: &Path, call: Call) -> io::Result<()> {
-        let fault = lock(&self.shared.fault).clone(); // it may look at the disk
+        let fault = lock(&self.shared.fault).clone(); // unlocked, as it may access the disk
         fault.and_then(|fault| fault(path, call)).map_or(Ok(()), Err)
     }
 
@@ -329,7 +329,7 @@ impl DiskFile for MemoryFile {
         let len = content.live.len();
         content.durable.resize(len, 0);
         for sector in mem::take(&mut content.dirty) {
-            // After an error the kernel holds all of them for clean.
+            // After a failed sync, the kernel marks all pages clean, even those it did not write.
             if asked.is_ok() || sector.is_multiple_of(2) {
                 content.write_back(sector);
             }

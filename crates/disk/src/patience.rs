@@ -1,20 +1,22 @@
-//! Errors that pass: the system has no file handle, memory or thread to give for the moment.
+//! Retries operations that fail because file descriptors, memory or threads are temporarily
+//! exhausted.
 //!
-//! Such a call has changed nothing, so it is made again until it succeeds. To fail instead would
-//! end a server because its clients are many.
+//! Such a failure has no effect, so the operation is retried until it succeeds. Otherwise, a large
+//! number of clients could terminate a server.
 
 use std::{fmt::Display, io, thread, time::Duration};
 
-/// The first pause. Each one after it is twice as long …
+/// The initial backoff, which doubles after each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// … up to this.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// A wait that lasts is told every so many pauses: about every ten seconds.
+/// The number of retries between warnings: about ten seconds at the maximum backoff.
 const PAUSES_PER_WARNING: usize = 100;
 
-/// `ENFILE` and `EMFILE`, the same numbers on every Unix. The standard library has no name for them.
+/// `ENFILE` and `EMFILE`, which have these values on every Unix. `io::ErrorKind` has no variant for
+/// them.
 const NO_FILE_HANDLE: [i32; 2] = [23, 24];
 
 /// Runs `attempt`, retrying with exponential backoff while it fails with a transient error: no free
@@ -82,7 +84,8 @@ fn passes(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    /// Calls something that fails with each of `errors` before it succeeds.
+    /// Retries an operation that fails with each of `errors` and then succeeds. Returns the number
+    /// of attempts.
     fn call(errors: &[io::Error]) -> io::Result<usize> {
         let mut calls = 0;
         wait_out_by(drop, "call", || {
@@ -97,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_waited_out() {
+    fn transient_errors_are_retried() {
         let errors = [
             io::Error::from_raw_os_error(24),
             io::Error::from_raw_os_error(23),
@@ -107,9 +110,9 @@ mod tests {
         assert_eq!(call(&errors).unwrap(), 5);
     }
 
-    /// A lock that another process holds is no reason to wait, nor is a broken disk.
+    /// A lock held by another process and a failed disk are not transient.
     #[test]
-    fn what_does_not_pass_is_told_at_once() {
+    fn other_errors_are_returned_immediately() {
         for kind in [io::ErrorKind::WouldBlock, io::ErrorKind::StorageFull, io::ErrorKind::NotFound]
         {
             assert_eq!(call(&[kind.into()]).unwrap_err().kind(), kind);

@@ -1,9 +1,9 @@
-//! Reading the frames of a segment one after the other, and the judge of torn tail or damage.
+//! Reads the frames of a segment in order, and distinguishes a torn tail from corruption.
 //!
-//! The judge rests on one promise of the writer: a frame is written only when the one before
-//! it is durable. So whatever a later frame follows had been acknowledged, and only the very
-//! last frame can be torn. The rules, their order and their reasons are in
-//! `docs/log-format.md`, "Torn writes and corruption".
+//! The distinction relies on one invariant: the writer starts a frame only after the previous one
+//! is durable. Any frame that has a successor was therefore acknowledged, and only the last frame
+//! can be torn. `docs/log-format.md`, "Torn writes and corruption", gives the rules, their order
+//! and their rationale.
 
 use std::{mem, ops::Range, path::Path};
 
@@ -12,15 +12,15 @@ use crate::{
     frame::{FrameHeader, HeaderAt, SECTOR, frame_version, has_unwritten_sector, unmask},
 };
 
-/// How much is read at a time. A frame that crosses the end is read again with what follows, so
-/// this is several times what a large group commit takes.
+/// The size of the read buffer. A frame that crosses its end is read again with the following data,
+/// so the buffer is several times the size of a large group commit.
 pub(crate) const WINDOW_BYTES: usize = 4 << 20;
 
-/// What the kernel reads at once.
+/// The unit of the kernel's reads.
 const PAGE: u64 = 4096;
 
-/// How far ahead a frame number is believed when headers are searched for behind a bad place.
-/// No segment holds more frames than this; what claims to be further away is chance.
+/// The maximum sequence number gap that is plausible when searching for headers after a corrupt
+/// region. No segment holds more frames, so a header with a larger gap is a checksum collision.
 pub(crate) const SEQ_AHEAD_MAX: u64 = 1 << 32;
 
 /// Reads the frames of one segment in order, and distinguishes a torn tail from corruption.
@@ -30,15 +30,15 @@ pub struct Scan<'a> {
     path: &'a Path,
     salt: u32,
     len: u64,
-    /// Where the next frame begins.
+    /// The offset of the next frame.
     offset: u64,
-    /// Number and checksum of the frame before it.
+    /// The sequence number and checksum of the previous frame.
     seq: u64,
     crc: u32,
-    /// Why the frame at `offset` is taken for one that was not fully written.
+    /// The read error that caused the frame at `offset` to be treated as torn.
     unreadable: Option<DiskError>,
     window: Vec<u8>,
-    /// Where `window` begins in the file.
+    /// The file offset of `window`.
     window_offset: u64,
 }
 
@@ -108,7 +108,8 @@ impl<'a> Scan<'a> {
         Ok(Some(Frame { offset, crc: header.crc, mask: header.mask, spec: header.spec, payload }))
     }
 
-    /// The header at the current place, if it can be that of the next frame.
+    /// Returns the header at the current offset, or `None` if it is unwritten or torn, or the
+    /// segment ends. Fails if it cannot belong to the next frame.
     fn header(&mut self) -> Result<Option<FrameHeader>, DiskError> {
         if self.offset == self.len {
             return Ok(None);
@@ -159,7 +160,7 @@ impl<'a> Scan<'a> {
         let end = self.offset;
         let mut remains_end = end;
         let mut at = end;
-        // Frames in the window are unmasked, so none is read again.
+        // Frames in the window have been unmasked in place, so read from the file again.
         let mut window = mem::take(&mut self.window);
         while at < self.len {
             let step = WINDOW_BYTES.min(usize::try_from(self.len - at).unwrap_or(WINDOW_BYTES));
@@ -179,18 +180,19 @@ impl<'a> Scan<'a> {
                 let used = window.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
                 remains_end = at + used as u64;
             }
-            // It can be read when it was written again.
+            // Include unreadable sectors, because rewriting a sector makes it readable again.
             remains_end = unreadable.last().map_or(remains_end, |last| last.end.max(remains_end));
             at += step as u64;
         }
         Ok(Tail { offset: end, seq: self.seq, crc: self.crc, remains_end })
     }
 
-    /// Whether the frame at the current place, which cannot be read whole, was never fully written.
+    /// Returns whether the partly unreadable frame at the current offset is a torn write.
     ///
-    /// A sector in which the power failed may be unreadable until it is written again. So one that
-    /// only this frame can have been in counts as one that was not written. One that the next
-    /// frame may share tells nothing: that frame would prove this one.
+    /// A sector that was being written during a power failure may be unreadable until it is
+    /// rewritten. An unreadable range therefore counts as unwritten if it can contain only this
+    /// frame. A range that extends past the frame's end is no such evidence: it may hide the next
+    /// frame, which would prove that this one was acknowledged.
     fn is_unfinished(&self, len: usize) -> bool {
         let end = self.offset + len as u64;
         let next_sector = (end.next_multiple_of(SECTOR) + SECTOR).min(self.len);
@@ -204,7 +206,7 @@ impl<'a> Scan<'a> {
         has_unwritten_sector(&frame[..len], self.offset)
     }
 
-    /// At least `len` bytes from `offset` on, as they stand in the window.
+    /// Returns `len` bytes at `offset`, refilling the window if necessary.
     fn read(&mut self, offset: u64, len: usize) -> Result<&mut [u8], DiskError> {
         let window_end = self.window_offset + self.window.len() as u64;
         if offset < self.window_offset || window_end < offset + len as u64 {
@@ -212,7 +214,7 @@ impl<'a> Scan<'a> {
             self.window.resize(len.max(WINDOW_BYTES).min(rest), 0);
             self.window_offset = offset;
             if self.file.read_at(offset, &mut self.window).is_err() {
-                // What cannot be read may lie behind what is asked for.
+                // The unreadable sector may lie beyond the requested range.
                 self.window.resize(len, 0);
                 self.file
                     .read_at(offset, &mut self.window)
@@ -229,7 +231,8 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// A header of a later frame among bytes that begin at a multiple of [`FRAME_ALIGN`].
+/// Returns the position and sequence number of the first header with a plausible sequence number of
+/// at least `first_seq`. `bytes` must start at a multiple of [`FRAME_ALIGN`].
 fn find_header(bytes: &[u8], salt: u32, first_seq: u64, skip_first: bool) -> Option<(usize, u64)> {
     let believed = first_seq..first_seq.saturating_add(SEQ_AHEAD_MAX);
     bytes
@@ -242,7 +245,7 @@ fn find_header(bytes: &[u8], salt: u32, first_seq: u64, skip_first: bool) -> Opt
         .find(|(_, seq)| believed.contains(seq))
 }
 
-/// Compared block by block: `memcmp` is fast in every build.
+/// Compares whole blocks, because `memcmp` is also fast in debug builds.
 fn is_zero(bytes: &[u8]) -> bool {
     const ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()])
@@ -253,12 +256,13 @@ fn is_zero(bytes: &[u8]) -> bool {
 #[doc(alias = "bad_sectors")]
 pub fn read_around(file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> Vec<Range<u64>> {
     let mut unreadable = Vec::new();
-    // A drive may take seconds to give up: only the pages that are bad are read by the sector.
+    // A failing read can take seconds, so only the bad pages are read sector by sector.
     read_pieces(file, offset, buf, &[WINDOW_BYTES as u64, PAGE, SECTOR], &mut unreadable);
     unreadable
 }
 
-/// Reads pieces that begin and end at multiples of the first size, and what fails in smaller ones.
+/// Reads pieces that are aligned to the first of `sizes`, and retries each failed piece with the
+/// next size.
 fn read_pieces(
     file: &dyn DiskFile,
     offset: u64,

@@ -1,8 +1,8 @@
-//! What is left of a segment behind a damaged place.
+//! Finds the frame headers that follow a corrupt region of a segment.
 //!
-//! A header proves itself by a checksum with a secret of its segment, so it can be found
-//! without those before it. What it says was once written here; that the payload behind it is
-//! intact it does not say.
+//! A header's checksum is seeded with the segment's secret salt, so a header can be validated
+//! without the preceding frames. A valid header proves that the frame was written to this segment.
+//! It does not prove that the payload is intact.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::{
     scan::{SEQ_AHEAD_MAX, WINDOW_BYTES},
 };
 
-/// What cannot be read is looked at in pieces of this size.
+/// A window that cannot be read is retried in pieces of this size.
 const PIECE_BYTES: usize = 4096;
 
 /// The intact frame headers found after a corrupt position in a segment.

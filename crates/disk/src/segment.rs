@@ -1,7 +1,7 @@
-//! The head of a segment file: whose it is, where in the chain, and how long.
+//! The segment header, which records a segment's owner, its position in the log and its length.
 //!
-//! Layout: `docs/log-format.md`, "Segment header". It is durable before the file gets its name,
-//! so a header that does not check out is damage, never a torn write.
+//! `docs/log-format.md`, "Segment header", specifies the layout. The header is durable before the
+//! file is renamed to a segment, so an invalid header is always corruption and never a torn write.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ pub const SEGMENT_USER_BYTES: usize = 40;
 const SEGMENT_VERSION: u32 = 1;
 const ENCODED_BYTES: usize = 100;
 
-/// Frames are counted, and no disk takes so many. What says so is forged.
+/// No disk can write this many frames, so a header with a larger sequence number is invalid.
 const SEQ_MAX: u64 = 1 << 62;
 
 /// The magic number in the first eight bytes of a segment, which identifies the file type.

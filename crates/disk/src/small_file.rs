@@ -1,8 +1,8 @@
-//! Small files that are replaced whole: the old one or the new one, never a mixture.
+//! Small files that are replaced atomically.
 //!
-//! Layout: `docs/log-format.md`, "Small files". Written to a temporary name, made durable,
-//! renamed, and the directory made durable (pitfall D5): a crash at any point leaves the old
-//! content or the new one.
+//! `docs/log-format.md`, "Small files", specifies the layout. A replacement writes a temporary
+//! file, syncs it, renames it and syncs the directory. A crash at any point leaves either the old
+//! or the new contents.
 
 use std::{
     io,
@@ -14,7 +14,8 @@ use crate::{ByteReader, Disk, DiskError};
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 16;
 
-/// Read into memory whole, so there is a bound. The largest one holds a few bytes for each peer.
+/// A file is read into memory at once, so its size is limited. The largest file in use holds a few
+/// bytes per peer.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A checksummed file that is replaced atomically.
