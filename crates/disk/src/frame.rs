@@ -98,7 +98,7 @@ pub fn encode_frame(
     buf[8..16].copy_from_slice(&spec.seq.to_le_bytes());
     buf[16..56].copy_from_slice(&spec.user);
 
-    let fitting = (0..=u8::MAX).find(|&mask| has_telling_tails(buf, offset, pattern(salt, mask)));
+    let fitting = (0..=u8::MAX).find(|&mask| has_distinct_tails(buf, offset, pattern(salt, mask)));
     // If the client does not know the salt, the probability that no mask fits is below 2^-60. The
     // frame is still valid then, but its corruption may be mistaken for a torn write.
     let mut mask = fitting.unwrap_or(u8::MAX);
@@ -144,7 +144,7 @@ fn pattern(salt: u32, mask: u8) -> u64 {
 }
 
 /// Returns whether every tail word would have at least two bits set under this pattern.
-fn has_telling_tails(frame: &[u8], offset: u64, pattern: u64) -> bool {
+fn has_distinct_tails(frame: &[u8], offset: u64, pattern: u64) -> bool {
     tail_words(frame, offset)
         .filter(|&(at, _)| FRAME_ALIGN <= at) // a header's last word always qualifies
         .all(|(_, word)| 2 <= (word ^ pattern).count_ones())
@@ -190,22 +190,22 @@ pub(crate) enum HeaderAt {
     /// A valid header.
     Intact(FrameHeader),
     /// The first word is zero: the header was never written, or was erased.
-    Nothing,
+    Unwritten,
     /// The last word is zero: the write was torn.
-    Unfinished,
+    Torn,
     /// The header was fully written and has since been corrupted.
-    Changed,
+    Corrupt,
 }
 
 impl HeaderAt {
     pub(crate) fn read(bytes: &[u8; FRAME_ALIGN], salt: u32) -> Self {
         if word_at(bytes, 0) == 0 {
-            return Self::Nothing;
+            return Self::Unwritten;
         }
         match FrameHeader::decode(bytes, salt) {
             Some(header) => Self::Intact(header),
-            None if word_at(bytes, FRAME_ALIGN - WORD) == 0 => Self::Unfinished,
-            None => Self::Changed,
+            None if word_at(bytes, FRAME_ALIGN - WORD) == 0 => Self::Torn,
+            None => Self::Corrupt,
         }
     }
 }
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn a_header_with_another_salt_is_invalid() {
         let frame = encode(b"hello", 4096);
-        assert_eq!(HeaderAt::read(head(&frame), 0x5A18), HeaderAt::Changed);
+        assert_eq!(HeaderAt::read(head(&frame), 0x5A18), HeaderAt::Corrupt);
     }
 
     #[test]
@@ -299,7 +299,7 @@ mod tests {
             assert!(
                 !matches!(
                     HeaderAt::read(head(&frame), 0x5A17),
-                    HeaderAt::Nothing | HeaderAt::Unfinished
+                    HeaderAt::Unwritten | HeaderAt::Torn
                 ),
                 "bit {bit}"
             );
@@ -316,9 +316,9 @@ mod tests {
             for cut in (sector_start..sector_end).step_by(WORD) {
                 let mut torn = frame.clone();
                 torn[cut..sector_end].fill(0);
-                let shows = has_unwritten_sector(&torn, offset)
+                let is_detected = has_unwritten_sector(&torn, offset)
                     || !matches!(HeaderAt::read(head(&torn), 0x5A17), HeaderAt::Intact(_));
-                assert!(shows, "torn at {cut}");
+                assert!(is_detected, "torn at {cut}");
             }
         }
     }

@@ -209,7 +209,7 @@ impl MemoryDisk {
         Ok(())
     }
 
-    fn ask(&self, path: &Path, call: Call) -> io::Result<()> {
+    fn inject_fault(&self, path: &Path, call: Call) -> io::Result<()> {
         let fault = lock(&self.shared.fault).clone(); // unlocked, as it may access the disk
         fault.and_then(|fault| fault(path, call)).map_or(Ok(()), Err)
     }
@@ -221,7 +221,7 @@ impl MemoryDisk {
 
 impl Disk for MemoryDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.ask(dir, Call::CreateDir)
+        self.inject_fault(dir, Call::CreateDir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -237,7 +237,7 @@ impl Disk for MemoryDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.ask(path, Call::Create)?;
+        self.inject_fault(path, Call::Create)?;
         let mut state = lock(&self.shared.state);
         if state.names.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -249,7 +249,7 @@ impl Disk for MemoryDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.ask(from, Call::Rename)?;
+        self.inject_fault(from, Call::Rename)?;
         let names = &mut lock(&self.shared.state).names;
         let content = names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         to.clone_into(&mut lock(&content).path);
@@ -258,14 +258,14 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.ask(path, Call::Remove)?;
+        self.inject_fault(path, Call::Remove)?;
         let removed = lock(&self.shared.state).names.remove(path);
         removed.map_or(Err(io::ErrorKind::NotFound.into()), |_| Ok(()))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.count_call()?;
-        self.ask(dir, Call::SyncDir)?;
+        self.inject_fault(dir, Call::SyncDir)?;
         if self.shared.is_volatile {
             return Ok(());
         }
@@ -292,15 +292,15 @@ struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn ask(&self, call: Call) -> io::Result<()> {
+    fn inject_fault(&self, call: Call) -> io::Result<()> {
         let path = lock(&self.content).path.clone();
-        self.disk.ask(&path, call)
+        self.disk.inject_fault(&path, call)
     }
 }
 
 impl DiskFile for MemoryFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.ask(Call::Read { offset, len: buf.len() })?;
+        self.inject_fault(Call::Read { offset, len: buf.len() })?;
         let start = to_usize(offset)?;
         let content = lock(&self.content);
         let found = content.live.get(start..).and_then(|rest| rest.get(..buf.len()));
@@ -312,29 +312,29 @@ impl DiskFile for MemoryFile {
         self.disk.count_call()?;
         let (start, len) = (to_usize(offset)?, bytes.len());
         let grows = lock(&self.content).live.len() < start + len;
-        let asked = self.ask(Call::Write { offset, len, grows });
-        let done = if asked.is_ok() { bytes } else { &bytes[..len / 2] };
+        let outcome = self.inject_fault(Call::Write { offset, len, grows });
+        let done = if outcome.is_ok() { bytes } else { &bytes[..len / 2] };
         lock(&self.content).write(start, done);
-        asked
+        outcome
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.disk.count_call()?;
-        let asked = self.ask(Call::Sync);
+        let outcome = self.inject_fault(Call::Sync);
         let mut content = lock(&self.content);
         if self.disk.shared.is_volatile {
             content.dirty.clear();
-            return asked;
+            return outcome;
         }
         let len = content.live.len();
         content.durable.resize(len, 0);
         for sector in mem::take(&mut content.dirty) {
             // After a failed sync, the kernel marks all pages clean, even those it did not write.
-            if asked.is_ok() || sector.is_multiple_of(2) {
+            if outcome.is_ok() || sector.is_multiple_of(2) {
                 content.write_back(sector);
             }
         }
-        asked
+        outcome
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -343,7 +343,7 @@ impl DiskFile for MemoryFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.disk.count_call()?;
-        self.ask(Call::SetLen)?;
+        self.inject_fault(Call::SetLen)?;
         let len = to_usize(len)?;
         let mut content = lock(&self.content);
         content.live.resize(len, 0);

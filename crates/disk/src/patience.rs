@@ -7,17 +7,17 @@
 use std::{fmt::Display, io, thread, time::Duration};
 
 /// The initial backoff, which doubles after each attempt.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
 
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// The number of retries between warnings: about ten seconds at the maximum backoff.
-const PAUSES_PER_WARNING: usize = 100;
+const RETRIES_PER_WARNING: usize = 100;
 
 /// `ENFILE` and `EMFILE`, which have these values on every Unix. `io::ErrorKind` has no variant for
 /// them.
-const NO_FILE_HANDLE: [i32; 2] = [23, 24];
+const NO_FILE_DESCRIPTOR: [i32; 2] = [23, 24];
 
 /// Runs `attempt`, retrying with exponential backoff while it fails with a transient error: no free
 /// file descriptors, out of memory, or an interrupted system call.
@@ -29,19 +29,19 @@ const NO_FILE_HANDLE: [i32; 2] = [23, 24];
 /// Returns the first error that is not transient.
 #[doc(alias = "retry", alias = "backoff")]
 pub fn wait_out<T>(what: impl Display, attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    wait_out_by(thread::sleep, what, attempt)
+    retry_with(thread::sleep, what, attempt)
 }
 
-fn wait_out_by<T>(
+fn retry_with<T>(
     sleep: impl Fn(Duration),
     what: impl Display,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut pause = PAUSE_MIN;
-    for pauses in 0_usize.. {
+    let mut backoff = BACKOFF_MIN;
+    for retries in 0_usize.. {
         match attempt() {
-            Err(error) if passes(&error) => {
-                if pauses.is_multiple_of(PAUSES_PER_WARNING) {
+            Err(error) if is_transient(&error) => {
+                if retries.is_multiple_of(RETRIES_PER_WARNING) {
                     tracing::warn!(
                         %error,
                         "cannot {what}: system resources temporarily unavailable; retrying",
@@ -50,8 +50,8 @@ fn wait_out_by<T>(
             }
             result => return result,
         }
-        sleep(pause);
-        pause = PAUSE_MAX.min(pause * 2);
+        sleep(backoff);
+        backoff = BACKOFF_MAX.min(backoff * 2);
     }
     unreachable!("the retry counter cannot overflow")
 }
@@ -75,9 +75,9 @@ pub fn spawn_thread<T: Send + 'static>(
     })
 }
 
-fn passes(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted)
-        || error.raw_os_error().is_some_and(|number| NO_FILE_HANDLE.contains(&number))
+        || error.raw_os_error().is_some_and(|number| NO_FILE_DESCRIPTOR.contains(&number))
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
     /// of attempts.
     fn call(errors: &[io::Error]) -> io::Result<usize> {
         let mut calls = 0;
-        wait_out_by(drop, "call", || {
+        retry_with(drop, "call", || {
             calls += 1;
             match errors.get(calls - 1) {
                 Some(error) => Err(error

@@ -73,8 +73,7 @@ impl Salvage {
                 _ => at += FRAME_ALIGN,
             }
         }
-        let is_tail_corrupt =
-            !matches!(header_at(end), Some(HeaderAt::Nothing | HeaderAt::Unfinished));
+        let is_tail_corrupt = !matches!(header_at(end), Some(HeaderAt::Unwritten | HeaderAt::Torn));
         Ok(Self { bytes, frames, is_tail_corrupt })
     }
 }

@@ -118,8 +118,8 @@ impl<'a> Scan<'a> {
         let bytes = self.read(offset, FRAME_ALIGN)?;
         let bytes = bytes.first_chunk().expect("the read returned a full header");
         let header = match HeaderAt::read(bytes, salt) {
-            HeaderAt::Nothing | HeaderAt::Unfinished => return Ok(None),
-            HeaderAt::Changed => {
+            HeaderAt::Unwritten | HeaderAt::Torn => return Ok(None),
+            HeaderAt::Corrupt => {
                 return Err(self.damaged("record header checksum mismatch"));
             }
             HeaderAt::Intact(header) => header,
@@ -171,10 +171,10 @@ impl<'a> Scan<'a> {
                     if let Some(error) = self.unreadable {
                         return Err(error);
                     }
-                    let (place, seq) = (at + found.0 as u64, found.1);
+                    let (position, seq) = (at + found.0 as u64, found.1);
                     return Err(self.damaged(format!(
                         "an acknowledged record is missing or corrupt, but later record {seq} \
-                         exists at byte {place}"
+                         exists at byte {position}"
                     )));
                 }
                 let used = window.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
@@ -234,7 +234,7 @@ impl<'a> Scan<'a> {
 /// Returns the position and sequence number of the first header with a plausible sequence number of
 /// at least `first_seq`. `bytes` must start at a multiple of [`FRAME_ALIGN`].
 fn find_header(bytes: &[u8], salt: u32, first_seq: u64, skip_first: bool) -> Option<(usize, u64)> {
-    let believed = first_seq..first_seq.saturating_add(SEQ_AHEAD_MAX);
+    let plausible = first_seq..first_seq.saturating_add(SEQ_AHEAD_MAX);
     bytes
         .chunks_exact(FRAME_ALIGN)
         .enumerate()
@@ -242,7 +242,7 @@ fn find_header(bytes: &[u8], salt: u32, first_seq: u64, skip_first: bool) -> Opt
         .filter_map(|(at, chunk)| Some((at * FRAME_ALIGN, chunk.first_chunk()?)))
         .filter_map(|(at, chunk)| Some((at, FrameHeader::decode(chunk, salt)?)))
         .map(|(at, header)| (at, header.spec.seq))
-        .find(|(_, seq)| believed.contains(seq))
+        .find(|(_, seq)| plausible.contains(seq))
 }
 
 /// Compares whole blocks, because `memcmp` is also fast in debug builds.

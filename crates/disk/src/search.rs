@@ -51,14 +51,14 @@ pub fn find_survivors(
         let rest = usize::try_from(len - at).unwrap_or(usize::MAX);
         let step = WINDOW_BYTES.min(rest);
         if file.read_at(at, &mut window[..step]).is_ok() {
-            found.look_at(&window[..step], at, salt, seq);
+            found.search(&window[..step], at, salt, seq);
         } else {
             for piece in (0..step).step_by(PIECE_BYTES) {
-                let (place, len) = (at + piece as u64, PIECE_BYTES.min(step - piece));
-                if file.read_at(place, &mut window[..len]).is_ok() {
-                    found.look_at(&window[..len], place, salt, seq);
+                let (offset, len) = (at + piece as u64, PIECE_BYTES.min(step - piece));
+                if file.read_at(offset, &mut window[..len]).is_ok() {
+                    found.search(&window[..len], offset, salt, seq);
                 } else {
-                    found.used_end = place + len as u64;
+                    found.used_end = offset + len as u64;
                 }
             }
         }
@@ -68,11 +68,11 @@ pub fn find_survivors(
 }
 
 impl Survivors {
-    fn look_at(&mut self, bytes: &[u8], at: u64, salt: u32, seq: u64) {
-        let believed = seq + 1..seq.saturating_add(SEQ_AHEAD_MAX);
+    fn search(&mut self, bytes: &[u8], at: u64, salt: u32, seq: u64) {
+        let plausible = seq + 1..seq.saturating_add(SEQ_AHEAD_MAX);
         for (offset, chunk) in (at..).step_by(FRAME_ALIGN).zip(bytes.chunks_exact(FRAME_ALIGN)) {
             let header = chunk.first_chunk().and_then(|chunk| FrameHeader::decode(chunk, salt));
-            if let Some(header) = header.filter(|header| believed.contains(&header.spec.seq)) {
+            if let Some(header) = header.filter(|header| plausible.contains(&header.spec.seq)) {
                 self.frames.push(header.spec);
                 self.frames_end = offset + header.len as u64;
             }
