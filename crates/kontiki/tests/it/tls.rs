@@ -1,14 +1,14 @@
 //! Nodes that encrypt what they say to each other, and let in nobody without a certificate.
 
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use kontiki::{
-    StartError,
+    Discovered, StartError,
     tls::{Tls, TlsOptions, make_certificates},
 };
 
 use crate::{
-    common::{Cluster, List, leader},
+    common::{Cluster, List, eventually, leader},
     hosts::{Hosts, replica},
 };
 
@@ -19,6 +19,66 @@ fn certificates(dir: &Path) -> Tls {
     options.key_file = Some(made.key_file);
     options.trusted_ca_file = Some(made.ca_file);
     Tls::new(options).unwrap()
+}
+
+/// Returns an endpoint with an allowlist, and one that is trusted but not on that list. The second
+/// has no allowlist, so it accepts connections from the first.
+fn allowed_and_excluded(dir: &Path) -> [Tls; 2] {
+    let files = ["allowed", "excluded"].map(|name| {
+        make_certificates(&dir.join(name), vec!["127.0.0.1".into(), name.into()]).unwrap()
+    });
+    let ca_file = dir.join("both.crt");
+    fs::write(&ca_file, files.each_ref().map(|it| fs::read(&it.ca_file).unwrap()).concat())
+        .unwrap();
+    let [allowed, excluded] = files;
+    [(allowed, vec!["allowed".to_owned()]), (excluded, Vec::new())].map(|(files, hosts)| {
+        let mut options = TlsOptions::default();
+        options.cert_file = Some(files.cert_file);
+        options.key_file = Some(files.key_file);
+        options.trusted_ca_file = Some(ca_file.clone());
+        options.allowed_hosts = hosts;
+        Tls::new(options).unwrap()
+    })
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_on_the_allowlist_is_not_dialed() {
+    let cluster = Cluster::new(3);
+    let [allowed, excluded] = allowed_and_excluded(cluster.dir.path());
+    let third = cluster.builder(3).tls(excluded).start().await.unwrap();
+    let mut nodes = Vec::new();
+    for id in 1..=2 {
+        nodes.push(cluster.builder(id).tls(allowed.clone()).start().await.unwrap());
+    }
+    nodes[leader(&nodes).await].propose("secret").await.unwrap();
+    let proposed = third.propose("from outside").await;
+    assert!(proposed.is_err(), "{proposed:?}");
+    assert_eq!(third.read_stale(|list| list.0.len()).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn discovery_rejects_a_node_that_is_not_on_the_allowlist() {
+    let cluster = Cluster::new(1);
+    let [allowed, excluded] = allowed_and_excluded(cluster.dir.path());
+    let _node = cluster.builder(1).tls(excluded).start().await.unwrap();
+    let (peers, own) = ([cluster.members[0].1.clone()], ["127.0.0.1:1".to_owned()]);
+    eventually("discovery reports the allowlist", || async {
+        let found = Discovered::by_any_with_tls(&peers, &own, Duration::ZERO, &allowed).await;
+        found.unwrap_err().to_string().contains("any allowed hostname").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_host_that_is_not_on_the_allowlist_is_not_dialed() {
+    let cluster = Hosts::new(3);
+    let [allowed, excluded] = allowed_and_excluded(cluster.dir.path());
+    // The first host learns of the others only if they complete a connection to it.
+    let first = cluster.builder(1).tls(excluded).start().await.unwrap();
+    let second = cluster.builder(2).tls(allowed.clone()).start().await.unwrap();
+    let _third = cluster.builder(3).tls(allowed).start().await.unwrap();
+    second.create::<List>(1, "list", [2, 3]).await.unwrap().propose("secret").await.unwrap();
+    assert_eq!(first.status().await.unwrap().peers.len(), 0);
 }
 
 #[tokio::test]
@@ -40,7 +100,7 @@ async fn nodes_with_certificates_agree_and_others_are_not_heard() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     let started = cluster.builder(3).tls(tls).start().await;
     let third = started.map_err(|error: StartError| error.to_string()).unwrap();
-    crate::common::eventually("it has caught up", || async {
+    eventually("it has caught up", || async {
         let len = third.read_stale(|list| list.0.len()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
         (len == 1).then_some(())
