@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Terms are run-length encoded as one [`EntryId`] for the first entry of each term, so term
-//! lookups never access storage. Entries that are uncommitted or not yet durable always stay in
-//! memory.
+//! lookups never access storage. Entries that are not yet durable always stay in memory, and so do
+//! uncommitted ones unless a follower's host releases them.
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 

@@ -32,7 +32,9 @@ impl RaftCore {
     /// Evicts all entries that can be read back from the log, and frees unused buffer capacity.
     pub fn release_memory(&mut self) {
         let node = &mut self.node;
-        node.log.evict(0, node.writes.durable_index().min(node.commit_index));
+        // A leader keeps its uncommitted entries, which it still has to send.
+        let upto = self.state.leading().map_or(node.log.last().index, |_| node.commit_index);
+        node.log.evict(0, node.writes.durable_index().min(upto));
         node.log.shrink_to_fit();
         node.ready.shrink_to_fit();
         node.proposal_outcomes.shrink_to_fit();
