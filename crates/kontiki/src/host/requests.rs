@@ -195,7 +195,8 @@ impl Requests {
         request.stage = stage;
         let bytes = request.what.byte_len();
         match &mut request.what {
-            Operation::Proposal { command, .. } => command.clear(),
+            // Clearing the command would keep its buffer alive.
+            Operation::Proposal { command, .. } => *command = Bytes::new(),
             Operation::Change(change) => change.changes.clear(),
             Operation::Read(_) => {}
         }
