@@ -153,7 +153,7 @@ pub use typed::{Application, Context, ExecuteError, Typed, TypedResponse, TypedS
 #[doc(hidden)]
 pub mod host_parts {
     pub use crate::{
-        multi::{Assembled, Executor, FrameSink, HostLane, Job, Network, Pool},
+        multi::{Assembled, Executor, FrameSink, HostLane, Job, JobQueue, Network, Pool},
         runtime::{
             driver::Resources,
             event_loop::{Next, Runnable},

@@ -6,10 +6,7 @@ use std::{
     fmt,
     ops::RangeInclusive,
     panic::{self, AssertUnwindSafe},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +17,7 @@ use kontiki_raft::{
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::Span;
 
+pub(crate) use super::queue_budget::QueueBudget;
 use crate::{
     EntryTimes, Fault, ProposeError, ReadError, SessionLimits, SnapshotError, StateMachine,
     TransferError,
@@ -233,19 +231,6 @@ pub(crate) enum Phase {
     Stopping(Fault),
     /// All resources have been released.
     Stopped(Fault),
-}
-
-/// Current and maximum size of the request queue in bytes.
-#[derive(Debug)]
-pub(crate) struct QueueBudget {
-    pub(crate) bytes: AtomicUsize,
-    pub(crate) bytes_max: usize,
-}
-
-impl QueueBudget {
-    pub(crate) const fn new(bytes_max: usize) -> Self {
-        Self { bytes: AtomicUsize::new(0), bytes_max }
-    }
 }
 
 /// Constructor arguments of a handle.
@@ -785,19 +770,16 @@ impl<S: StateMachine> Raft<S> {
         if request.needs_machine() && APPLIES_FOR.get() == Some(self.identity) {
             return Err(SubmitError::InApply);
         }
-        let waiting = self.room.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let sent = if waiting.saturating_add(bytes) <= self.room.bytes_max {
-            self.requests.try_send(request).map_err(|error| match error {
+        if !self.room.try_acquire(bytes) {
+            return Err(SubmitError::Busy);
+        }
+        self.requests.try_send(request).map_err(|error| {
+            self.room.release(bytes);
+            match error {
                 mpsc::error::TrySendError::Full(_) => SubmitError::Busy,
                 mpsc::error::TrySendError::Closed(_) => SubmitError::Stopped,
-            })
-        } else {
-            Err(SubmitError::Busy)
-        };
-        if sent.is_err() {
-            self.room.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        }
-        sent
+            }
+        })
     }
 
     fn propose_error(&self, refused: &SubmitError) -> ProposeError {
@@ -837,7 +819,7 @@ impl<S: StateMachine> WeakRaft<S> {
         let Some(Ok(slot)) = self.requests.upgrade().map(mpsc::Sender::try_reserve_owned) else {
             return false;
         };
-        self.room.bytes.fetch_add(command.len(), Ordering::Relaxed);
+        self.room.acquire(command.len());
         drop(slot.send(Request::Propose(Proposed {
             command,
             term: None,

@@ -8,5 +8,6 @@ pub(crate) mod feature_levels;
 pub(crate) mod handle;
 pub(crate) mod leadership;
 pub(crate) mod machine;
+mod queue_budget;
 pub(crate) mod session_batch;
 mod wait;

@@ -4,6 +4,7 @@
 //! from threads and the simulator from its event queue, so both run the same code. This module is
 //! internal and has no stability guarantee.
 
+mod allowance;
 mod applied_hash;
 mod apply;
 mod comparison;
@@ -22,6 +23,7 @@ mod stored_read;
 pub mod transfer;
 pub(crate) mod unclaimed;
 
+pub(crate) use allowance::Allowance;
 pub use applied_hash::AppliedHash;
 pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, Reply, WatchFn};
 pub use comparison::{Comparison, Finding};

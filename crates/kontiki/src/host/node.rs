@@ -18,8 +18,8 @@ use kontiki_raft::{
 };
 
 use super::{
-    AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn, Reply, Start,
-    StoredEvent, StoredRead, WatchFn,
+    Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
+    Reply, Start, StoredEvent, StoredRead, WatchFn,
     promotions::{Promoted, Promotions},
     sequence_map::SequenceMap,
     snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
@@ -307,6 +307,11 @@ impl<S: StateMachine, W> Node<S, W> {
     pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
         self.is_poll_due = true;
         self.replica.core_mut()
+    }
+
+    /// Limits the memory that further proposals may take.
+    pub(crate) fn set_allowance(&mut self, allowance: Allowance) {
+        self.replica.allowance = Some(allowance);
     }
 
     /// Frees the log cache and unused buffer capacity.

@@ -18,7 +18,10 @@ use kontiki_raft::{
 
 use crate::{
     Action, Answer, Event, RequestId,
-    host::requests::{Answers, Operation, Requests},
+    host::{
+        Allowance,
+        requests::{Answers, Operation, Requests},
+    },
 };
 
 /// The Raft core with request tracking. It turns events into actions and performs no I/O.
@@ -48,6 +51,8 @@ pub struct Replica {
     retry_interval: std::time::Duration,
     command_bytes_max: usize,
     read_count_max: usize,
+    /// The memory left for proposals, if the node shares a budget with others.
+    pub(super) allowance: Option<Allowance>,
     effects: Effects,
 }
 
@@ -89,6 +94,7 @@ impl Replica {
             retry_interval: config.heartbeat_interval,
             command_bytes_max: config.uncommitted_bytes_max,
             read_count_max: config.pending_reads_max,
+            allowance: None,
             effects: Effects::default(),
             core: RaftCore::restore(config, recovered, has_had_peers, now)?,
         })
@@ -328,7 +334,9 @@ impl Replica {
             return false;
         }
         let bytes = self.requests.command_bytes().saturating_add(what.byte_len());
-        if self.command_bytes_max < bytes || (self.core.is_throttled() && 0 < what.byte_len()) {
+        let allowance =
+            self.allowance.as_mut().filter(|_| matches!(what, Operation::Proposal { .. }));
+        if self.command_bytes_max < bytes || allowance.is_some_and(|it| !it.take(what.byte_len())) {
             self.answers.push((id, Answer::Rejected(Rejection::Busy)));
             return false;
         }

@@ -1,7 +1,15 @@
 //! Host configuration, and the assembly of a host's components.
 
 use std::{
-    collections::BTreeMap, fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration,
+    collections::BTreeMap,
+    fmt, io,
+    net::TcpListener,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use kontiki_disk::{Disk, RealDisk};
@@ -72,6 +80,16 @@ pub struct Assembled {
     /// The preallocation thread's work.
     pub preallocator: Box<dyn Runnable + Send>,
     pub(super) phase: watch::Sender<Phase>,
+    memory_bytes: Arc<AtomicUsize>,
+}
+
+impl Assembled {
+    /// Returns [`HostStatus::memory_bytes`](super::HostStatus::memory_bytes) as of the engine's
+    /// last turn.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes.load(Ordering::Relaxed)
+    }
 }
 
 impl Host {
@@ -174,8 +192,9 @@ impl HostBuilder {
 
     /// Sets the memory for the commands and log entries of all groups. Defaults to 256 MiB.
     ///
-    /// Above it, groups that use more than an equal share lose their caches and then reject
-    /// proposals with [`Busy`](crate::Rejection::Busy). State machines are not counted.
+    /// Above it, groups lose their caches, and those that use much memory reject proposals with
+    /// [`Busy`](crate::Rejection::Busy). Reserves for the other groups can raise the usage to twice
+    /// the budget. State machines are not counted.
     pub fn memory_budget(mut self, bytes: usize) -> Self {
         self.memory_budget = bytes;
         self
@@ -192,7 +211,8 @@ impl HostBuilder {
     }
 
     /// Sets the number of threads that run state machines. Defaults to the number of CPUs, but at
-    /// least 4 and at most 8. Slow state machines and snapshots use at most half of them.
+    /// least 4 and at most 8. Slow state machines use at most half of them. Snapshots and opening
+    /// replicas have their own threads.
     pub fn apply_threads(mut self, count: usize) -> Self {
         self.apply_threads = Some(count);
         self
@@ -313,12 +333,14 @@ impl HostBuilder {
         let (writer, preallocator) =
             LogWriter::new(log, Arc::clone(&self.clock), mailboxes, log_sync_seconds(self.id));
         let address = self.advertise.as_ref().or(self.peers.get(&self.id));
+        let memory_bytes = Arc::default();
         let setup = Setup {
             settings,
             config: self.config,
             address: address.map_or("", String::as_str).into(),
             peers: self.peers,
             memory_budget: self.memory_budget,
+            memory_bytes: Arc::clone(&memory_bytes),
             is_quiescence_enabled: self.is_quiescence_enabled,
             has_group_metrics: self.has_group_metrics,
             kinds,
@@ -335,6 +357,7 @@ impl HostBuilder {
             log: Box::new(writer),
             preallocator: Box::new(preallocator),
             phase,
+            memory_bytes,
         })
     }
 

@@ -24,7 +24,8 @@ pub trait Network: Send {
     /// Sets or changes a peer's address.
     fn set_address(&mut self, host: HostId, address: &str);
 
-    /// Returns the free space in a lane's queue, or `None` if the lane is disconnected.
+    /// Returns the free space in a lane's queue, or `None` if the lane is disconnected. The queue's
+    /// capacity must be constant.
     fn room(&self, to: HostId, lane: HostLane) -> Option<usize>;
 
     /// Queues a frame, even if it exceeds the free space.
@@ -38,15 +39,25 @@ pub type Job = Box<dyn FnOnce() + Send>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "an executor has a queue for each")]
 pub enum Pool {
-    /// Application code.
+    /// Entries and reads of a state machine.
     Apply,
-    /// Application code that is expected to be slow. It gets at most half of the apply threads.
+    /// The same for a state machine that has been slow. It gets at most half of the apply threads.
     Slow,
-    /// The library's own file access.
+    /// The capture or the write of a snapshot.
+    Snapshot,
+    /// The restore of a received snapshot.
+    Restore,
+    /// Opening or dropping a state machine.
+    Open,
+    /// The removal of a discarded replica's data.
+    Cleanup,
+    /// Log reads and other brief file access.
     Io,
+    /// The file access of snapshot transfers.
+    Transfer,
 }
 
-/// Runs jobs in any order.
+/// Runs jobs when a [`JobQueue`](super::JobQueue) lets them start.
 pub trait Executor: Send {
     /// Queues all jobs without blocking, and leaves `jobs` empty.
     fn submit(&mut self, jobs: &mut Vec<(Pool, Job)>);

@@ -4,20 +4,22 @@ use std::{sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Body, EntryId, Envelope, Membership, Message, NodeId, Purpose, Role, StoreId, Timestamp,
+    Body, Entry, EntryId, Envelope, Membership, Message, NodeId, Payload, Proposal, Purpose, Role,
+    StoreId, Term, Timestamp, VoteKind,
 };
 
 use super::{
-    HostLane,
     commit_updates::CommitUpdates,
     handle::AnyRaft,
     instance::{GroupFiles, Instance, Outputs, TransferOrder},
     log_writer::LogRequest,
+    memory::{Account, Charge, MemoryBudget},
     peers::Peers,
     placement,
     quiescence::Quiescence,
+    snapshot_slots::SnapshotSlots,
     transfers::Transfers,
-    wire::{GroupMessage, Item, Route},
+    wire::{GroupMessage, Route},
 };
 use crate::{Event, Fault, runtime::event_loop::Next};
 
@@ -29,12 +31,13 @@ pub(super) struct Context {
     pub(super) heartbeat_interval: Duration,
     pub(super) election_timeout: Duration,
     pub(super) is_quiescence_enabled: bool,
-    pub(super) memory_budget: usize,
+    pub(super) memory: MemoryBudget,
     pub(super) is_full: bool,
     /// Whether the log has exceeded the storage stall timeout.
     pub(super) is_stalled: bool,
     pub(super) peers: Peers,
     pub(super) transfers: Transfers,
+    pub(super) snapshot_slots: SnapshotSlots,
     pub(super) log: Vec<LogRequest>,
     /// Holds only jobs between two turns.
     pub(super) outputs: Outputs,
@@ -47,9 +50,6 @@ pub(super) struct Usage {
     pub(super) running: usize,
     pub(super) quiescent: usize,
     pub(super) leaders: usize,
-    pub(super) memory_bytes: usize,
-    /// The groups that use any memory.
-    memory_users: usize,
 }
 
 impl Usage {
@@ -59,8 +59,6 @@ impl Usage {
         self.running = self.running + new.running - old.running;
         self.quiescent = self.quiescent + new.quiescent - old.quiescent;
         self.leaders = self.leaders + new.leaders - old.leaders;
-        self.memory_bytes = self.memory_bytes + new.memory_bytes - old.memory_bytes;
-        self.memory_users = self.memory_users + new.memory_users - old.memory_users;
     }
 }
 
@@ -80,6 +78,7 @@ pub(super) struct Group {
     pub(super) quiescence: Quiescence,
     commit_updates: CommitUpdates,
     usage: Usage,
+    memory: Charge,
 }
 
 impl Group {
@@ -105,6 +104,7 @@ impl Group {
             quiescence: Quiescence::default(),
             commit_updates: CommitUpdates::default(),
             usage: Usage::default(),
+            memory: Charge::default(),
         };
         group.instance.core_mut().skip_redundant_heartbeats();
         group.instance.core_mut().evict_eagerly();
@@ -157,9 +157,58 @@ impl Group {
         member.store.is_none()
     }
 
-    pub(super) fn on_message(&mut self, now: Timestamp, from: NodeId, message: Message) {
+    pub(super) fn on_message(
+        &mut self,
+        now: Timestamp,
+        from: NodeId,
+        message: Message,
+        context: &mut Context,
+    ) {
         self.quiescence.on_message(now, &message.body);
-        self.instance.handle(now, Event::Message { from, message });
+        let Some(account) = self.account_for(&message.body, &context.memory) else { return };
+        match message.body {
+            Body::Propose(proposals) => {
+                self.on_proposals(now, (from, message.term), proposals, &context.memory);
+            }
+            Body::RequestVote(request) if request.kind == VoteKind::PreVote => {
+                self.on_pre_vote(now, from, message, &mut context.peers);
+            }
+            _ => self.instance.handle(now, Event::Message { from, message }),
+        }
+        context.memory.update(&mut self.memory, self.instance.replica().memory_bytes(), account);
+    }
+
+    /// Returns `None` for entries that must be dropped for lack of memory. The leader resends them.
+    fn account_for(&self, body: &Body, memory: &MemoryBudget) -> Option<Account> {
+        let Body::AppendEntries(append) = body else { return Some(Account::Shared) };
+        // Elections and membership changes must not depend on memory.
+        let is_command = |it: &Payload| matches!(it, Payload::Command(_) | Payload::Session(_));
+        let commands = append.entries.iter().filter(|entry| is_command(&entry.payload));
+        match commands.map(Entry::byte_len).sum() {
+            0 => Some(Account::Shared),
+            bytes => memory.admit_entries(&self.memory, bytes),
+        }
+    }
+
+    /// Handles forwarded proposals. Those that exceed the allowance are rejected with `Busy`.
+    fn on_proposals(
+        &mut self,
+        now: Timestamp,
+        (from, term): (NodeId, Term),
+        mut proposals: Vec<Proposal>,
+        memory: &MemoryBudget,
+    ) {
+        let mut allowance = memory.allowance(&self.memory);
+        let count = proposals.iter().take_while(|it| allowance.take(it.command.len())).count();
+        let rejected = proposals.split_off(count);
+        let event =
+            |it| Event::Message { from, message: Message { term, body: Body::Propose(it) } };
+        self.instance.handle(now, event(proposals));
+        if !rejected.is_empty() {
+            self.instance.core_mut().throttle(true);
+            self.instance.handle(now, event(rejected));
+            self.instance.core_mut().throttle(false);
+        }
     }
 
     fn set_route(&mut self, node: NodeId, host: HostId) {
@@ -185,6 +234,12 @@ impl Group {
     pub(super) fn turn(&mut self, waker: &Waker, context: &mut Context) -> Next {
         let span = self.files.span().clone();
         let _entered = span.enter();
+        if self.memory.is_in_transit() {
+            self.instance.release_memory();
+            let bytes = self.instance.replica().memory_bytes();
+            context.memory.update(&mut self.memory, bytes, Account::Shared);
+        }
+        self.instance.set_allowance(context.memory.allowance(&self.memory));
         let now = self.instance.poll(waker, context.is_full, &mut context.outputs);
         let has_sent_append = self.dispatch(now, context);
         self.check_retirement();
@@ -192,8 +247,10 @@ impl Group {
             self.instance.core_mut().step_down(now);
         }
         self.update_quiescence(now, has_sent_append, context);
+        // This may accept one more request, so it comes before the charge.
+        let next = self.instance.next(waker);
         self.charge(context);
-        match self.instance.next(waker) {
+        match next {
             Next::Wait(_) if self.commit_updates.needs_turn() => Next::Again,
             next => next,
         }
@@ -201,9 +258,13 @@ impl Group {
 
     /// Passes the outputs to the shared resources. Returns whether they include an append request.
     fn dispatch(&mut self, now: Timestamp, context: &mut Context) -> bool {
-        let Context { outputs, peers, transfers, log, .. } = context;
+        let Context { outputs, peers, transfers, snapshot_slots, log, .. } = context;
         if let Some(membership) = outputs.membership.take() {
+            peers.add_member_stores(&membership);
             self.set_members(membership);
+        }
+        if std::mem::take(&mut outputs.needs_snapshot_slot) {
+            snapshot_slots.request(self.id);
         }
         log.extend(outputs.log.drain(..).map(|job| LogRequest::Job(self.id, job)));
         let is_responding = self.instance.is_responding();
@@ -230,7 +291,7 @@ impl Group {
             match order {
                 TransferOrder::Send(transfer) => {
                     let (route, host) = (self.route_to(transfer.to), self.host_of(transfer.to));
-                    transfers.send(route, host, transfer, self.files.clone());
+                    transfers.send(now, route, host, transfer, self.files.clone());
                 }
                 TransferOrder::Cancel(to, session) => transfers.cancel(self.route_to(to), session),
             }
@@ -240,14 +301,12 @@ impl Group {
 
     /// Sends a message, or drops it if its connection is down or full. Raft resends what it needs.
     fn send(&mut self, now: Timestamp, Envelope { to, message }: Envelope, peers: &mut Peers) {
-        let lane = if message.is_bulk() { HostLane::Append } else { HostLane::Control };
-        let item = Item::Group(self.route_to(to), GroupMessage::Raft(message));
-        if self.host_of(to).is_some_and(|host| peers.send(host, lane, &item)) {
-            return;
-        }
-        if let Item::Group(_, GroupMessage::Raft(message)) = item
-            && message.body.purpose() == Purpose::Propose
-        {
+        let dropped = match self.host_of(to) {
+            Some(host) => peers.send_raft(host, self.route_to(to), message),
+            None => Some(message),
+        };
+        let Some(message) = dropped else { return };
+        if message.body.purpose() == Purpose::Propose {
             self.instance.handle(now, Event::NotSent(Envelope { to, message }));
         }
         self.instance.handle(now, Event::PeerUnreachable { id: to });
@@ -266,36 +325,21 @@ impl Group {
         }
     }
 
-    /// Updates the host's totals. While the host is over its memory budget, a group that exceeds
-    /// its fair share loses its cache, and is throttled if that is not enough.
+    /// Updates the host's totals. A group loses its cache while the host is over its memory budget.
     fn charge(&mut self, context: &mut Context) {
-        let Context { totals, memory_budget, .. } = context;
-        let (others, share) = (
-            totals.memory_bytes - self.usage.memory_bytes,
-            *memory_budget / totals.memory_users.max(1),
-        );
-        let is_over = |bytes: usize| *memory_budget < others + bytes && share < bytes;
-        if is_over(self.instance.replica().memory_bytes()) {
+        if context.memory.must_evict(&self.memory, self.instance.replica().memory_bytes()) {
             self.instance.release_memory();
         }
         let replica = self.instance.replica();
-        let (memory_bytes, is_quiescent) = (replica.memory_bytes(), replica.is_quiescent());
-        if replica.core().is_throttled() != is_over(memory_bytes) {
-            self.instance.core_mut().throttle(is_over(memory_bytes));
-        }
-        let usage = Usage {
-            running: 1,
-            quiescent: is_quiescent.into(),
-            leaders: self.is_leader().into(),
-            memory_bytes,
-            memory_users: (0 < memory_bytes).into(),
-        };
-        totals.update(&mut self.usage, usage);
+        context.memory.update(&mut self.memory, replica.memory_bytes(), Account::Shared);
+        let (quiescent, leaders) = (replica.is_quiescent().into(), self.is_leader().into());
+        context.totals.update(&mut self.usage, Usage { running: 1, quiescent, leaders });
     }
 
     /// Releases the group's shared resources before it stops.
     pub(super) fn leave(&mut self, context: &mut Context) {
         context.totals.update(&mut self.usage, Usage::default());
+        context.memory.update(&mut self.memory, 0, Account::Shared);
         context.transfers.remove_group(self.id);
         self.wake_followers(&mut context.peers);
     }

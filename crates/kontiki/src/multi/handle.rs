@@ -4,7 +4,10 @@ use std::{
     any::{Any, TypeId},
     collections::BTreeMap,
     fmt,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -280,7 +283,9 @@ impl Host {
     /// # Errors
     ///
     /// Fails if `to` is unreachable or has a replica, if `from` has no voter, if the group has no
-    /// quorum, or if the learner is removed. Repeating the call is safe, and resumes a move that has started.
+    /// quorum, or if the learner is removed. Repeating the call is safe, and resumes a move that has
+    /// started. If this host is `from` and has discarded its replica, the call fails with
+    /// [`GroupError::Moved`] unless `to` confirms the move.
     ///
     /// # Cancel safety
     ///
@@ -295,12 +300,19 @@ impl Host {
         if from == to {
             return Err(GroupError::InvalidHosts("the source and the target are the same host"));
         }
+        let has_started = AtomicBool::new(false);
         let run = async {
             let raft = self.any(group)?;
-            self.retrying(|| self.run_move(&*raft, group, from, to)).await
+            self.retrying(|| self.run_move(&*raft, group, (from, to), &has_started)).await
         };
         match run.await {
-            Err(GroupError::Moved(_)) if from == self.id() => Ok(()),
+            Err(GroupError::Moved(_)) if from == self.id() => {
+                if has_started.load(Ordering::Relaxed) {
+                    return Ok(());
+                }
+                // The replica may have been discarded by force, or moved to a different host.
+                self.request(|reply| Command::ConfirmDeparture { group, host: to, reply }).await
+            }
             result => result,
         }
     }
@@ -309,19 +321,18 @@ impl Host {
         &self,
         raft: &dyn AnyRaft,
         group: GroupId,
-        from: HostId,
-        to: HostId,
+        (from, to): (HostId, HostId),
+        has_started: &AtomicBool,
     ) -> Result<(), GroupError> {
         let of_read = |error| GroupError::of_read(group, error);
         raft.read_barrier().await.map_err(of_read)?;
-        let mut has_started = false;
         loop {
             let status = raft.status().await.map_err(of_read)?;
             let is_settled =
                 status.membership_at.index <= status.commit_index && !status.membership.is_joint();
             match is_settled.then(|| plan_move(&status.membership, group, from, to)).transpose()? {
                 Some(MoveStep::Done) => return Ok(()),
-                Some(MoveStep::Start(_)) if has_started => {
+                Some(MoveStep::Start(_)) if has_started.load(Ordering::Relaxed) => {
                     return Err(GroupError::MoveAborted(group));
                 }
                 Some(MoveStep::Start(change)) => {
@@ -330,14 +341,14 @@ impl Host {
                     let expect = Some(status.last);
                     match raft.change(ChangeSet { changes: vec![change], expect }).await {
                         Ok(_) => {
-                            has_started = true;
+                            has_started.store(true, Ordering::Relaxed);
                             raft.read_barrier().await.map_err(of_read)?;
                         }
                         Err(ProposeError::Rejected(Rejection::MembershipChanged { .. })) => {}
                         Err(error) => return Err(GroupError::of_change(group, error)),
                     }
                 }
-                Some(MoveStep::Wait) => has_started = true,
+                Some(MoveStep::Wait) => has_started.store(true, Ordering::Relaxed),
                 None => {}
             }
             self.pause().await;

@@ -4,6 +4,7 @@
 //! therefore has one job at a time, and a slow one holds only its own thread.
 
 use std::{
+    io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
@@ -23,18 +24,21 @@ use kontiki_raft::{
 use tokio::sync::watch;
 use tracing::Span;
 
-use super::{Job, Pool, engine::Input};
+use super::{Job, Pool, engine::Input, snapshot_slots::SnapshotSlot};
 use crate::{
-    AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, StateMachine,
+    AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, SnapshotWriter,
+    StateMachine,
     api::handle::{Phase, applying_for},
-    host::{Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, StoredRead, remove_snapshots},
+    host::{
+        Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, StoredRead, remove_snapshots,
+    },
     runtime::{
         apply_thread,
         driver::{Driver, Resources, WorkerEvent},
         event_loop::Next,
         mailbox::Mailbox,
     },
-    storage::snapshots,
+    storage::snapshots::{self, Frozen},
     transport::Notice,
 };
 
@@ -66,6 +70,8 @@ struct Files {
     snapshots: Snapshots,
     log: Arc<GroupReader>,
     has_diverged: AtomicBool,
+    /// Set when the replica stops, which cancels its remaining jobs.
+    has_stopped: AtomicBool,
     occupancy: Occupancy,
 }
 
@@ -80,7 +86,8 @@ impl Drop for Files {
 
 impl GroupFiles {
     pub(super) fn new(snapshots: Snapshots, log: Arc<GroupReader>, occupancy: Occupancy) -> Self {
-        Self(Arc::new(Files { snapshots, log, has_diverged: AtomicBool::new(false), occupancy }))
+        let (has_diverged, has_stopped) = (AtomicBool::new(false), AtomicBool::new(false));
+        Self(Arc::new(Files { snapshots, log, has_diverged, has_stopped, occupancy }))
     }
 
     pub(super) fn snapshots(&self) -> &Snapshots {
@@ -91,10 +98,37 @@ impl GroupFiles {
         &self.0.occupancy.span
     }
 
+    fn has_stopped(&self) -> bool {
+        self.0.has_stopped.load(Ordering::Relaxed)
+    }
+
     /// Wraps `work` in a job that keeps the replica open.
     pub(super) fn job(&self, work: impl FnOnce(&Self) + Send + 'static) -> Job {
         let files = self.clone();
         Box::new(move || files.span().in_scope(|| work(&files)))
+    }
+}
+
+/// A captured state or its file. Writing it fails once the replica has stopped, so that a shutdown
+/// does not wait for a large snapshot.
+struct Cancelable<T>(T, GroupFiles);
+
+impl<W: SnapshotWriter> SnapshotWriter for Cancelable<W> {
+    fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
+        self.0.write_to(&mut Cancelable(to, self.1))
+    }
+}
+
+impl io::Write for Cancelable<&mut dyn io::Write> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.1.has_stopped() {
+            return Err(io::Error::other("the replica has stopped"));
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
     }
 }
 
@@ -107,6 +141,7 @@ pub(super) struct Outputs {
     pub(super) transfers: Vec<TransferOrder>,
     pub(super) hashes: Vec<AppliedHash>,
     pub(super) membership: Option<Arc<Membership>>,
+    pub(super) needs_snapshot_slot: bool,
 }
 
 pub(super) enum TransferOrder {
@@ -130,11 +165,15 @@ pub(super) trait Instance: Send {
     /// Stops the replica, after transferring its leadership.
     fn shut_down(&mut self);
     fn release_memory(&mut self);
+    /// Limits the memory that the proposals of the next poll may take.
+    fn set_allowance(&mut self, allowance: Allowance);
+    /// Provides the slot that [`Outputs::needs_snapshot_slot`] has requested.
+    fn on_snapshot_slot(&mut self, slot: SnapshotSlot);
     /// Handles the queued requests and job results, and polls the node. Returns the time.
     fn poll(&mut self, waker: &Waker, is_log_full: bool, outputs: &mut Outputs) -> Timestamp;
     fn next(&mut self, waker: &Waker) -> Next;
-    /// Fails all requests, and adds the job that drops the state machine.
-    fn stop(self: Box<Self>, jobs: &mut Vec<(Pool, Job)>) -> (Fault, watch::Sender<Phase>);
+    /// Fails all requests. The returned job drops the state machine.
+    fn stop(self: Box<Self>) -> (Fault, watch::Sender<Phase>, Job);
 }
 
 /// A state machine. The field order keeps the replica open until the machine is dropped.
@@ -152,8 +191,17 @@ struct Machine<S: StateMachine> {
 /// A message from a pool job.
 enum Returned<S: StateMachine> {
     Event(WorkerEvent<S::Response>),
-    Snapshot(snapshots::Frozen<S::Snapshot>),
+    Snapshot(Frozen<S::Snapshot>, SnapshotSlot),
     Machine(Box<Machine<S>>),
+}
+
+/// The progress of a snapshot that the node has requested, up to its capture.
+enum Capture {
+    NotDue,
+    /// No slot is requested until the state machine is idle, because it may be blocked.
+    Due,
+    Waiting,
+    Granted(SnapshotSlot),
 }
 
 pub(super) struct TypedInstance<S: StateMachine> {
@@ -161,6 +209,7 @@ pub(super) struct TypedInstance<S: StateMachine> {
     /// `None` while a job has it.
     machine: Option<Box<Machine<S>>>,
     queue: Vec<ApplyJob<S>>,
+    capture: Capture,
     returned: Mailbox<Returned<S>>,
     /// When to run the state machine without a job, because its disk is full.
     check_at: Option<Timestamp>,
@@ -190,6 +239,7 @@ impl<S: StateMachine> TypedInstance<S> {
             driver,
             machine: Some(Box::new(machine)),
             queue: Vec::new(),
+            capture: Capture::NotDue,
             returned: Mailbox::default(),
             check_at: None,
             is_machine_full: false,
@@ -201,9 +251,13 @@ impl<S: StateMachine> TypedInstance<S> {
     fn on_returned(&mut self, now: Timestamp, item: Returned<S>, jobs: &mut Vec<(Pool, Job)>) {
         match item {
             Returned::Event(event) => self.driver.on_internal(now, event),
-            Returned::Snapshot(frozen) => {
-                let write = |files: &GroupFiles| snapshots::write(files.snapshots(), frozen);
-                jobs.push((Pool::Slow, reporting(&self.files, &self.returned, "snapshot", write)));
+            Returned::Snapshot(Frozen { meta, sessions, state }, slot) => {
+                let write = move |files: &GroupFiles| {
+                    let (_slot, state) = (slot, Cancelable(state, files.clone()));
+                    snapshots::write(files.snapshots(), Frozen { meta, sessions, state })
+                };
+                let job = reporting(&self.files, &self.returned, "snapshot", write);
+                jobs.push((Pool::Snapshot, job));
             }
             Returned::Machine(machine) => {
                 self.is_machine_full = machine.is_full;
@@ -214,37 +268,69 @@ impl<S: StateMachine> TypedInstance<S> {
     }
 
     /// Starts a job if the state machine is idle and has work.
-    fn run_machine(&mut self, now: Timestamp, jobs: &mut Vec<(Pool, Job)>) {
+    fn run_machine(&mut self, now: Timestamp, outputs: &mut Outputs) {
         let is_due = self.check_at.take_if(|at| *at <= now).is_some() || !self.queue.is_empty();
-        let Some(mut machine) = self.machine.take_if(|_| is_due) else { return };
-        let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
+        let Some(machine) = &self.machine else { return };
         let restores = |job: &_| matches!(job, ApplyJob::Apply { what: Apply::Snapshot(_), .. });
-        let pool =
-            if machine.is_slow || queue.iter().any(restores) { Pool::Slow } else { Pool::Apply };
-        let run = move |_: &GroupFiles| match catch_unwind(AssertUnwindSafe(|| {
-            machine.run(queue, &returned)
-        })) {
-            Ok(last) => returned.extend(last.into_iter().chain([Returned::Machine(machine)])),
-            Err(_) => {
-                let part = apply_thread::PART;
-                returned.push(Returned::Event(WorkerEvent::Panicked { part }));
+        let has_restore = self.queue.iter().any(restores);
+        let slot = self.capture.advance(!has_restore && machine.retry_at.is_none(), outputs);
+        let pool = match slot {
+            Some(_) => Pool::Snapshot,
+            None if has_restore || machine.retry_at.is_some_and(|at| at <= now) => Pool::Restore,
+            None if machine.is_slow => Pool::Slow,
+            None => Pool::Apply,
+        };
+        let Some(mut machine) = self.machine.take_if(|_| is_due || slot.is_some()) else { return };
+        let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
+        let run = move |files: &GroupFiles| {
+            if files.has_stopped() {
+                return;
+            }
+            match catch_unwind(AssertUnwindSafe(|| machine.run(queue, slot, &returned))) {
+                Ok(last) => returned.extend(last.into_iter().chain([Returned::Machine(machine)])),
+                Err(_) => {
+                    let part = apply_thread::PART;
+                    returned.push(Returned::Event(WorkerEvent::Panicked { part }));
+                }
             }
         };
-        jobs.push((pool, self.files.job(run)));
+        outputs.jobs.push((pool, self.files.job(run)));
+    }
+}
+
+impl Capture {
+    /// Takes the next step while the state machine is idle. Returns the slot to capture it with.
+    ///
+    /// A capture is impossible before a restore, which may wait for disk space indefinitely.
+    fn advance(&mut self, is_possible: bool, outputs: &mut Outputs) -> Option<SnapshotSlot> {
+        *self = match std::mem::replace(self, Self::NotDue) {
+            Self::Granted(slot) if is_possible => return Some(slot),
+            Self::Granted(_) => Self::Due,
+            Self::Due if is_possible => {
+                outputs.needs_snapshot_slot = true;
+                Self::Waiting
+            }
+            unchanged => unchanged,
+        };
+        None
     }
 }
 
 impl<S: StateMachine> Machine<S> {
-    /// Runs the jobs, and returns the results of the last batch.
-    fn run(&mut self, jobs: Vec<ApplyJob<S>>, returned: &Mailbox<Returned<S>>) -> Vec<Returned<S>> {
+    /// Runs the jobs, and then captures the state if there is a slot. Returns the last results.
+    fn run(
+        &mut self,
+        jobs: Vec<ApplyJob<S>>,
+        slot: Option<SnapshotSlot>,
+        returned: &Mailbox<Returned<S>>,
+    ) -> Vec<Returned<S>> {
         let _applying = applying_for(self.identity);
         let (began, mut events) = (self.clock.now(), Vec::new());
         self.is_slow &= !jobs.iter().any(|job| matches!(job, ApplyJob::Apply { .. }));
         for job in jobs {
             self.applier.step(job, &mut events);
-            let results = self.take_results(&mut events);
-            if !results.is_empty() {
-                returned.extend(results);
+            if !events.is_empty() {
+                returned.extend(Self::take_results(&mut events));
             }
         }
         if self.retry_at.take_if(|at| *at <= began).is_some() {
@@ -255,13 +341,17 @@ impl<S: StateMachine> Machine<S> {
         self.retry_at = self.retry_at.or(self.applier.retry_after().map(|after| now + after));
         self.is_slow |= began + SLOW_AFTER <= now;
         self.is_full = self.applier.is_storage_full();
-        self.take_results(&mut events)
+        let Some(slot) = slot else { return Self::take_results(&mut events) };
+        returned.extend(Self::take_results(&mut events));
+        self.applier.step(ApplyJob::Freeze, &mut events);
+        let mut results = Self::take_results(&mut events);
+        results.extend(self.applier.take_frozen().map(|frozen| Returned::Snapshot(frozen, slot)));
+        results
     }
 
-    fn take_results(&mut self, events: &mut Vec<ApplyEvent<S::Response>>) -> Vec<Returned<S>> {
+    fn take_results(events: &mut Vec<ApplyEvent<S::Response>>) -> Vec<Returned<S>> {
         let event = |event| Returned::Event(WorkerEvent::Apply(event, Instant::now()));
-        let frozen = self.applier.take_frozen().map(Returned::Snapshot);
-        events.drain(..).map(event).chain(frozen).collect()
+        events.drain(..).map(event).collect()
     }
 }
 
@@ -329,6 +419,17 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         self.driver.release_memory();
     }
 
+    fn set_allowance(&mut self, allowance: Allowance) {
+        self.driver.node.set_allowance(allowance);
+    }
+
+    fn on_snapshot_slot(&mut self, slot: SnapshotSlot) {
+        // An earlier incarnation of the replica may have requested the slot.
+        if matches!(self.capture, Capture::Waiting) {
+            self.capture = Capture::Granted(slot);
+        }
+    }
+
     fn poll(&mut self, waker: &Waker, is_log_full: bool, outputs: &mut Outputs) -> Timestamp {
         let items = self.returned.take(waker);
         if !items.is_empty() {
@@ -337,14 +438,15 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         }
         let is_full = is_log_full || self.is_machine_full;
         let is_news = std::mem::replace(&mut self.is_reported_full, is_full) != is_full;
-        let Self { driver, queue, returned, files, .. } = self;
-        let now = driver.turn(&mut Shared { queue, returned, files, outputs }, |driver, now| {
+        let Self { driver, queue, capture, returned, files, .. } = self;
+        let mut shared = Shared { queue, capture, returned, files, outputs };
+        let now = driver.turn(&mut shared, |driver, now| {
             if is_news {
                 driver.node.handle(now, Event::StorageSpace { is_full });
             }
         });
         self.driver.measure(now, 0, 0);
-        self.run_machine(now, &mut outputs.jobs);
+        self.run_machine(now, outputs);
         now
     }
 
@@ -355,20 +457,21 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         }
     }
 
-    fn stop(self: Box<Self>, jobs: &mut Vec<(Pool, Job)>) -> (Fault, watch::Sender<Phase>) {
+    fn stop(self: Box<Self>) -> (Fault, watch::Sender<Phase>, Job) {
         let Self { driver, machine, queue, returned, files, .. } = *self;
         let (fault, phase) = driver.stop();
         files.0.has_diverged.store(matches!(fault, Fault::Diverged { .. }), Ordering::Relaxed);
+        files.0.has_stopped.store(true, Ordering::Relaxed);
         // A job that is still running drops its results, including the machine.
         let leftovers = (machine, returned.close(), queue);
-        jobs.push((Pool::Apply, files.job(move |_| drop(leftovers))));
-        (fault, phase)
+        (fault, phase, files.job(move |_| drop(leftovers)))
     }
 }
 
 /// The resources of a group on a shared host.
 struct Shared<'a, S: StateMachine> {
     queue: &'a mut Vec<ApplyJob<S>>,
+    capture: &'a mut Capture,
     returned: &'a Mailbox<Returned<S>>,
     files: &'a GroupFiles,
     outputs: &'a mut Outputs,
@@ -385,7 +488,10 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
     }
 
     fn apply(&mut self, job: ApplyJob<S>) {
-        self.queue.push(job);
+        match job {
+            ApplyJob::Freeze => *self.capture = Capture::Due,
+            job => self.queue.push(job),
+        }
     }
 
     fn read_stored(&mut self, read: StoredRead) {

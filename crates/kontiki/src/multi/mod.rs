@@ -9,6 +9,7 @@
 //! Only `start` and `threads` use tasks, threads or sockets. The simulator replaces them and runs
 //! everything else.
 
+mod backlog;
 mod builder;
 mod commit_updates;
 mod engine;
@@ -17,11 +18,14 @@ mod error;
 mod group;
 mod handle;
 mod instance;
+mod job_queue;
 mod log_writer;
 mod machines;
+mod memory;
 mod peers;
 mod placement;
 mod quiescence;
+mod snapshot_slots;
 mod start;
 mod threads;
 mod transfers;
@@ -32,4 +36,5 @@ pub use engine::FrameSink;
 pub use environment::{Executor, HostLane, Job, Network, Pool};
 pub use error::GroupError;
 pub use handle::{Host, HostStatus, PeerStatus};
+pub use job_queue::JobQueue;
 pub use machines::Machines;

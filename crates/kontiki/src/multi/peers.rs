@@ -1,17 +1,33 @@
 //! The other hosts: their addresses and health, and the frames that are being filled for them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use kontiki_log::shared::{GroupId, HostId, PeerRecord};
-use kontiki_raft::{StoreId, Timestamp};
+use kontiki_raft::{Body, Entry, Membership, Message, StoreId, Timestamp};
 
 use super::{
     HostLane, Network, PeerStatus,
+    backlog::Backlog,
+    placement,
     wire::{GroupMessage, Header, Heartbeat, Item, Route},
 };
 
 /// A frame is sent as soon as it reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
+
+/// Messages wait in the [`Backlog`] while the append lane has this much queued.
+const APPEND_QUEUE_BYTES: usize = 1 << 20;
+
+/// The interval between checks of a lane with a backlog. It doubles while the lane stays full.
+const BACKLOG_POLL_MIN: Duration = Duration::from_millis(1);
+const BACKLOG_POLL_MAX: Duration = Duration::from_millis(16);
+
+/// The approximate size of a message or a proposal, excluding its payload.
+const OVERHEAD_BYTES: usize = 64;
 
 /// The maximum number of wake notices that accompany one heartbeat.
 const WAKES_MAX: usize = 512;
@@ -24,6 +40,8 @@ pub(super) struct Peers {
     next_wake: u64,
     /// Health changes that the groups have not been told about.
     changes: Vec<(HostId, bool)>,
+    /// The data directories that any membership on this host has named since it started.
+    member_stores: BTreeSet<(HostId, StoreId)>,
 }
 
 #[derive(Default)]
@@ -34,8 +52,8 @@ struct Peer {
     /// The durable record of the first contact. Nothing is accepted from a peer without one.
     record: Option<PeerRecord>,
     is_recording: bool,
-    /// Whether it has presented a different data directory than the recorded one.
-    has_wrong_store: bool,
+    /// The data directory that it has presented instead of the recorded one.
+    presented_store: Option<StoreId>,
     incarnation: Option<u64>,
     /// The highest sequence number received from this incarnation.
     received: u64,
@@ -46,6 +64,10 @@ struct Peer {
     epoch: u64,
     accepts_quiescence: bool,
     frames: [Vec<u8>; 3],
+    backlog: Backlog,
+    backlog_poll: Duration,
+    /// The most free space that the append lane has had.
+    append_capacity: usize,
     sent: u64,
     /// Unacknowledged wake notices, with their serial numbers.
     wakes: BTreeMap<GroupId, (Route, u64)>,
@@ -64,7 +86,8 @@ pub(super) enum Admission {
 impl Peers {
     pub(super) fn new(network: Box<dyn Network>, store: StoreId, incarnation: u64) -> Self {
         let (peers, changes) = (BTreeMap::new(), Vec::new());
-        Self { network, store, incarnation, peers, next_wake: 0, changes }
+        let member_stores = BTreeSet::new();
+        Self { network, store, incarnation, peers, next_wake: 0, changes, member_stores }
     }
 
     pub(super) fn configure(&mut self, host: HostId, address: &str) {
@@ -101,17 +124,30 @@ impl Peers {
         Some(self.peers.get(&host)?.record.as_ref()?.store)
     }
 
+    pub(super) fn presented_store(&self, host: HostId) -> Option<StoreId> {
+        self.peers.get(&host)?.presented_store
+    }
+
+    pub(super) fn add_member_stores(&mut self, membership: &Membership) {
+        let members = membership.members.iter();
+        self.member_stores.extend(members.filter_map(|it| placement::host_of(it).zip(it.store)));
+    }
+
+    pub(super) fn is_member_store(&self, host: HostId, store: StoreId) -> bool {
+        self.member_stores.contains(&(host, store))
+    }
+
     /// The peers that have presented another data directory and are no longer heard from with the
     /// recorded one.
     pub(super) fn replaced(&self) -> Vec<HostId> {
-        let is_replaced = |peer: &Peer| peer.has_wrong_store && !peer.is_healthy;
+        let is_replaced = |peer: &Peer| peer.presented_store.is_some() && !peer.is_healthy;
         self.peers.iter().filter(|(_, peer)| is_replaced(peer)).map(|(&host, _)| host).collect()
     }
 
     /// Makes the next heartbeat from `host` count as the first contact.
     pub(super) fn forget_store(&mut self, host: HostId) {
         if let Some(peer) = self.peers.get_mut(&host) {
-            (peer.record, peer.incarnation, peer.has_wrong_store) = (None, None, false);
+            (peer.record, peer.incarnation, peer.presented_store) = (None, None, None);
         }
     }
 
@@ -122,6 +158,10 @@ impl Peers {
 
     pub(super) fn is_healthy(&self, host: HostId) -> bool {
         self.epoch(host).is_some()
+    }
+
+    pub(super) fn is_connected(&self, host: HostId, lane: HostLane) -> bool {
+        self.network.room(host, lane).is_some()
     }
 
     /// Returns when a peer was last heard from, unless it has failed since `epoch`.
@@ -155,7 +195,7 @@ impl Peers {
         let peer = self.peers.entry(host).or_default();
         let Some(record) = &peer.record else { return Admission::Unrecorded };
         if record.store != header.store {
-            if !std::mem::replace(&mut peer.has_wrong_store, true) {
+            if peer.presented_store.replace(header.store).is_none() {
                 tracing::error!(
                     peer = host.0,
                     "rejecting a host whose data directory was wiped or replaced; start it with \
@@ -166,7 +206,7 @@ impl Peers {
         }
         if peer.incarnation.replace(header.incarnation) != Some(header.incarnation) {
             peer.set_health(host, false, &mut self.changes);
-            (peer.received, peer.is_stalled, peer.has_wrong_store) = (0, false, false);
+            (peer.received, peer.is_stalled, peer.presented_store) = (0, false, None);
         }
         peer.heard_at = now;
         peer.set_health(host, !peer.is_stalled, &mut self.changes);
@@ -215,7 +255,7 @@ impl Peers {
         for host in self.peers.keys().copied().collect::<Vec<_>>() {
             let peer = &self.peers[&host];
             let mut items = vec![Item::Heartbeat(heartbeat.clone())];
-            let known = peer.record.as_ref().filter(|_| peer.has_wrong_store);
+            let known = peer.record.as_ref().filter(|_| peer.presented_store.is_some());
             items.extend(known.map(|record| Item::WrongStore(record.store)));
             let wake =
                 |&(route, serial): &(Route, u64)| Item::Group(route, GroupMessage::Wake(serial));
@@ -226,11 +266,18 @@ impl Peers {
         }
     }
 
-    /// Tells a follower with the next heartbeats that its leader on this host is gone.
+    /// Sends a wake notice with the next heartbeats, until it is acknowledged.
     pub(super) fn queue_wake(&mut self, host: HostId, route: Route) {
         if let Some(peer) = self.peers.get_mut(&host) {
             self.next_wake += 1;
             peer.wakes.insert(route.group, (route, self.next_wake));
+        }
+    }
+
+    /// Withdraws a wake notice that a new offer or acknowledgement has made obsolete.
+    pub(super) fn cancel_wake(&mut self, host: HostId, group: GroupId) {
+        if let Some(peer) = self.peers.get_mut(&host) {
+            peer.wakes.remove(&group);
         }
     }
 
@@ -249,6 +296,62 @@ impl Peers {
         message: GroupMessage,
     ) -> bool {
         self.send(host, HostLane::Control, &Item::Group(route, message))
+    }
+
+    /// Sends a Raft message on its lane. Returns the message if it was dropped.
+    pub(super) fn send_raft(
+        &mut self,
+        host: HostId,
+        route: Route,
+        message: Message,
+    ) -> Option<Message> {
+        let bulk_bytes = message.is_bulk().then(|| size_of_bulk(&message.body));
+        let item = Item::Group(route, GroupMessage::Raft(message));
+        let dropped = match bulk_bytes {
+            Some(bytes) => self.send_bulk(host, route.group, item, bytes),
+            None => (!self.send(host, HostLane::Control, &item)).then_some(item),
+        };
+        let Item::Group(_, GroupMessage::Raft(message)) = dropped? else { return None };
+        Some(message)
+    }
+
+    /// Adds an item to the append lane or to its backlog. Returns the item if it was dropped.
+    fn send_bulk(
+        &mut self,
+        host: HostId,
+        group: GroupId,
+        item: Item,
+        bytes: usize,
+    ) -> Option<Item> {
+        let room = self.network.room(host, HostLane::Append);
+        let Some((peer, room)) = self.peers.get_mut(&host).zip(room) else { return Some(item) };
+        peer.append_capacity = peer.append_capacity.max(room);
+        if peer.backlog.is_empty() && peer.can_append(room) {
+            return (!self.send(host, HostLane::Append, &item)).then_some(item);
+        }
+        if !peer.backlog.has_space(group, bytes, peer.append_capacity) {
+            return Some(item);
+        }
+        peer.backlog.push(group, item, bytes);
+        None
+    }
+
+    /// Moves items from a peer's backlog to its append lane, as far as they fit.
+    fn drain_backlog(&mut self, host: HostId) {
+        while let Some(peer) = self.peers.get_mut(&host) {
+            let Some(room) = self.network.room(host, HostLane::Append) else {
+                peer.backlog = Backlog::default();
+                return;
+            };
+            if !peer.can_append(room) {
+                peer.backlog_poll =
+                    (peer.backlog_poll * 2).clamp(BACKLOG_POLL_MIN, BACKLOG_POLL_MAX);
+                return;
+            }
+            peer.backlog_poll = Duration::ZERO;
+            let Some(item) = peer.backlog.pop() else { return };
+            self.send(host, HostLane::Append, &item);
+        }
     }
 
     /// Adds an item to a peer's frame. Returns `false` if the lane is disconnected or full.
@@ -271,8 +374,18 @@ impl Peers {
         true
     }
 
+    /// Returns when to call [`flush`](Self::flush) again, because messages wait for a lane.
+    pub(super) fn next_flush(&self, now: Timestamp) -> Option<Timestamp> {
+        let waiting = self.peers.values().filter(|peer| !peer.backlog.is_empty());
+        waiting.map(|peer| now + peer.backlog_poll).min()
+    }
+
     /// Sends all partly filled frames.
     pub(super) fn flush(&mut self) {
+        let waiting = self.peers.iter().filter(|(_, peer)| !peer.backlog.is_empty());
+        for host in waiting.map(|(&host, _)| host).collect::<Vec<_>>() {
+            self.drain_backlog(host);
+        }
         for (&host, peer) in &mut self.peers {
             for (lane, frame) in HostLane::ALL.into_iter().zip(&mut peer.frames) {
                 if !frame.is_empty() {
@@ -283,7 +396,23 @@ impl Peers {
     }
 }
 
+/// The approximate size of an append request or of forwarded proposals.
+fn size_of_bulk(body: &Body) -> usize {
+    let payload: usize = match body {
+        Body::AppendEntries(append) => append.entries.iter().map(Entry::byte_len).sum(),
+        Body::Propose(all) => all.iter().map(|it| OVERHEAD_BYTES + it.command.len()).sum(),
+        _ => 0,
+    };
+    OVERHEAD_BYTES + payload
+}
+
 impl Peer {
+    /// Whether the append lane, which has `room` bytes free, may take another item.
+    fn can_append(&self, room: usize) -> bool {
+        let unsent = self.frames[HostLane::Append as usize].len();
+        unsent < room && self.append_capacity.saturating_sub(room) + unsent < APPEND_QUEUE_BYTES
+    }
+
     fn set_health(&mut self, host: HostId, is_healthy: bool, changes: &mut Vec<(HostId, bool)>) {
         if std::mem::replace(&mut self.is_healthy, is_healthy) == is_healthy {
             return;

@@ -4,6 +4,9 @@
 //! acknowledges it and quiesces. The leader quiesces once all reachable followers have done so.
 //! From then on, the heartbeats between the hosts are the only evidence that the leader is alive.
 //! That evidence delays elections, but never extends a lease or confirms a read.
+//!
+//! Each side wakes the other when it leaves this state: a leader that steps down, and a follower
+//! that enters a later term or stops.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -11,7 +14,7 @@ use std::{
 };
 
 use kontiki_log::shared::{GroupId, HostId};
-use kontiki_raft::{Body, NodeId, Timestamp};
+use kontiki_raft::{Body, Message, NodeId, Term, Timestamp};
 
 use super::{
     group::{Context, Group},
@@ -31,10 +34,12 @@ pub(super) struct Quiescence {
     next_serial: u64,
     /// Whether followers may be quiescent because of this replica's offers.
     has_offered: bool,
-    /// The offer that this follower has received since the last Raft message.
+    /// The offer that this follower has received since the last append request.
     received: Option<(NodeId, Offer)>,
     /// The leader that this quiescent follower relies on, with its host and that host's epoch.
     leader: Option<(NodeId, HostId, u64)>,
+    /// The leader that may be quiescent because of this follower's acknowledgement, and its term.
+    acknowledged: Option<(NodeId, Term)>,
     /// When the replica last had a leader, woke, or sent a probe.
     contact_at: Timestamp,
     has_probed: bool,
@@ -54,9 +59,8 @@ struct Offering {
 
 impl Quiescence {
     pub(super) fn on_message(&mut self, now: Timestamp, body: &Body) {
-        self.received = None;
         if matches!(body, Body::AppendEntries(_)) {
-            (self.contact_at, self.has_probed) = (now, false);
+            (self.received, self.contact_at, self.has_probed) = (None, now, false);
         }
     }
 
@@ -96,6 +100,39 @@ impl Group {
             _ if !self.is_quiescent() => self.quiescence.leader = None,
             Some(seen) => self.instance.core_mut().quiesce(seen),
             None => self.on_leader_gone(now, leader),
+        }
+    }
+
+    /// Handles a pre-vote request. Its sender may be the only replica that cannot reach the leader,
+    /// so it must not leave this follower awake under a leader that sends no heartbeats.
+    pub(super) fn on_pre_vote(
+        &mut self,
+        now: Timestamp,
+        from: NodeId,
+        message: Message,
+        peers: &mut Peers,
+    ) {
+        let relies_on_leader = self.is_quiescent() && self.quiescence.leader.is_some();
+        self.instance.handle(now, Event::Message { from, message });
+        let Some((leader, term)) = self.quiescence.acknowledged else { return };
+        let soft_state = self.instance.replica().status().soft_state;
+        if leader == from || (soft_state.term, soft_state.leader) != (term, Some(leader)) {
+            return;
+        }
+        if relies_on_leader {
+            self.instance.core_mut().quiesce(Timestamp(0));
+            self.refresh(now, peers);
+        } else if let Some(host) = self.host_of(leader) {
+            peers.send_control(host, self.route_to(leader), GroupMessage::Probe);
+        }
+    }
+
+    /// Handles the notice that `from` no longer leads this replica, or no longer follows it.
+    pub(super) fn on_wake(&mut self, now: Timestamp, from: NodeId) {
+        self.on_leader_gone(now, from);
+        if self.is_leader() {
+            self.quiescence.offering = None;
+            self.instance.core_mut().wake(now);
         }
     }
 
@@ -142,6 +179,10 @@ impl Group {
             (state.offering, state.leader, state.contact_at) = (None, None, now);
             (state.has_probed, state.needs_wake) = (false, false);
         }
+        let term = self.instance.soft_state().term;
+        if self.quiescence.acknowledged.is_some_and(|(_, acknowledged)| acknowledged < term) {
+            self.wake_leader(&mut context.peers);
+        }
         if self.is_leader() {
             self.quiescence.contact_at = now;
             self.offer(now, has_sent_append, context);
@@ -164,6 +205,16 @@ impl Group {
     pub(super) fn wake_followers(&mut self, peers: &mut Peers) {
         if std::mem::take(&mut self.quiescence.has_offered) {
             self.others().for_each(|(to, host)| peers.queue_wake(host, self.route_to(to)));
+        }
+    }
+
+    /// Tells a leader that may be quiescent that this replica no longer follows it. The next leader
+    /// may be unable to reach it.
+    pub(super) fn wake_leader(&mut self, peers: &mut Peers) {
+        if let Some((leader, _)) = self.quiescence.acknowledged.take()
+            && let Some(host) = self.host_of(leader)
+        {
+            peers.queue_wake(host, self.route_to(leader));
         }
     }
 
@@ -197,6 +248,7 @@ impl Group {
         if has_sent_append {
             self.quiescence.has_offered = true;
             for &(to, host, _) in &followers {
+                peers.cancel_wake(host, self.id);
                 peers.send_control(host, self.route_to(to), GroupMessage::Quiesce(offer));
             }
         }
@@ -219,6 +271,8 @@ impl Group {
         {
             self.instance.core_mut().quiesce(now);
             self.quiescence.leader = Some((from, host, epoch));
+            self.quiescence.acknowledged = Some((from, offer.term));
+            context.peers.cancel_wake(host, self.id);
             context.peers.send_control(host, self.route_to(from), GroupMessage::QuiesceAck(offer));
         }
     }

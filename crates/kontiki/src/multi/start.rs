@@ -61,7 +61,7 @@ impl HostBuilder {
         // Recovery may block for a long time.
         let assemble = move || within.in_scope(|| self.assemble(seed, Box::new(network), pools));
         let assembled = spawn_blocking(assemble).await.map_err(io::Error::other);
-        let Assembled { host, frames, mut engine, log, preallocator, phase } =
+        let Assembled { host, frames, mut engine, log, preallocator, phase, .. } =
             assembled.map_err(StartError::System)??;
         for (part, runnable) in [("log", log), ("upkeep", preallocator)] {
             let clock = Arc::clone(&clock);

@@ -1,7 +1,6 @@
 //! The threads of a host. Their number does not depend on the number of groups.
 
 use std::{
-    collections::VecDeque,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
@@ -12,13 +11,11 @@ use std::{
 use kontiki_log::shared::HostId;
 use tracing::Span;
 
-use super::{Executor, Job, Pool};
+use super::{Executor, Job, JobQueue, Pool, job_queue::ThreadSet};
 use crate::{
     Clock,
     runtime::event_loop::{Next, Runnable},
 };
-
-const IO_THREADS: usize = 2;
 
 /// Spawns a thread that can use the current tokio runtime.
 pub(super) fn spawn(
@@ -55,10 +52,9 @@ impl Wake for Unparker {
     }
 }
 
-/// The apply and I/O pools. Their threads finish the queued jobs and exit when this is dropped.
+/// The threads that run jobs. They finish the queued jobs and exit when this is dropped.
 pub(super) struct ThreadPools {
-    apply: Arc<Queue>,
-    io: Arc<Queue>,
+    queues: [Arc<Queue>; 4],
 }
 
 struct Queue {
@@ -66,13 +62,9 @@ struct Queue {
     has_work: Condvar,
 }
 
-#[derive(Default)]
 struct State {
-    jobs: VecDeque<Job>,
-    slow_jobs: VecDeque<Job>,
-    /// The number of further threads that may start a slow job.
-    slow_slots: usize,
-    idle_threads: usize,
+    set: ThreadSet<Job>,
+    waiting_threads: usize,
     is_closed: bool,
 }
 
@@ -83,13 +75,12 @@ impl ThreadPools {
         span: &Span,
         joins: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Self> {
-        let pools = Self { apply: Queue::new(apply_threads / 2), io: Queue::new(0) };
-        for (part, queue, count) in
-            [("apply", &pools.apply, apply_threads), ("io", &pools.io, IO_THREADS)]
-        {
-            for _ in 0..count {
+        let pools = Self { queues: JobQueue::new(apply_threads).sets.map(Queue::new) };
+        for queue in &pools.queues {
+            let ThreadSet { name, free_threads, .. } = queue.lock().set;
+            for _ in 0..free_threads {
                 let queue = Arc::clone(queue);
-                joins.push(spawn(host, part, span, move || queue.work())?);
+                joins.push(spawn(host, name, span, move || queue.work())?);
             }
         }
         Ok(pools)
@@ -98,22 +89,22 @@ impl ThreadPools {
 
 impl Executor for ThreadPools {
     fn submit(&mut self, jobs: &mut Vec<(Pool, Job)>) {
-        let (mut apply, mut io) = (self.apply.lock(), self.io.lock());
+        let mut states: [Option<MutexGuard<'_, State>>; 4] = Default::default();
         for (pool, job) in jobs.drain(..) {
-            match pool {
-                Pool::Apply => apply.jobs.push_back(job),
-                Pool::Slow => apply.slow_jobs.push_back(job),
-                Pool::Io => io.jobs.push_back(job),
+            let state = states[pool.set()].get_or_insert_with(|| self.queues[pool.set()].lock());
+            state.set.push(pool, job);
+        }
+        for (queue, state) in self.queues.iter().zip(states) {
+            if let Some(state) = state {
+                queue.unlock(state);
             }
         }
-        self.io.unlock(io);
-        self.apply.unlock(apply);
     }
 }
 
 impl Drop for ThreadPools {
     fn drop(&mut self) {
-        for queue in [&self.apply, &self.io] {
+        for queue in &self.queues {
             queue.lock().is_closed = true;
             queue.has_work.notify_all();
         }
@@ -121,8 +112,8 @@ impl Drop for ThreadPools {
 }
 
 impl Queue {
-    fn new(slow_slots: usize) -> Arc<Self> {
-        let state = Mutex::new(State { slow_slots, ..State::default() });
+    fn new(set: ThreadSet<Job>) -> Arc<Self> {
+        let state = Mutex::new(State { set, waiting_threads: 0, is_closed: false });
         Arc::new(Self { state, has_work: Condvar::new() })
     }
 
@@ -132,9 +123,7 @@ impl Queue {
 
     /// Wakes one thread if a job could start. That thread wakes the next.
     fn unlock(&self, state: MutexGuard<'_, State>) {
-        let has_work =
-            !state.jobs.is_empty() || (0 < state.slow_slots && !state.slow_jobs.is_empty());
-        let must_wake = has_work && 0 < state.idle_threads;
+        let must_wake = state.set.can_start() && 0 < state.waiting_threads;
         drop(state);
         if must_wake {
             self.has_work.notify_one();
@@ -144,24 +133,20 @@ impl Queue {
     fn work(&self) {
         let mut state = self.lock();
         loop {
-            // Slow jobs come first, because their share of the threads is already limited.
-            let is_slow = 0 < state.slow_slots && !state.slow_jobs.is_empty();
-            let job = if is_slow { state.slow_jobs.pop_front() } else { state.jobs.pop_front() };
-            let Some(job) = job else {
+            let Some((pool, job)) = state.set.start() else {
                 if state.is_closed {
                     return;
                 }
-                state.idle_threads += 1;
+                state.waiting_threads += 1;
                 state = self.has_work.wait(state).unwrap_or_else(PoisonError::into_inner);
-                state.idle_threads -= 1;
+                state.waiting_threads -= 1;
                 continue;
             };
-            state.slow_slots -= usize::from(is_slow);
             self.unlock(state);
             // Jobs report their own panics, except those in the `Drop` of a state machine.
             drop(catch_unwind(AssertUnwindSafe(job)));
             state = self.lock();
-            state.slow_slots += usize::from(is_slow);
+            state.set.finish(pool);
         }
     }
 }

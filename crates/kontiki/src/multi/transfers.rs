@@ -2,6 +2,9 @@
 //!
 //! They use the protocol of a standalone node, with a transfer ID in place of a connection. A lost
 //! frame fails the transfer. The leader then starts another, which resumes from the partial file.
+//!
+//! A chunk may take longer than the timeout to cross a slow link. The sender therefore follows its
+//! frames with a query on the same lane, and starts the timeout only when that is answered.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,6 +21,7 @@ use super::{
     engine::Input,
     instance::GroupFiles,
     peers::Peers,
+    quiescence::mix,
     wire::{GroupMessage, Item, Route},
 };
 use crate::{
@@ -35,7 +39,13 @@ use crate::{
 };
 
 /// The maximum number of concurrent transfers in each direction.
-const TRANSFERS_MAX: usize = 4;
+const TRANSFERS_MAX: usize = 8;
+
+/// Whether a peer that has `own` of `total` transfers may start another. It gets at most half of the
+/// slots that the others leave, so a slow or hung peer cannot block them.
+fn has_slot(own: usize, total: usize) -> bool {
+    own + total < TRANSFERS_MAX
+}
 
 /// The result of a transfer's disk job.
 pub(super) enum TransferEvent {
@@ -55,7 +65,11 @@ struct Outgoing {
     protocol: Option<OutgoingTransfer>,
     /// `None` while a job has it.
     source: Option<Box<dyn SnapshotSource>>,
+    /// When the transfer was queued, or last made progress.
     heard_at: Timestamp,
+    sent_frames: u64,
+    /// Whether the frames that were sent may still be in the network.
+    is_in_flight: bool,
 }
 
 struct Incoming {
@@ -75,7 +89,7 @@ struct Incoming {
 pub(super) struct Transfers {
     inbox: Mailbox<Input>,
     next_id: u64,
-    queued: VecDeque<Outgoing>,
+    queued: BTreeMap<HostId, VecDeque<Outgoing>>,
     outgoing: BTreeMap<u64, Outgoing>,
     incoming: BTreeMap<(HostId, u64), Incoming>,
     /// Results for the groups.
@@ -89,7 +103,7 @@ impl Transfers {
         Self {
             inbox,
             next_id: first_id,
-            queued: VecDeque::new(),
+            queued: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             notices: Vec::new(),
@@ -100,6 +114,7 @@ impl Transfers {
     /// Queues a transfer. It replaces an earlier one to the same replica.
     pub(super) fn send(
         &mut self,
+        now: Timestamp,
         route: Route,
         host: Option<HostId>,
         order: SnapshotTransfer,
@@ -107,8 +122,17 @@ impl Transfers {
     ) {
         self.retain_outgoing(|transfer| transfer.route != route);
         let Some(host) = host else { return self.report_sent(route, order, false) };
-        let (protocol, source, heard_at) = (None, None, Timestamp(0));
-        self.queued.push_back(Outgoing { route, host, order, files, protocol, source, heard_at });
+        self.queued.entry(host).or_default().push_back(Outgoing {
+            route,
+            host,
+            order,
+            files,
+            protocol: None,
+            source: None,
+            heard_at: now,
+            sent_frames: 0,
+            is_in_flight: false,
+        });
     }
 
     pub(super) fn cancel(&mut self, route: Route, session: Session) {
@@ -124,15 +148,13 @@ impl Transfers {
     }
 
     fn retain_outgoing(&mut self, keep: impl Fn(&Outgoing) -> bool) {
-        self.queued.retain(&keep);
+        self.queued.values_mut().for_each(|queue| queue.retain(&keep));
         self.outgoing.retain(|_, transfer| keep(transfer));
     }
 
     /// Starts queued transfers while there are free slots.
     pub(super) fn start_queued(&mut self, now: Timestamp, peers: &Peers) {
-        while self.outgoing.len() < TRANSFERS_MAX
-            && let Some(transfer) = self.queued.pop_front()
-        {
+        while let Some(transfer) = self.next_queued(peers) {
             // Transfers to a failed host must not occupy the slots.
             if !peers.is_healthy(transfer.host) {
                 self.report_sent(transfer.route, transfer.order, false);
@@ -147,6 +169,18 @@ impl Transfers {
         }
     }
 
+    /// Removes the next transfer to start or to fail. The peer with the fewest transfers comes first.
+    fn next_queued(&mut self, peers: &Peers) -> Option<Outgoing> {
+        let candidates = self.queued.iter().filter_map(|(&host, queue)| {
+            let queued_at = queue.front()?.heard_at;
+            let own = self.outgoing.values().filter(|transfer| transfer.host == host).count();
+            let is_due = has_slot(own, self.outgoing.len()) || !peers.is_healthy(host);
+            is_due.then_some((own, queued_at, host))
+        });
+        let (.., host) = candidates.min()?;
+        self.queued.get_mut(&host)?.pop_front()
+    }
+
     fn run(
         &mut self,
         files: &GroupFiles,
@@ -156,18 +190,20 @@ impl Transfers {
         let job = files.job(move |files| {
             inbox.push(Input::Transfer(work(DirSnapshots(files.snapshots().clone()))));
         });
-        self.jobs.push((Pool::Io, job));
+        self.jobs.push((Pool::Transfer, job));
     }
 
-    /// Sends keepalives for transfers that wait for the disk, and ends those with a silent peer.
+    /// Sends keepalives for transfers that wait for the disk or the link, and ends those with a
+    /// silent peer.
     pub(super) fn tick(&mut self, now: Timestamp, timeout: Duration, peers: &mut Peers) {
         let mut expired = Vec::new();
         for (&id, transfer) in &mut self.outgoing {
-            if transfer.source.is_none() {
+            let waits_for_link = transfer.is_in_flight
+                && peers.is_healthy(transfer.host)
+                && peers.is_connected(transfer.host, HostLane::Snapshot);
+            if transfer.source.is_none() || waits_for_link {
                 transfer.heard_at = now;
-                if transfer.protocol.is_some() {
-                    transfer.send(id, Vec::new(), peers);
-                }
+                transfer.keep_alive(id, peers);
             } else if transfer.heard_at + timeout <= now {
                 expired.push(id);
             }
@@ -228,6 +264,13 @@ impl Transfers {
             TransferEvent::Finished(key, result) => {
                 self.end_incoming(key, result.map_err(TransferError::Sink), peers);
             }
+        }
+    }
+
+    /// Handles the response to a query, which may show that a transfer's frames have left the network.
+    pub(super) fn on_query_response(&mut self, host: HostId, query: u64) {
+        for (&id, transfer) in &mut self.outgoing {
+            transfer.is_in_flight &= (transfer.host, transfer.query_id(id)) != (host, query);
         }
     }
 
@@ -309,7 +352,8 @@ impl Transfers {
         // A replica has one partial file, so a transfer cannot be replaced during a disk job.
         self.incoming
             .retain(|_, it| it.route.group != route.group || term < it.term || it.sink.is_none());
-        if TRANSFERS_MAX <= self.incoming.len()
+        let own = self.incoming.keys().filter(|(host, _)| *host == key.0).count();
+        if !has_slot(own, self.incoming.len())
             || self.incoming.values().any(|transfer| transfer.route.group == route.group)
         {
             let refusal = last_frame(Err(&TransferError::Refused(Refusal::Busy)));
@@ -375,9 +419,26 @@ impl Transfers {
 }
 
 impl Outgoing {
-    fn send(&self, id: u64, frame: Vec<u8>, peers: &mut Peers) {
+    fn send(&mut self, id: u64, frame: Vec<u8>, peers: &mut Peers) {
         let item = Item::Group(self.route, GroupMessage::ToReceiver(id, frame.into()));
         peers.send(self.host, HostLane::Snapshot, &item);
+        (self.sent_frames, self.is_in_flight) = (self.sent_frames + 1, true);
+    }
+
+    /// The keepalive uses the control lane, where it does not wait for chunks.
+    fn keep_alive(&self, id: u64, peers: &mut Peers) {
+        if self.protocol.is_some() {
+            peers.send_control(self.host, self.route, GroupMessage::ToReceiver(id, Bytes::new()));
+        }
+        if self.is_in_flight {
+            let (id, group) = (self.query_id(id), self.route.group);
+            peers.send(self.host, HostLane::Snapshot, &Item::Query { id, group, kind: "".into() });
+        }
+    }
+
+    /// Identifies the queries that follow the latest frame.
+    fn query_id(&self, id: u64) -> u64 {
+        mix(id).wrapping_add(self.sent_frames)
     }
 }
 

@@ -104,7 +104,8 @@ pub(super) enum GroupMessage {
     Hashes(Vec<AppliedHash>),
     Quiesce(Offer),
     QuiesceAck(Offer),
-    /// The sender is no longer the leader. Repeated until it is acknowledged.
+    /// The sender no longer leads the receiver, or no longer follows it. Repeated until it is
+    /// acknowledged.
     Wake(u64),
     WakeAck(u64),
     /// The addressed replica does not exist on this host yet.

@@ -44,6 +44,8 @@ pub(super) struct Entry {
     /// Any state other than `Live` is committed in the group, but may not be recorded here yet.
     pub(super) state: ReplicaState,
     pub(super) stage: Stage,
+    /// Whether the replica has been running since the host started.
+    pub(super) has_run: bool,
     /// Whether a job or a transfer may be using the replica's data.
     is_occupied: bool,
     /// The callers that wait for `Running`, or for `Gone` if the flag is set.
@@ -67,7 +69,15 @@ pub(super) enum Stage {
 impl Entry {
     fn new(spec: ReplicaSpec, state: ReplicaState, stage: Stage) -> Self {
         let cluster = placement::cluster_id(spec.group, &spec.kind, &spec.genesis);
-        Self { spec, cluster, state, stage, is_occupied: false, waiters: Vec::new() }
+        Self {
+            spec,
+            cluster,
+            state,
+            stage,
+            has_run: false,
+            is_occupied: false,
+            waiters: Vec::new(),
+        }
     }
 
     /// The fault of a replica that must be discarded.
@@ -251,7 +261,7 @@ impl Engine {
             reader,
             files: self.files.clone(),
             clock: Arc::clone(&setup.clock),
-            room: Arc::clone(&self.room),
+            room: Arc::new(self.room.share()),
             has_metrics: setup.has_group_metrics,
             occupancy: Occupancy { group, inbox: inbox.clone(), span: span.clone() },
         };
@@ -264,7 +274,7 @@ impl Engine {
         };
         let job = move || inbox.push(Input::Opened(group, span.in_scope(open)));
         // Opening may be slow, and only at startup are there no running groups to delay.
-        let pool = if 0 < self.unloaded { Pool::Apply } else { Pool::Slow };
+        let pool = if 0 < self.unloaded { Pool::Apply } else { Pool::Open };
         self.unloaded = self.unloaded.saturating_sub(1);
         self.context.outputs.jobs.push((pool, Box::new(job)));
     }
@@ -279,7 +289,8 @@ impl Engine {
                 return self.close(group, error, None);
             }
         };
-        entry.stage = Stage::Running;
+        (entry.stage, entry.has_run) = (Stage::Running, true);
+        self.context.peers.add_member_stores(&entry.spec.genesis);
         if entry.state == ReplicaState::Live {
             self.setup.directory.set(group, Ok(Arc::clone(&handle)));
             entry.respond(false, &Ok(()));
@@ -294,11 +305,18 @@ impl Engine {
     pub(super) fn on_stopped(&mut self, mut running: Group) {
         let group = running.id;
         running.leave(&mut self.context);
+        // The peers notice the end of the whole host without a notice for each group.
+        let is_host_stopping = self.is_draining || self.fault.is_some();
+        if !is_host_stopping {
+            running.wake_leader(&mut self.context.peers);
+        }
         let others: Vec<_> = running.others().map(|(to, at)| (at, running.route_to(to))).collect();
         // The job must hold the last reference, because releasing the files may block.
         let Group { instance, files, .. } = running;
         drop(files);
-        let (fault, phase) = instance.stop(&mut self.context.outputs.jobs);
+        let (fault, phase, job) = instance.stop();
+        let pool = if is_host_stopping { Pool::Apply } else { Pool::Open };
+        self.context.outputs.jobs.push((pool, job));
         self.close(group, GroupError::stopped(group, fault.clone()), Some((fault.clone(), phase)));
         match fault {
             Fault::Removed => self.retire(group, ReplicaState::Removed),
@@ -373,7 +391,7 @@ impl Engine {
             }
             inbox.push(Input::Cleaned(group, result.is_ok()));
         };
-        self.context.outputs.jobs.push((Pool::Slow, Box::new(job)));
+        self.context.outputs.jobs.push((Pool::Cleanup, Box::new(job)));
     }
 
     pub(super) fn on_cleaned(&mut self, group: GroupId, is_done: bool) {

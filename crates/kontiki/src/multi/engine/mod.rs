@@ -4,14 +4,19 @@
 //! frames to the log, the pools and the network, each as one batch.
 
 mod creation;
+mod departures;
 mod lifecycle;
 mod maintenance;
 mod receive;
+mod stores;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::Waker,
 };
 
@@ -21,7 +26,7 @@ use kontiki_log::shared::{
 use kontiki_raft::{Bytes, Config, Timestamp};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
-use self::{creation::Queries, lifecycle::Entry};
+use self::{creation::Queries, departures::Departure, lifecycle::Entry};
 use super::{
     Executor, GroupError, HostStatus, Network,
     group::{Context, Group, Usage},
@@ -29,8 +34,10 @@ use super::{
     instance::Outputs,
     log_writer::{LogReport, LogRequest},
     machines::{Kind, Opened},
+    memory::MemoryBudget,
     peers::Peers,
     quiescence::{WakeQueue, mix},
+    snapshot_slots::SnapshotSlots,
     transfers::{TransferEvent, Transfers},
     wire::Heartbeat,
 };
@@ -68,6 +75,7 @@ pub(super) enum Input {
     /// The result of removing the data of a replica with a tombstone.
     Cleaned(GroupId, bool),
     Transfer(TransferEvent),
+    SnapshotSlotFreed,
     /// Stops the host.
     Failed(Fault),
 }
@@ -82,6 +90,12 @@ pub(super) enum Command {
     },
     /// Checks that `host` can take a replica of the group.
     CheckTarget {
+        group: GroupId,
+        host: HostId,
+        reply: Reply,
+    },
+    /// Checks that this host's discarded replica was moved to `host`.
+    ConfirmDeparture {
         group: GroupId,
         host: HostId,
         reply: Reply,
@@ -132,6 +146,8 @@ pub(super) struct Setup {
     pub(super) address: Arc<str>,
     pub(super) peers: BTreeMap<HostId, String>,
     pub(super) memory_budget: usize,
+    /// Receives the memory usage after each turn.
+    pub(super) memory_bytes: Arc<AtomicUsize>,
     pub(super) is_quiescence_enabled: bool,
     pub(super) has_group_metrics: bool,
     pub(super) kinds: Arc<Kinds>,
@@ -149,7 +165,7 @@ pub(super) struct Engine {
     executor: Box<dyn Executor>,
     files: ReplicaFiles,
     /// The byte limit of all groups' request queues.
-    room: Arc<QueueBudget>,
+    room: QueueBudget,
     context: Context,
     groups: Scheduler<Group>,
     /// All replicas and tombstones.
@@ -163,6 +179,7 @@ pub(super) struct Engine {
     unloaded: usize,
     wakes: WakeQueue,
     queries: Queries,
+    departures: Vec<Departure>,
     /// The log's unacknowledged marks, and when they were sent.
     marks: VecDeque<(u64, Timestamp)>,
     next_mark: u64,
@@ -192,11 +209,12 @@ impl Engine {
             heartbeat_interval: setup.config.heartbeat_interval,
             election_timeout: setup.config.election_timeout,
             is_quiescence_enabled: setup.is_quiescence_enabled,
-            memory_budget: setup.memory_budget,
+            memory: MemoryBudget::new(setup.memory_budget),
             is_full: false,
             is_stalled: false,
             peers,
             transfers: Transfers::new(setup.inbox.clone(), setup.random()),
+            snapshot_slots: SnapshotSlots::new(setup.inbox.clone()),
             log: Vec::new(),
             outputs: Outputs::default(),
             totals: Usage::default(),
@@ -207,7 +225,7 @@ impl Engine {
             identity,
             executor,
             files,
-            room: Arc::new(QueueBudget::new(queue_bytes)),
+            room: QueueBudget::new(queue_bytes),
             context,
             groups: Scheduler::default(),
             entries: BTreeMap::new(),
@@ -217,6 +235,7 @@ impl Engine {
             unloaded: 0,
             wakes: WakeQueue::new(setup.random()),
             queries: Queries::new(setup.random()),
+            departures: Vec::new(),
             marks: VecDeque::new(),
             next_mark: 0,
             log_bytes: 0,
@@ -243,6 +262,7 @@ impl Engine {
             Input::Transfer(event) => {
                 self.context.transfers.on_event(now, event, &mut self.context.peers);
             }
+            Input::SnapshotSlotFreed => self.context.snapshot_slots.on_freed(),
             Input::Failed(fault) => self.fail(fault),
         }
     }
@@ -254,6 +274,9 @@ impl Engine {
             }
             Command::CheckTarget { group, host, reply } => {
                 self.check_target(now, group, host, reply);
+            }
+            Command::ConfirmDeparture { group, host, reply } => {
+                self.confirm_departure(now, group, host, reply);
             }
             Command::Open { group, restarts, reply } => self.open(group, restarts, reply),
             Command::Discard { group, reply } => self.discard(group, reply),
@@ -359,9 +382,11 @@ impl Engine {
             tracing::warn!("the log's disk is stalled; leaders on this host are stepping down");
         }
         self.retry_queries(now);
+        self.poll_departures(now);
         if is_slow_tick {
             self.metrics.set(&self.status());
             self.maintain();
+            self.correct_peer_stores();
         }
     }
 
@@ -405,6 +430,14 @@ impl Engine {
                 group.instance.on_notice(now, notice);
             }
         }
+        while !self.is_draining
+            && let Some((group, slot)) = self.context.snapshot_slots.grant()
+        {
+            if let Some(group) = self.schedule(now, group) {
+                group.instance.on_snapshot_slot(slot);
+            }
+        }
+        self.setup.memory_bytes.store(self.context.memory.used(), Ordering::Relaxed);
         let Context { log, outputs, transfers, peers, .. } = &mut self.context;
         if !log.is_empty() {
             self.next_mark += 1;
@@ -419,13 +452,13 @@ impl Engine {
     }
 
     fn status(&self) -> HostStatus {
-        let Context { totals, peers, is_full, .. } = &self.context;
+        let Context { totals, memory, peers, is_full, .. } = &self.context;
         HostStatus {
             running_groups: totals.running,
             quiescent_groups: totals.quiescent,
             stopped_groups: self.stopped_count(),
             leaders: totals.leaders,
-            memory_bytes: totals.memory_bytes,
+            memory_bytes: memory.used(),
             log_bytes: self.log_bytes,
             is_storage_full: *is_full,
             peers: peers.status(),
@@ -453,7 +486,9 @@ impl Runnable for Engine {
             _ if self.fault.is_some() && self.occupied == 0 => Next::Stop,
             Next::Wait(at) => {
                 let tick_at = self.fault.is_none().then_some(self.tick_at);
-                Next::Wait([at, tick_at, self.wakes.next_deadline()].into_iter().flatten().min())
+                let (wake_at, flush_at) =
+                    (self.wakes.next_deadline(), self.context.peers.next_flush(now));
+                Next::Wait([at, tick_at, wake_at, flush_at].into_iter().flatten().min())
             }
             next => next,
         }

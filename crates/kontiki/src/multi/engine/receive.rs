@@ -77,7 +77,11 @@ impl Engine {
                 let response = Item::QueryResponse { id, presence: self.presence(group, &kind) };
                 self.context.peers.send(host, HostLane::Control, &response);
             }
-            Item::QueryResponse { id, presence } => self.on_presence(now, id, host, presence),
+            Item::QueryResponse { id, presence } => {
+                self.context.transfers.on_query_response(host, id);
+                self.on_target_presence(id, presence);
+                self.on_presence(now, id, host, presence);
+            }
             Item::Group(route, message) => self.on_group_message(now, sender, route, message),
         }
     }
@@ -97,6 +101,7 @@ impl Engine {
             GroupMessage::Wake(serial) => {
                 peers.send_control(sender.host, route.reversed(), GroupMessage::WakeAck(serial));
             }
+            GroupMessage::Removed => self.on_removal_confirmed(sender.host, route),
             _ => {}
         }
         let is_running = self.groups.get(route.group).is_some_and(|group| {
@@ -121,7 +126,7 @@ impl Engine {
             return;
         }
         match message {
-            GroupMessage::Raft(message) => group.on_message(now, from, message),
+            GroupMessage::Raft(message) => group.on_message(now, from, message, &mut self.context),
             GroupMessage::Hashes(hashes) => {
                 group.instance.on_notice(now, Notice::Hashes { from, hashes });
             }
@@ -134,7 +139,7 @@ impl Engine {
                     group.quiescence.on_ack(from, epoch, offer);
                 }
             }
-            GroupMessage::Wake(_) => group.on_leader_gone(now, from),
+            GroupMessage::Wake(_) => group.on_wake(now, from),
             GroupMessage::Probe => {
                 if group.committed.as_ref().is_some_and(|(_, it)| it.has_removed(from)) {
                     peers.send_control(host, group.route_to(from), GroupMessage::Removed);

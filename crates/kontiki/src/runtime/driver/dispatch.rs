@@ -1,7 +1,5 @@
 //! Dispatches requests from handles, and reports status and metrics.
 
-use std::sync::atomic::Ordering;
-
 use kontiki_raft::{
     Change, ChangeError, ChangeSet, Index, Membership, NodeId, Rejection, Timestamp,
 };
@@ -24,7 +22,7 @@ impl<S: StateMachine> Driver<S> {
                 many.into_iter().for_each(|proposed| self.propose(now, proposed));
             }
             Request::ProposeSession { content, reply } => {
-                self.room.bytes.fetch_sub(content.len(), Ordering::Relaxed);
+                self.room.release(content.len());
                 node.ask(now, Waiter::Session(reply), |id, deadline| {
                     let (command, is_session) = (content, true);
                     Event::Propose { id, command, is_session, deadline }
@@ -79,7 +77,7 @@ impl<S: StateMachine> Driver<S> {
 
     fn propose(&mut self, now: Timestamp, proposed: Proposed<S>) {
         let Proposed { command, term, reply, span } = proposed;
-        self.room.bytes.fetch_sub(command.len(), Ordering::Relaxed);
+        self.room.release(command.len());
         if self.node.is_stopping() {
             drop(reply.send(Err(ProposeError::Stopped(Fault::Shutdown))));
             return;

@@ -11,7 +11,7 @@ mod events;
 use std::{
     io,
     ops::RangeInclusive,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
@@ -286,7 +286,7 @@ impl<S: StateMachine> Driver<S> {
         // Other groups may share the budget.
         self.requests.close();
         while let Ok(request) = self.requests.try_recv() {
-            self.room.bytes.fetch_sub(request.bytes(), Ordering::Relaxed);
+            self.room.release(request.bytes());
         }
         (fault, self.phase.0.clone())
     }

@@ -411,3 +411,71 @@ fn a_replacement_in_place_from_a_stale_follower_does_not_discard_the_voter() {
     let status = cluster.wait(async move { raft.status().await }).unwrap();
     assert_eq!((status.identity.id, status.membership.members.len()), (NodeId(4), 5));
 }
+
+/// Host 4 is new, and has met host 3 only on an empty directory. Returns the original one.
+fn meet_the_wrong_directory(cluster: &mut Cluster) -> kontiki_sim::SimDisk {
+    cluster.hosts.kill(4);
+    cluster.hosts.wipe(4);
+    cluster.create_all(1);
+    cluster.hosts.kill(3);
+    let original = cluster.hosts.disk(3);
+    cluster.hosts.wipe(3);
+    cluster.hosts.links.cut.extend([(1, 3), (3, 1), (2, 3), (3, 2)]);
+    [3, 4].into_iter().for_each(|host| cluster.hosts.start(host));
+    cluster.run(2_000);
+    cluster.hosts.kill(3);
+    cluster.hosts.links.cut.clear();
+    original
+}
+
+#[test]
+fn a_new_host_accepts_the_directory_that_a_shared_group_names() {
+    let mut cluster = Cluster::new(4);
+    let original = meet_the_wrong_directory(&mut cluster);
+    cluster.move_replica(1, 1, 2, 4).unwrap();
+    cluster.hosts.set_disk(3, original);
+    cluster.hosts.start(3);
+    cluster.run(5_000);
+    // Hosts 3 and 4 are now needed for a quorum.
+    cluster.hosts.kill(1);
+    assert_eq!(cluster.write(4, 1), 1);
+    cluster.hosts.crash(4);
+    cluster.hosts.start(4);
+    cluster.run(3_000);
+    assert_eq!(cluster.write(4, 1), 2);
+}
+
+#[test]
+fn an_unrelated_stopped_replica_does_not_pin_the_wrong_directory() {
+    let mut cluster = Cluster::new(4);
+    let original = meet_the_wrong_directory(&mut cluster);
+    cluster.create(4, 2, IN_MEMORY, [4]).unwrap();
+    cluster.wait(cluster.raft(4, 2).shutdown()).unwrap();
+    cluster.hosts.set_disk(3, original);
+    cluster.hosts.start(3);
+    cluster.run(5_000);
+    cluster.create(4, 3, IN_MEMORY, [3, 4]).unwrap();
+    assert_eq!(cluster.write(4, 3), 1);
+}
+
+#[test]
+fn a_move_from_a_discarded_replica_succeeds_only_if_it_has_happened() {
+    let mut cluster = Cluster::new(5);
+    cluster.create_all(1);
+    cluster.wait(cluster.raft(3, 1).shutdown()).unwrap();
+    let host = cluster.host(3);
+    cluster.wait(async move { host.force_discard(1).await }).unwrap();
+    let assert_not_moved = |cluster: &mut Cluster, to| {
+        let result = cluster.move_replica(3, 1, 3, to);
+        assert!(matches!(result, Err(GroupError::Moved(_))), "to host {to}: {result:?}");
+    };
+    assert_not_moved(&mut cluster, 4);
+    assert_not_moved(&mut cluster, 2);
+    cluster.hosts.crash(3);
+    cluster.hosts.start(3);
+    assert_not_moved(&mut cluster, 4);
+
+    cluster.move_replica(1, 1, 3, 4).unwrap();
+    cluster.move_replica(3, 1, 3, 4).unwrap();
+    assert_not_moved(&mut cluster, 5);
+}

@@ -168,3 +168,48 @@ fn host_heartbeats_do_not_extend_a_lease() {
     let read = cluster.wait(async move { raft.read_with(ReadMode::Lease, Ledger::count).await });
     assert!(read.is_err(), "{read:?}");
 }
+
+fn cut_link(cluster: &mut Cluster, a: u64, b: u64) {
+    cluster.hosts.links.cut.extend([(a, b), (b, a)]);
+}
+
+#[test]
+fn a_cut_link_to_one_follower_causes_no_election() {
+    let mut cluster = Cluster::idle(12);
+    let leaders = |cluster: &Cluster| (1..=12).map(|it| cluster.leaders(it)).collect::<Vec<_>>();
+    let before = leaders(&cluster);
+    cut_link(&mut cluster, 1, 2);
+    cluster.run(20_000);
+    assert_eq!(leaders(&cluster), before);
+    assert_eq!(cluster.awake(3), 0);
+    cluster.hosts.links.cut.clear();
+    cluster.run(2_000);
+    assert_eq!(leaders(&cluster), before);
+    assert_eq!([1, 2, 3].map(|host| cluster.awake(host)), [0; 3]);
+}
+
+#[test]
+fn a_quiescent_leader_steps_down_if_its_successor_cannot_reach_it() {
+    for seed in 1..=8 {
+        let mut cluster = Cluster::with(seed, 3, |builder| builder);
+        cluster.create_all(1);
+        let old = cluster.leader(1);
+        let (cut_off, other) = (after(old), after(after(old)));
+        // The leader still receives the heartbeats of a quorum of hosts.
+        cut_link(&mut cluster, old, cut_off);
+        cluster.hosts.links.cut.insert((old, other));
+        cluster.run(6_000);
+        assert_ne!(cluster.leader(1), old, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_quiescent_leader_steps_down_if_its_followers_stop() {
+    let mut cluster = Cluster::idle(1);
+    let leader = cluster.leader(1);
+    for host in [after(leader), after(after(leader))] {
+        cluster.wait(cluster.raft(host, 1).shutdown()).unwrap();
+    }
+    cluster.run(3_000);
+    assert!(cluster.leaders(1).is_empty());
+}
