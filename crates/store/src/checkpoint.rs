@@ -1,15 +1,14 @@
-//! The index on disk, so that a start need not read all of history.
+//! Index checkpoints, which let recovery skip most of the history.
 //!
 //! ```text
-//!   │ header: how far history is in it │ block │ block │ … │ footer: the segments it points to │
+//!   │ header: the position it covers │ block │ block │ … │ footer: the segments it refers to │
 //! ```
 //!
-//! It is written in small steps, key by key, while others write on: what is applied meanwhile
-//! may be in it or not. A start reads it, and then the frames after the place that the header
-//! names; a version that is known already changes nothing. The name of the file is given when
-//! all that it points to is durable. It is a shortcut and nothing else: if it is missing or
-//! damaged, a start reads the segments from the beginning. `docs/store-format.md` has every
-//! byte.
+//! A checkpoint is written in small steps, in key order, concurrently with writes. It may or may
+//! not include the commands applied in the meantime. Recovery loads it and replays the frames after
+//! the position in its header, which is idempotent. The file gets its final name once all records
+//! that it refers to are durable. A checkpoint is only an optimization: if it is missing or
+//! corrupt, recovery replays all segments. `docs/store-format.md` specifies the layout.
 
 use std::{mem, path::PathBuf, sync::Arc};
 
@@ -35,16 +34,16 @@ pub(crate) use load::{Loaded, load};
 const MAGIC: [u8; 8] = *b"KTKINDX1";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 80;
-/// Length of the content, number of keys, checksum.
+/// The content length, the key count and the checksum.
 const BLOCK_HEADER_BYTES: usize = 12;
 
-/// How many keys are encoded under the lock at a time: about 50 µs.
+/// The number of keys encoded per lock acquisition: about 50 µs.
 const STEP_KEYS: usize = 500;
 
 /// A block is written when its content has this many bytes.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// What is written before it is synced: little enough that nobody else's sync waits long.
+/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
 const SYNC_BYTES: usize = 4 << 20;
 
 /// The checkpoint that is being written, if any.
@@ -58,7 +57,7 @@ pub(crate) struct Checkpointing {
 struct Run {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// Where the next block goes.
+    /// The file offset of the next block.
     offset: u64,
     unsynced: usize,
     cursor: Option<Key>,
@@ -76,12 +75,12 @@ struct Block {
 }
 
 impl Shared {
-    /// Whether one is being written: until it is, no record may move.
+    /// Whether a checkpoint is in progress. No record may be relocated until it completes.
     pub(crate) fn is_checkpointing(&self) -> bool {
         self.checkpointing.lock().run.is_some()
     }
 
-    /// Does a little of the checkpoint that is due. Returns whether there was anything to do.
+    /// Performs one step of a pending checkpoint. Returns whether there was any work.
     pub(crate) fn checkpoint_step(&self) -> Result<bool, Fatal> {
         let mut checkpointing = self.checkpointing.lock();
         if checkpointing.run.is_none() {
@@ -89,7 +88,8 @@ impl Shared {
             if since < self.options.checkpoint_bytes || !self.may_checkpoint() {
                 return Ok(false);
             }
-            // Each checkpoint has the tables written anew, which is no reason for the next one.
+            // Each checkpoint causes the tables to be rewritten, which must not trigger the next
+            // one.
             let tables = self.state.read().tables.repeated_bytes();
             if since < self.options.checkpoint_bytes + tables {
                 return Ok(false);
@@ -101,8 +101,7 @@ impl Shared {
             Step::More => {}
             Step::Done => checkpointing.run = None,
             Step::NoSpace => {
-                // Half of it is in the way. If it cannot be removed either, the next start
-                // does it.
+                // Free the space of the partial file. If this fails, the next start removes it.
                 drop(self.files.remove(&Files::temporary(&run.path)));
                 checkpointing.run = None;
             }
@@ -110,7 +109,7 @@ impl Shared {
         Ok(true)
     }
 
-    /// Writes a checkpoint of what is durable, from the first key to the last.
+    /// Writes a complete checkpoint of the durable state.
     pub(crate) fn checkpoint_now(&self) -> Result<(), Fatal> {
         while self.is_checkpointing() {
             self.checkpoint_step()?;
@@ -144,7 +143,7 @@ impl Shared {
             flushed.since_checkpoint = 0;
             (flushed.mark, flushed.position)
         };
-        // A start that reads on from here has to find the tables.
+        // Recovery replays only the frames after this mark, so they must list the tables.
         self.state.write().tables.repeat();
         let path = self.files.checkpoint_path(mark.frame_seq);
         let temporary = Files::temporary(&path);
@@ -153,7 +152,7 @@ impl Shared {
         let Some(file) = full(made, "checkpoint")? else { return Ok(None) };
         let header = encode_header(self.files.epoch, &mark, &position);
         if full(file.write_at(0, &header), "checkpoint")?.is_none() {
-            // In the way of others. If it cannot be removed either, the next start does it.
+            // Free the space of the partial file. If this fails, the next start removes it.
             drop(self.files.remove(&temporary));
             return Ok(None);
         }
@@ -190,14 +189,15 @@ impl Shared {
         run.write_block()
     }
 
-    /// Names the file, when all that it points to is durable.
+    /// Publishes the checkpoint once all records that it refers to are durable.
     fn finish_checkpoint(&self, run: &mut Run) -> Result<Step, Fatal> {
         self.flush()?;
         if self.is_full() {
             return Ok(Step::NoSpace);
         }
         if self.state.read().tables.are_used() {
-            // A start from here has the tables from a frame behind it, which is not torn any more.
+            // Recovery takes the tables from a later frame. `STATE` must cover that frame, so that
+            // it is never truncated as a torn write.
             let mut flushed = self.flushed.lock();
             self.tell(&mut flushed)?;
             if flushed.told != flushed.mark && !flushed.is_replaced {
@@ -222,7 +222,7 @@ impl Shared {
     }
 }
 
-/// What a step has come to.
+/// The outcome of a step.
 enum Step {
     More,
     Done,
@@ -310,7 +310,7 @@ fn encode_header(epoch: u64, mark: &DurableMark, position: &Position) -> Vec<u8>
     header
 }
 
-/// A block of no keys is the footer.
+/// Encodes a block. The footer is a block with a key count of 0.
 fn encode_block(content: &[u8], count: u32) -> Vec<u8> {
     let len = u32::try_from(content.len()).expect("a block is far below 4 GiB");
     let mut block = Vec::with_capacity(BLOCK_HEADER_BYTES + content.len());
@@ -322,7 +322,7 @@ fn encode_block(content: &[u8], count: u32) -> Vec<u8> {
     block
 }
 
-/// The segments that blocks point to, by their place in history, and the number of keys.
+/// Encodes the key count and the segments that the blocks refer to, by sequence number.
 fn encode_footer(segments: &[(u32, Held)], keys: u64) -> Vec<u8> {
     let mut content = Vec::new();
     varint::put(&mut content, keys);

@@ -1,9 +1,9 @@
-//! Giving back the space of history that nobody may read any more.
+//! Reclaims the space of compacted history.
 //!
-//! Two passes, in steps so small that neither readers nor writers notice. The first walks the
-//! keys in order and forgets the dead versions: that is all that compaction means, and nothing
-//! is written. The second copies what is left of segments that are mostly dead into new ones
-//! (see [`rewrite`](crate::rewrite)), and removes the old files.
+//! Compaction has two passes, and both run in small steps to keep lock hold times short. The first
+//! walks the keys in order and removes obsolete versions from the index. It writes nothing. The
+//! second copies the live records of mostly obsolete segments into new segments (see
+//! [`rewrite`](crate::rewrite)) and deletes the old files.
 
 use parking_lot::RwLockWriteGuard;
 
@@ -16,10 +16,10 @@ use crate::{
     store::Shared,
 };
 
-/// How many keys a step looks at: about 50 µs under the lock.
+/// The number of keys per step, which holds the lock for about 50 µs.
 const STEP_KEYS: usize = 500;
 
-/// What is dead in a segment that still grows is left there if it is less than this.
+/// An active segment below this size is not sealed early, even if it is mostly obsolete.
 const LEFT_BYTES_MIN: u64 = 1 << 20;
 
 /// A rewrite that found the disk full is retried once this many frames have become durable.
@@ -29,14 +29,15 @@ const STALLED_FRAMES: u64 = 64;
 /// writer thread takes one step per flush interval, so the default backoff is two seconds.
 const STALLED_STEPS: u32 = 20;
 
-/// Where compaction is.
+/// The progress of compaction.
 #[derive(Debug)]
 pub(crate) struct Compaction {
-    /// Up to this compact revision no version in memory is dead,
+    /// The index contains no version that is obsolete at this compact revision.
     walked: i64,
-    /// and up to this one no segment is worth to be rewritten.
+    /// All segment rewrites for this compact revision are complete.
     done: i64,
-    /// This segment was ended for what is dead in it, and nothing durable follows it yet.
+    /// A segment that was sealed early because it is mostly obsolete, and has no durable successor
+    /// yet.
     left_seq: Option<u64>,
     walk: Option<Walk>,
     rewrite: Option<Rewrite>,
@@ -66,12 +67,12 @@ impl Stall {
 struct Walk {
     /// The compact revision of this pass.
     revision: i64,
-    /// The last key that was looked at, or none before the first.
+    /// The last key visited, or `None` before the first step.
     cursor: Option<Key>,
 }
 
 impl Compaction {
-    /// To begin with: up to `walked` no version in memory is dead.
+    /// The index must contain no version that is obsolete at `walked`.
     pub(crate) fn new(walked: i64) -> Self {
         let left_seq = None;
         Self { walked, done: walked, left_seq, walk: None, rewrite: None, stall: None }
@@ -81,19 +82,19 @@ impl Compaction {
         self.done
     }
 
-    /// Whether records are moving.
+    /// Whether a segment rewrite is in progress.
     pub(crate) fn is_rewriting(&self) -> bool {
         self.rewrite.is_some()
     }
 
-    /// The state was replaced: nothing of it remains to be compacted.
+    /// Marks all compaction as complete, after the state was replaced.
     pub(crate) fn give_up(&mut self) {
         *self = Self::new(i64::MAX);
     }
 }
 
 impl State {
-    /// Forgets the dead versions of the next keys. Returns where to go on.
+    /// Removes the obsolete versions of the keys after `cursor`. Returns the next cursor.
     pub(crate) fn forget_dead(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
         let mut dead = Vec::new();
         let next = self.index.compact(cursor, STEP_KEYS, revision, &mut dead);
@@ -101,8 +102,8 @@ impl State {
         next
     }
 
-    /// The segment that grows is never rewritten. If most of it is dead, it ends here, so that a disk
-    /// gets its space back though nobody writes any more. Tells which one it was.
+    /// Seals the active segment if it is mostly obsolete, and returns its sequence number. The
+    /// active segment is never rewritten, so an idle store could not reclaim its space otherwise.
     fn leave_dead_segment(&mut self) -> Option<u64> {
         let (number, header) = self.tail.segment();
         let held = self.segments.get(number);
@@ -119,16 +120,17 @@ impl State {
 }
 
 impl Shared {
-    /// Does a little of the compaction that is due. Returns whether there was anything to do.
+    /// Performs one step of pending compaction. Returns whether there was any work.
     pub(crate) fn compact_step(&self) -> Result<bool, Fatal> {
         self.check()?;
         if self.is_checkpointing() {
-            return Ok(false); // which relies on places
+            return Ok(false); // a checkpoint depends on record locations
         }
-        // Nothing is removed before the revision that allows it is on disk, or a crash would
-        // bring back a store that promises history it has lost (etcd #17780). And `STATE` has to
-        // say so, or damage at the end would be taken for torn, and do the same. Nor is a segment
-        // copied, without its trailers, before `STATE` knows of a later one that lists the tables.
+        // Data is removed only after the compact revision is durable. Otherwise, a crash could
+        // restore an earlier compact revision whose history is gone (etcd #17780). `STATE` must
+        // cover that frame too, or recovery would truncate it as a torn write if it became corrupt.
+        // A rewrite drops trailers, so a segment is rewritten only once `STATE` refers to a later
+        // segment that lists the tables.
         let has_tables = self.state.read().tables.are_used();
         let (due, mark, complete_seq) = {
             let mut flushed = self.flushed.lock();

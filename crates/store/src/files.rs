@@ -1,16 +1,16 @@
-//! The directory of a store: which files there are, and which of them count.
+//! The files in a store's directory.
 //!
 //! ```text
-//!   LOCK                                   held for life
-//!   STATE                                  which epoch counts, and how far it is known to be durable
-//!   <epoch>-<seq>-<gen>.seg                a segment of events, see `segment`
-//!   <epoch>-<frame seq>.ck                 a checkpoint of the index, see `checkpoint`
-//!   *.tmp                                  being made; nobody counts on it
+//!   LOCK                      locked while the store is open
+//!   STATE                     the current epoch and a lower bound on its durable position
+//!   <epoch>-<seq>-<gen>.seg   a segment of events, see `segment`
+//!   <epoch>-<frame seq>.ck    an index checkpoint, see `checkpoint`
+//!   *.tmp                     incomplete; removed at startup
 //! ```
 //!
-//! Numbers are hexadecimal. An *epoch* is the life of one state: a snapshot that is restored is
-//! a new epoch, written beside the old one, and `STATE` decides in one rename which of the two
-//! is there. Files of other epochs are removed at the next start.
+//! Numbers are hexadecimal. An *epoch* identifies one complete set of files. A restored snapshot is
+//! written as a new epoch alongside the old one, and renaming `STATE` switches between them
+//! atomically. Files of other epochs are removed at the next start.
 
 use std::{
     collections::BTreeMap,
@@ -29,24 +29,24 @@ use crate::{
 const LOCK: &str = "LOCK";
 const STATE: &str = "STATE";
 const STATE_MAGIC: [u8; 8] = *b"KTKSTORE";
-/// How long it is: 44 bytes, and what every small file has.
+/// The size of `STATE`: 44 bytes of content, plus the header and checksum of a small file.
 pub(crate) const STATE_BYTES: u64 = 64;
-/// Version 1 was a file of another kind.
+/// Version 1 was a single database file.
 const STATE_VERSION: u32 = 2;
 /// The same layout, once trailers may hold metadata. Earlier releases reject this version instead
 /// of mistaking the metadata for corruption.
 const METADATA_VERSION: u32 = 3;
-/// What version 1 was kept in.
+/// The file name of version 1.
 const FORMER: &str = "events.redb";
 const SEGMENT: &str = "seg";
 const CHECKPOINT: &str = "ck";
 const TEMPORARY: &str = "tmp";
 
-/// What is known to be on disk, from a time when nothing was being written. A hint: frames and
-/// their order are the truth, and this tells damage from what a crash has torn.
+/// A position that is known to be durable. The frames are authoritative. Recovery uses this lower
+/// bound to distinguish corruption from a torn write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DurableMark {
-    /// The segment that was written last, and where it ended.
+    /// The last segment written, and its length.
     pub(crate) segment_seq: u64,
     pub(crate) offset: u64,
     /// The last frame in it.
@@ -54,38 +54,39 @@ pub(crate) struct DurableMark {
 }
 
 impl DurableMark {
-    /// The last segment that has a frame. After a crash the very last one may be a header alone.
+    /// The last segment that contains a frame. After a crash, the last segment may have only a
+    /// header.
     pub(crate) fn last_frame_segment(&self) -> u64 {
         let is_empty = self.offset <= SEGMENT_HEADER_BYTES as u64;
         self.segment_seq.saturating_sub(u64::from(is_empty))
     }
 }
 
-/// The files of one epoch. Clones are the same files.
+/// The files of one epoch. Clones refer to the same files.
 #[derive(Clone, Debug)]
 pub(crate) struct Files {
     pub(crate) disk: Arc<dyn Disk>,
     dir: PathBuf,
     pub(crate) epoch: u64,
     secret: u64,
-    /// Held for as long as any store of the directory is in use.
+    /// Held while any epoch of the directory is in use.
     _lock: Arc<dyn DiskLock>,
 }
 
-/// What a directory holds.
+/// The contents of a store directory.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) files: Files,
     pub(crate) mark: DurableMark,
     pub(crate) has_metadata: bool,
-    /// The segments, by their place in history and their generation.
+    /// The segments, by sequence number and generation.
     pub(crate) segments: BTreeMap<(u64, u32), PathBuf>,
-    /// The checkpoints, by the last frame that is in them.
+    /// The checkpoints, by the last frame that they cover.
     pub(crate) checkpoints: BTreeMap<u64, PathBuf>,
 }
 
 impl Files {
-    /// Looks at the directory, or makes it. `secret` is for a store that is new.
+    /// Opens or creates the directory. `secret` is used only for a new store.
     pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path, secret: u64) -> Result<Found, OpenError> {
         let io = |error: io::Error| OpenError::Io { path: dir.to_owned(), source: Arc::new(error) };
         disk.create_dir_all(dir).map_err(io)?;
@@ -122,8 +123,8 @@ impl Files {
                 (DurableMark::default(), false)
             }
         };
-        // What was renamed before a crash may not be durable yet. What it stands for must not go
-        // before it is.
+        // A rename before a crash may not be durable yet. It must be before the files that it
+        // supersedes are removed.
         files.sync_dir().map_err(io)?;
         let mut found = Found {
             files,
@@ -138,8 +139,7 @@ impl Files {
         Ok(found)
     }
 
-    /// The files of the next epoch, which do not count before
-    /// [`write_state`](Self::write_state).
+    /// The files of the next epoch, which becomes current with [`write_state`](Self::write_state).
     pub(crate) fn next_epoch(&self) -> Self {
         Self { epoch: self.epoch + 1, ..self.clone() }
     }
@@ -149,7 +149,7 @@ impl Files {
         self.header_of((seq, seq), 0, prev_frame_seq)
     }
 
-    /// The header of a segment that stands for those of `seqs`.
+    /// The header of a segment that covers the sequence numbers `seqs`.
     pub(crate) fn header_of(
         &self,
         (seq, last_seq): (u64, u64),
@@ -162,18 +162,18 @@ impl Files {
         SegmentHeader { salt, epoch, seq, last_seq, generation, prev_frame_seq }
     }
 
-    /// Where a segment is.
+    /// The path of a segment.
     pub(crate) fn segment_path(&self, header: &SegmentHeader) -> PathBuf {
         let SegmentHeader { epoch, seq, generation, .. } = header;
         self.dir.join(format!("{epoch:08x}-{seq:016x}-{generation:08x}.{SEGMENT}"))
     }
 
-    /// Where the checkpoint up to a frame is.
+    /// The path of the checkpoint that covers the frames up to `frame_seq`.
     pub(crate) fn checkpoint_path(&self, frame_seq: u64) -> PathBuf {
         self.dir.join(format!("{:08x}-{frame_seq:016x}.{CHECKPOINT}", self.epoch))
     }
 
-    /// The checkpoints that are there.
+    /// Lists the completed checkpoints of this epoch.
     pub(crate) fn checkpoints(&self) -> io::Result<Vec<PathBuf>> {
         let prefix = format!("{:08x}-", self.epoch);
         let names = self.disk.list(&self.dir)?.into_iter().filter(|name| {
@@ -183,17 +183,17 @@ impl Files {
         Ok(names.map(|name| self.dir.join(name)).collect())
     }
 
-    /// Where a file is while it is being made.
+    /// The temporary path of a file that is being written.
     pub(crate) fn temporary(path: &Path) -> PathBuf {
         path.with_added_extension(TEMPORARY)
     }
 
-    /// Makes the names in the directory durable.
+    /// Makes the directory entries durable.
     pub(crate) fn sync_dir(&self) -> io::Result<()> {
         self.disk.sync_dir(&self.dir)
     }
 
-    /// Removes a file, if it is there.
+    /// Removes a file if it exists.
     pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
         match self.disk.remove(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -212,8 +212,8 @@ impl Files {
         Ok(())
     }
 
-    /// Says, durably, that this epoch counts, and how far it goes for certain. False if there
-    /// is no room for that.
+    /// Durably makes this the current epoch, and records its durable position. Returns `false` if
+    /// the disk is full.
     pub(crate) fn write_state(&self, mark: DurableMark, has_metadata: bool) -> Result<bool, Fatal> {
         let state = State { epoch: self.epoch, secret: self.secret, mark, has_metadata };
         match self.state().replace(&*self.disk, &state.encode()) {
@@ -229,7 +229,7 @@ impl Files {
 }
 
 impl Found {
-    /// Takes note of a file, or removes it if nobody counts on it.
+    /// Records a file of the current epoch, or removes an obsolete or temporary one.
     fn sort_in(&mut self, name: &Path) -> io::Result<()> {
         let path = self.files.dir.join(name);
         let kind = name.extension().and_then(|kind| kind.to_str()).unwrap_or_default();
@@ -243,13 +243,13 @@ impl Found {
                 self.checkpoints.insert(frame_seq, path);
             }
             (SEGMENT | CHECKPOINT, Some(_)) | (TEMPORARY, _) => self.files.remove(&path)?,
-            _ => {} // not ours
+            _ => {} // not a store file
         }
         Ok(())
     }
 }
 
-/// The hexadecimal numbers of a name.
+/// Parses the hexadecimal numbers in a file name.
 fn numbers(name: &Path) -> Option<Vec<u64>> {
     let stem = name.file_stem()?.to_str()?;
     stem.split('-').map(|part| u64::from_str_radix(part, 16).ok()).collect()
@@ -270,7 +270,7 @@ fn state_error(dir: &Path, error: DiskError) -> OpenError {
     }
 }
 
-/// What is in `STATE`.
+/// The contents of `STATE`.
 struct State {
     epoch: u64,
     secret: u64,

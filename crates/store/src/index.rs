@@ -1,15 +1,14 @@
-//! The keys in memory: which versions each has and where they lie, and the values of those in
-//! use.
+//! The in-memory key index: the versions of each key, their locations, and a cache of values.
 //!
-//! A key keeps its newest version in place and older ones, oldest first, beside it:
+//! Each key stores its newest version inline, and its older versions in ascending order:
 //!
 //! ```text
 //!   older: 4 put │ 7 put │ 9 delete      newest: 12 put        reading at 8 finds 7, at 9 nothing
 //! ```
 //!
-//! A tombstone is a version like any other until compaction takes it. Of an older version only
-//! the place is here, 24 bytes; its record knows the rest. Values of newest versions stay here
-//! as long as there is room (see [`KeyIndex::evict`]); all others are read from the segments.
+//! A tombstone is an ordinary version until compaction removes it. An older version takes 24 bytes,
+//! because only its location is in memory. The values of newest versions are cached up to a limit
+//! (see [`KeyIndex::evict`]). All other values are read from the segments.
 
 use std::{
     hint::black_box,
@@ -26,60 +25,60 @@ use crate::{
     sorted::{Entry, SortedMap},
 };
 
-/// What a value in memory costs beyond its bytes: the header of the allocator, and rounding.
+/// The allocator overhead of a cached value: its header and rounding.
 const VALUE_OVERHEAD: usize = 16;
 
-/// How many keys one call of [`KeyIndex::evict`] looks at: a bound on the time that the lock
-/// is held, well above the number of puts in a batch. A guess.
+/// The maximum number of keys that one call of [`KeyIndex::evict`] visits. It bounds the lock hold
+/// time, and is chosen to be well above the number of puts in a batch.
 const EVICT_KEYS_MAX: usize = 8192;
 
 const CACHE_LINE_BYTES: usize = 64;
 
-/// How much of a value is brought near: the processor guesses the rest of a long one itself.
+/// The number of cache lines to prefetch per value. The hardware prefetcher handles the rest.
 const DRAWN_LINES_MAX: usize = 8;
 
-/// Bounds between which no key is.
+/// An empty range.
 const NOTHING: Bounds<'static> = (Bound::Unbounded, Bound::Excluded(&[]));
 
 /// All keys, in order.
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
     keys: SortedMap<KeyEntry>,
-    /// Keys whose newest version is a tombstone.
+    /// The number of keys whose newest version is a tombstone.
     deleted: usize,
     /// The total length of the keys whose newest version is not a tombstone.
     live_key_bytes: usize,
-    /// The sum of [`KeyEntry::hash`] over all keys: what they are, but for their values.
+    /// The sum of [`KeyEntry::hash`] over all keys. It does not cover values.
     hash: u64,
-    /// What the values in memory cost.
+    /// The memory used by cached values.
     hot_bytes: usize,
     hot_bytes_max: usize,
-    /// Where eviction goes on: after this key.
+    /// The CLOCK hand: eviction continues after this key.
     hand: Option<Key>,
 }
 
-/// A key.
+/// The versions of one key.
 #[derive(Debug)]
 pub(crate) struct KeyEntry {
     newest: Newest,
-    /// The value of `newest`, if it is in memory. Never of a tombstone. A copy of its own: what
-    /// came with a command may be a part of something much larger.
+    /// The cached value of `newest`, which a tombstone never has. It is a copy, because the value
+    /// in a command may share a much larger buffer.
     hot: Option<Box<[u8]>>,
-    /// What few keys have.
+    /// Fields that few keys need.
     more: Option<Box<More>>,
 }
 
 const _: () = assert!(size_of::<KeyEntry>() == 64, "a key entry must stay 64 bytes");
 
-/// The newest version, and where it lies. Its lease is in [`More`].
+/// The newest version and its location. Its lease is in [`More`].
 #[derive(Debug)]
 struct Newest {
     main: i64,
     create_revision: i64,
     /// Zero in a tombstone.
     version: i64,
-    /// The highest bit says that the value was read since eviction came by: no command writes
-    /// as many keys.
+    /// The highest bit is set if the value was read since eviction last visited it. No command
+    /// writes enough keys to need that bit.
     sub: AtomicU32,
     place: Place,
 }
@@ -88,20 +87,20 @@ const TOUCHED: u32 = 1 << 31;
 
 #[derive(Debug, Default)]
 struct More {
-    /// Of the newest version, or zero.
+    /// The lease of the newest version, or zero.
     lease: i64,
     /// Oldest first.
     older: Vec<Older>,
 }
 
-/// An older version: its place, and whether it is a tombstone.
+/// An older version: its location, and whether it is a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Older {
     main: i64,
     sub: u32,
     segment: u32,
     offset: u32,
-    /// The highest bit marks a tombstone: no record is as long as 2 GiB.
+    /// The highest bit marks a tombstone. Records are smaller than 2 GiB.
     len: u32,
 }
 
@@ -140,9 +139,9 @@ impl Older {
 pub(crate) struct Hit<'a> {
     pub(crate) at: Revision,
     pub(crate) place: Place,
-    /// All of it but the value, if it is the newest version of its key.
+    /// The metadata of the version, if it is the newest one of its key.
     pub(crate) newest: Option<Version>,
-    /// Its value, if in memory.
+    /// The value, if it is cached.
     pub(crate) value: Option<&'a [u8]>,
 }
 
@@ -156,14 +155,14 @@ impl Newest {
         Revision { main: self.main, sub: self.sub.load(Ordering::Relaxed) & !TOUCHED }
     }
 
-    /// Notes that the value is read.
+    /// Marks the value as recently read.
     fn touch(&self) {
         if self.sub.load(Ordering::Relaxed) & TOUCHED == 0 {
             self.sub.fetch_or(TOUCHED, Ordering::Relaxed);
         }
     }
 
-    /// Whether the value was read since the last time.
+    /// Returns and clears the recently-read flag.
     fn take_touch(&mut self) -> bool {
         let sub = self.sub.get_mut();
         let was_touched = *sub & TOUCHED != 0;
@@ -183,7 +182,7 @@ impl KeyEntry {
         Self { newest: Newest::new(version, place), hot, more }
     }
 
-    /// An entry that a checkpoint holds.
+    /// Creates an entry for a recovered key.
     pub(crate) fn restored(version: &Version, place: Place, older: Vec<Older>) -> Self {
         let mut entry = Self::new(version, place, None);
         if !older.is_empty() {
@@ -192,7 +191,7 @@ impl KeyEntry {
         entry
     }
 
-    /// The newest version, be it a tombstone, and its place.
+    /// The newest version, which may be a tombstone, and its location.
     pub(crate) fn newest(&self) -> (Version, Place) {
         let Newest { create_revision, version, place, .. } = &self.newest;
         let (create_revision, version, place) = (*create_revision, *version, *place);
@@ -200,7 +199,8 @@ impl KeyEntry {
         (Version { at: self.newest.at(), create_revision, version, lease }, place)
     }
 
-    /// Of the key and its newest version; 0 if that is a tombstone, for compaction takes those.
+    /// Hashes the key and its newest version. Returns 0 for a tombstone, which compaction may
+    /// remove.
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         self.live().map_or(0, |version| key_hash(key, &version))
     }
@@ -215,7 +215,7 @@ impl KeyEntry {
         self.more.as_ref().map_or(&[], |more| &more.older)
     }
 
-    /// The version that is alive at `revision`.
+    /// The version that is live at `revision`.
     pub(crate) fn at(&self, revision: i64) -> Option<Hit<'_>> {
         if self.newest.main <= revision {
             if self.newest.is_tombstone() {
@@ -240,7 +240,7 @@ impl KeyEntry {
         (is_live && self.newest.create_revision <= revision) || self.at(revision).is_some()
     }
 
-    /// The version that is alive when nothing from `bound` on has been written.
+    /// The version that was live immediately before `bound`.
     pub(crate) fn before(&self, bound: Revision) -> Option<Hit<'_>> {
         if self.newest.at() < bound {
             return self.at(i64::MAX);
@@ -250,8 +250,7 @@ impl KeyEntry {
         older.get(after.checked_sub(1)?)?.hit()
     }
 
-    /// Has the value brought into the cache of the processor, if it is in memory, and what else
-    /// is needed for an answer. Does not wait.
+    /// Prefetches the cached value and the lease into the CPU cache.
     pub(crate) fn draw_near(&self) {
         black_box(self.more.as_ref().map_or(0, |more| more.lease));
         let value = self.hot.as_deref().unwrap_or_default();
@@ -273,14 +272,14 @@ impl KeyEntry {
         let more = self.more.get_or_insert_default();
         more.lease = version.lease;
         if more.older.len() == more.older.capacity() {
-            // Most keys have few versions: the growth of `Vec` would waste most of its first
-            // four places.
+            // Most keys have few versions, so the minimum capacity of a `Vec`, four elements, would
+            // be wasteful.
             more.older.reserve_exact(1 + more.older.len() / 2);
         }
         more.older.push(replaced);
     }
 
-    /// Where the version that was made at `at` lies, if it is known.
+    /// The location of the version created at `at`, if it is in the index.
     pub(crate) fn place_of(&self, at: Revision) -> Option<Place> {
         if self.newest.at() == at {
             return Some(self.newest.place);
@@ -289,8 +288,7 @@ impl KeyEntry {
         older.binary_search_by_key(&at, Older::at).ok().map(|found| older[found].place())
     }
 
-    /// Notes that the record of `at` lies elsewhere: at `to`, if it was at `from`. Returns
-    /// whether it was.
+    /// Relocates the record of version `at` to `to` if it is at `from`. Returns whether it was.
     pub(crate) fn move_record(&mut self, at: Revision, from: Place, to: Place) -> bool {
         if self.newest.at() == at {
             let is_there = self.newest.place == from;
@@ -310,19 +308,19 @@ impl KeyEntry {
         }
     }
 
-    /// Whether a version that is newer than `at` and not after `compact_revision` is kept: then
-    /// nobody sees what was before it.
+    /// Whether the index has a version after `at` and not after `compact_revision`. Such a version
+    /// supersedes all earlier ones.
     pub(crate) fn covers(&self, at: Revision, compact_revision: i64) -> bool {
         let older = self.older().iter().map(Older::at);
         let mut versions = older.chain([self.newest.at()]);
         versions.any(|version| at < version && version.main <= compact_revision)
     }
 
-    /// Whether history from `compact_revision` on needs the version made at `at`.
+    /// Whether the version created at `at` survives a compaction at `compact_revision`.
     ///
-    /// Everything after it does; up to it only the newest version, and if that is a tombstone
-    /// then only one of exactly this revision, for a watch may start there (etcd #18089,
-    /// #19179).
+    /// All later versions survive. Of the others, only the newest does. If that is a tombstone, it
+    /// survives only if it is at exactly this revision, because a watch may start there (etcd
+    /// #18089, #19179).
     pub(crate) fn retains(&self, at: Revision, compact_revision: i64) -> bool {
         if compact_revision < at.main {
             return true;
@@ -335,13 +333,13 @@ impl KeyEntry {
         })
     }
 
-    /// Forgets what [`retains`](Self::retains) denies. Returns whether anything is left.
+    /// Removes the versions that [`retains`](Self::retains) rejects. Returns whether any remain.
     fn compact(&mut self, compact_revision: i64, dead: &mut Vec<Place>) -> bool {
         if let Some(more) = &mut self.more {
             let versions = &mut more.older;
             let mut old = versions.partition_point(|version| version.main <= compact_revision);
             if compact_revision < self.newest.main {
-                // The last of them may be needed; if `newest` is old too, it is not.
+                // `newest` is after the compact revision, so the last old version may be needed.
                 let last = old.checked_sub(1).and_then(|last| versions.get(last));
                 old -=
                     usize::from(last.is_some_and(|last| {
@@ -364,12 +362,12 @@ impl KeyEntry {
         true
     }
 
-    /// What the value costs in memory.
+    /// The memory used by the cached value.
     fn hot_cost(&self) -> usize {
         self.hot.as_ref().map_or(0, |hot| hot.len() + VALUE_OVERHEAD)
     }
 
-    /// Adds a tombstone. Returns what its value has cost in memory.
+    /// Adds a tombstone. Returns the cache memory that this frees.
     pub(crate) fn delete(&mut self, at: Revision, place: Place) -> usize {
         let freed = self.hot_cost();
         self.hot = None;
@@ -378,7 +376,7 @@ impl KeyEntry {
     }
 }
 
-/// Whether the newest version up to the compact revision stays.
+/// Whether the newest version up to the compact revision is retained.
 fn is_kept(last: Revision, is_tombstone: bool, compact_revision: i64) -> bool {
     !is_tombstone || last.main == compact_revision
 }
@@ -396,7 +394,7 @@ impl KeyIndex {
         }
     }
 
-    /// Builds the index from the entries of all keys, in order, none of them with a value.
+    /// Builds the index from sorted entries without cached values.
     pub(crate) fn from_sorted(
         entries: impl IntoIterator<Item = (Key, KeyEntry)>,
         hot_bytes_max: usize,
@@ -411,15 +409,15 @@ impl KeyIndex {
         Self { keys, deleted, live_key_bytes, hash, hot_bytes: 0, hot_bytes_max, hand: None }
     }
 
-    /// One number for all keys and their newest versions, without the values. It does not depend on
-    /// the order of changes, nor on compaction.
+    /// A hash of all keys and their newest versions, excluding values. It depends neither on the
+    /// order of changes nor on compaction.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Adds a version as it was written once, without its value. Versions of a key come in
-    /// order. Of one that is known already the place is noted, which may be another; an older
-    /// one that is not known is dead.
+    /// Adds a previously written version without caching its value. The versions of a key must
+    /// arrive in order. For a known version, only the location is updated. An unknown older version
+    /// is obsolete and is ignored.
     pub(crate) fn replay(&mut self, key: &[u8], version: &Version, place: Place) {
         match self.keys.entry(key) {
             Entry::Occupied(entry) if entry.newest.at() < version.at => {
@@ -456,7 +454,8 @@ impl KeyIndex {
         self.keys.range((start, Bound::Unbounded))
     }
 
-    /// Forgets all that is dead by `compact_revision`, without counting it.
+    /// Removes all versions that are obsolete at `compact_revision`, without reporting their
+    /// locations.
     pub(crate) fn compact_all(&mut self, compact_revision: i64) {
         let (mut cursor, dead) = (None, &mut Vec::new());
         loop {
@@ -468,7 +467,7 @@ impl KeyIndex {
         }
     }
 
-    /// Hands the place of every version to `each`.
+    /// Calls `each` with the location of every version.
     pub(crate) fn places(&self, each: &mut dyn FnMut(Place)) {
         for (_, entry) in self.keys.iter() {
             entry.older().iter().for_each(|older| each(older.place()));
@@ -561,7 +560,7 @@ impl KeyIndex {
         self.hot_bytes -= bytes;
     }
 
-    /// How many keys have a value now.
+    /// The number of live keys.
     pub(crate) fn live_len(&self) -> usize {
         self.keys.len() - self.deleted
     }
@@ -571,8 +570,7 @@ impl KeyIndex {
         self.live_key_bytes
     }
 
-    /// How many keys between two bounds have a value now, if that is known without a look at
-    /// each of them.
+    /// The number of live keys between two bounds, if it can be computed without visiting them.
     pub(crate) fn count_live(&self, bounds: Bounds<'_>) -> Option<usize> {
         (self.deleted == 0).then(|| self.count(bounds))
     }
@@ -582,7 +580,7 @@ impl KeyIndex {
         self.keys.count(bounds)
     }
 
-    /// Puts a value that a read had to fetch back into memory, if it is still the newest.
+    /// Caches a value that was read from disk, if its version is still the newest.
     pub(crate) fn warm(&mut self, key: &[u8], at: Revision, value: Box<[u8]>) {
         let Some(entry) = self.keys.get_mut(key) else { return };
         let is_newest = entry.newest.at() == at;
@@ -592,9 +590,8 @@ impl KeyIndex {
         }
     }
 
-    /// Drops values until the rest fits, those first that nobody has read since the last time
-    /// (the CLOCK algorithm). Looks at a bounded number of keys, so a call may end above the
-    /// limit; the next one goes on.
+    /// Evicts values with the CLOCK algorithm until the cache is within its limit. Each call visits
+    /// a bounded number of keys, so the cache may exceed the limit until a later call.
     pub(crate) fn evict(&mut self) {
         let mut keys_left = EVICT_KEYS_MAX;
         while self.hot_bytes_max < self.hot_bytes && 0 < keys_left {
@@ -618,8 +615,8 @@ impl KeyIndex {
         }
     }
 
-    /// Compacts up to `keys_max` keys after `cursor`. The places of what is dead are added to
-    /// `dead`. Returns the cursor for the next call, or none when all keys were seen.
+    /// Compacts up to `keys_max` keys after `cursor`, and appends the locations of the removed
+    /// versions to `dead`. Returns the next cursor, or `None` after the last key.
     pub(crate) fn compact(
         &mut self,
         cursor: Option<&[u8]>,
@@ -630,7 +627,7 @@ impl KeyIndex {
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let mut deleted = 0;
         let last = self.keys.retain_range((start, Bound::Unbounded), keys_max, |_, entry| {
-            // Only tombstones go, and they have no value.
+            // Only deleted keys are removed, and they have no cached value.
             let is_left = entry.compact(compact_revision, dead);
             deleted += usize::from(!is_left);
             is_left

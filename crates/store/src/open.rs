@@ -1,13 +1,12 @@
-//! Opening a store: which segments count, where they end, and the index over them.
+//! Recovery: selects the current segments, finds their ends, and rebuilds the index.
 //!
-//! Frames are read in the order of history, after the newest checkpoint of the index or, without
-//! one, from the beginning; each is verified. The first frame that is broken is judged: at a
-//! place that was known to be durable it is damage, and the store is not opened; at the very end
-//! of history, where a crash may have torn what nobody was promised, it is cut. The replicated
-//! log has what was cut.
+//! Frames are read and verified in order, starting after the latest checkpoint or at the beginning.
+//! The first invalid frame is classified. If it is known to have been durable, it is corrupt, and
+//! the store does not open. If it is at the end of the history, where a crash may have torn it, it
+//! is truncated. The Raft log still contains the truncated commands.
 //!
-//! Events lie in the order of revisions and the index is in the order of keys: they are
-//! collected, sorted by both processors, and the map is built from its leaves up.
+//! Events are stored in revision order, but the index is in key order. Recovery therefore collects
+//! the events, sorts them on two threads, and bulk-loads the index.
 
 use std::{
     collections::BTreeMap,
@@ -42,26 +41,26 @@ use crate::{
     writer::Flushed,
 };
 
-/// How much is read at a time when something is looked for behind a broken place.
+/// The read size when searching for valid frames after an invalid one.
 const SEARCH_BYTES: u64 = 4 << 20;
 
-/// A store that has been read, before anybody uses it.
+/// A recovered store that is not in use yet.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) files: Files,
     pub(crate) state: State,
     pub(crate) flushed: Flushed,
-    /// Up to this compact revision no version in memory is dead.
+    /// The index contains no version that is obsolete at this compact revision.
     pub(crate) walked: i64,
     pub(crate) options: StoreOptions,
-    /// What was cut at the end.
+    /// The torn write that was truncated, if any.
     pub(crate) torn: Option<Torn>,
 }
 
-/// A version of a key, and where it lies.
+/// A version of a key, and its location.
 type Collected = (Key, Version, Place);
 
-/// The state that the files hold.
+/// Rebuilds the state from the files.
 pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, OpenError> {
     let chain = Chain::choose(&found)?;
     let threads = if options.background { 2 } else { 1 };
@@ -70,7 +69,7 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
     let loaded = newest.and_then(|path| {
         load(&files, path, threads, &|seq, generation, end| chain.number(seq, generation, end))
     });
-    // What a checkpoint points to was durable, whether `STATE` has heard of it or not.
+    // The records that a checkpoint refers to were durable, even if `STATE` does not cover them.
     let mark = loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.rests_on()));
     let with_checkpoint = match loaded {
         Some(mut loaded) => {
@@ -93,24 +92,24 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
     Ok(Opened { files, state, flushed, walked, options, torn })
 }
 
-/// The segments that count, in the order of history.
+/// The current segments, in sequence order.
 #[derive(Debug)]
 struct Chain {
     segments: Vec<Arc<Segment>>,
-    /// What follows them without a header, which a crash may have kept from being written.
+    /// A final segment without a valid header, whose creation a crash may have interrupted.
     unfinished: Option<Unfinished>,
 }
 
-/// A file that should be a segment and has no header.
+/// A segment file without a valid header.
 #[derive(Debug)]
 struct Unfinished {
     path: PathBuf,
-    /// Of the frames that may be in it.
+    /// The salt of any frames that it contains.
     salt: u32,
 }
 
 impl Chain {
-    /// Chooses from what lies there, and removes what others stand for.
+    /// Selects the current segments, and removes those that a rewrite has superseded.
     fn choose(found: &Found) -> Result<Self, OpenError> {
         let Found { files, mark, segments: paths, .. } = found;
         let mut newest: BTreeMap<u64, (u32, &PathBuf)> = BTreeMap::new();
@@ -128,8 +127,8 @@ impl Chain {
             }
             match Segment::open(&*files.disk, path)? {
                 Some(segment) => chain.push(segment, files.epoch, seq)?,
-                // A crash while it was made, unless a frame in it says otherwise. A copy gets
-                // its name when all of it is durable.
+                // A crash interrupted its creation, unless one of its frames proves otherwise. This
+                // cannot apply to a rewritten segment, which is renamed only once it is durable.
                 None if Some(seq) == last && mark.segment_seq < seq && generation == 0 => {
                     let salt = files.header(seq, 0).salt;
                     chain.unfinished = Some(Unfinished { path: path.clone(), salt });
@@ -139,7 +138,7 @@ impl Chain {
                 }
             }
         }
-        // Copies are made of segments that others follow.
+        // Only segments with a successor are rewritten.
         if let Some(copy) = chain.segments.last().filter(|last| 0 < last.header.generation) {
             let missing = files.segment_path(&files.header(copy.header.last_seq + 1, 0));
             return Err(OpenError::damaged(&missing, 0, "segment is missing"));
@@ -165,7 +164,8 @@ impl Chain {
         Ok(())
     }
 
-    /// The number of a segment of this generation and at least this length, or 0.
+    /// Returns the number of the segment if it has this generation and at least this length, or
+    /// else 0.
     fn number(&self, seq: u64, generation: u32, end: u64) -> u32 {
         let found = self.segments.binary_search_by_key(&seq, |segment| segment.header.seq);
         let Ok(at) = found else { return 0 };
@@ -175,7 +175,7 @@ impl Chain {
         if is_it { number_of(at) } else { 0 }
     }
 
-    /// Reads all frames that are not in a checkpoint.
+    /// Reads all frames that the checkpoint does not cover.
     fn read(
         &self,
         mark: DurableMark,
@@ -219,7 +219,7 @@ impl Chain {
         Ok(read)
     }
 
-    /// What has to be read of a segment.
+    /// Determines which part of a segment must be read.
     fn job(&self, at: usize, loaded: Option<&Loaded>) -> Job<'_> {
         let segment = &self.segments[at];
         let header = &segment.header;
@@ -248,31 +248,31 @@ fn number_of(at: usize) -> u32 {
     u32::try_from(at).expect("the segment count fits in u32") + 1
 }
 
-/// A segment that is to be read.
+/// A segment to scan.
 #[derive(Clone, Copy, Debug)]
 struct Job<'a> {
     segment: &'a Arc<Segment>,
     number: u32,
-    /// None if all of it is in the checkpoint.
+    /// The start offset, or `None` if the checkpoint covers the whole segment.
     from: Option<u64>,
-    /// The last frame before that, if it is known.
+    /// The last frame before that offset, if it is known.
     after_seq: Option<u64>,
 }
 
-/// What a segment holds.
+/// The result of scanning a segment.
 #[derive(Debug, Default)]
 struct Scanned {
     versions: Vec<Collected>,
     /// The trailers of its frames, concatenated.
     trailers: Vec<u8>,
-    /// The last frame that is intact, and the state after it.
+    /// The last intact frame, and the position after it.
     last: Option<(u64, Position)>,
     len: u64,
-    /// Where a frame is broken, and how.
+    /// The offset of the first invalid frame, and the reason.
     broken: Option<(u64, &'static str)>,
 }
 
-/// Reads segments, on as many threads.
+/// Scans the segments on up to `threads` threads.
 fn scan_all(jobs: &[Job<'_>], threads: usize) -> Vec<Result<Scanned, Fatal>> {
     let share = jobs.len().div_ceil(threads).max(1);
     if threads <= 1 || jobs.len() <= 1 {
@@ -337,24 +337,24 @@ impl Scanned {
     }
 }
 
-/// What was read.
+/// The combined result of all scans.
 #[derive(Debug, Default)]
 struct Read {
-    /// With their ends.
+    /// The segments and their lengths.
     segments: Vec<(Arc<Segment>, u64)>,
-    /// In the order of history, segment by segment.
+    /// The versions of each segment, in revision order.
     versions: Vec<Vec<Collected>>,
     tables: Tables,
-    /// The last frame, and the state after it.
+    /// The last frame, and the position after it.
     frame_seq: u64,
     position: Position,
-    /// The length of what was not in a checkpoint.
+    /// The number of bytes that no checkpoint covered.
     scanned_bytes: u64,
     torn: Option<Torn>,
 }
 
 impl Read {
-    /// Adds the next segment, and judges where it is broken.
+    /// Adds the next segment, and classifies its invalid frame as torn or corrupt.
     fn add(
         &mut self,
         segment: &Arc<Segment>,
@@ -384,7 +384,7 @@ impl Read {
             self.judge(segment, offset, len, what)?;
         } else if header.generation == 0 && header.last_seq == mark.segment_seq && len < mark.offset
         {
-            // A checkpoint may stand for what is gone; whoever takes over the state needs it.
+            // A checkpoint may cover the missing frames, but a snapshot still needs them.
             return Err(fatal(segment.damaged(len, "segment ends before its durable offset")));
         }
         if is_last && (end < len || durable_end < end) {
@@ -398,7 +398,7 @@ impl Read {
         Ok(())
     }
 
-    /// Whether a later frame proves that the one at `offset`, which is broken, was durable.
+    /// Fails if a later frame proves that the invalid frame at `offset` was durable.
     fn judge(&self, segment: &Segment, offset: u64, len: u64, what: &str) -> Result<(), OpenError> {
         let salt = segment.header.salt;
         let is_unreadable = what == UNREADABLE;
@@ -410,8 +410,8 @@ impl Read {
         })
     }
 
-    /// Builds the state, on top of what a checkpoint holds. `None` if that points to what is
-    /// not there.
+    /// Builds the state on top of the checkpoint's entries. Returns `None` if the checkpoint refers
+    /// to missing data.
     fn open(
         self,
         files: &Files,
@@ -473,12 +473,12 @@ impl Read {
 }
 
 impl Unfinished {
-    /// Whether a frame in it proves that it was durable once, which comes after `frame_seq`.
+    /// Fails if one of its frames proves that a frame after `frame_seq` was durable.
     fn judge(&self, files: &Files, frame_seq: u64) -> Result<(), OpenError> {
         let io = |error| OpenError::Io { path: self.path.clone(), source: Arc::new(error) };
         let file = files.disk.open(&self.path).map_err(io)?;
         let len = file.len().map_err(io)?;
-        // Where the first frame is, if there is one, is behind the beginning.
+        // The search skips its start offset, so begin just before the first frame.
         let from = (SEGMENT_HEADER_BYTES - FRAME_ALIGN) as u64;
         if len < from {
             return Ok(());
@@ -496,12 +496,12 @@ impl Unfinished {
     }
 }
 
-/// A frame behind the beginning of a place in a file that says that the one after `frame_seq`
-/// was durable.
+/// Searches after offset `from` for a frame which proves that the frame after `frame_seq` was
+/// durable.
 ///
-/// What cannot be read may be that frame: the error says where. If the beginning `is_unreadable`, or
-/// was never written, the power has failed there, and one place that cannot be read is the sector in
-/// which it did.
+/// An unreadable range could hide such a frame, so it causes an error with its offset. The
+/// exception is a power failure, indicated by a start that `is_unreadable` or was never written.
+/// One unreadable range is then tolerated as the sector that was being written.
 fn later_proof(
     file: &dyn DiskFile,
     salt: u32,
@@ -528,11 +528,11 @@ fn later_proof(
         if at + step == end {
             return Ok(None);
         }
-        at += step - FRAME_HEADER_BYTES as u64; // a header may cross the border
+        at += step - FRAME_HEADER_BYTES as u64; // a header may span two reads
     }
 }
 
-/// Whether a sector of these bytes, or what they have of the first, holds nothing but zeros.
+/// Whether any sector in `bytes`, including a partial first one, contains only zeros.
 fn is_unwritten(offset: u64, bytes: &[u8]) -> bool {
     const SECTOR: usize = 512;
     let first =
@@ -542,13 +542,13 @@ fn is_unwritten(offset: u64, bytes: &[u8]) -> bool {
     is_zero(first) || rest.chunks_exact(SECTOR).any(is_zero)
 }
 
-/// Removes a file that does not count.
+/// Removes an obsolete file.
 fn remove(files: &Files, path: &Path) -> Result<(), OpenError> {
     let io = |error| OpenError::Io { path: path.to_owned(), source: Arc::new(error) };
     files.remove(path).map_err(io)
 }
 
-/// What follows the segments that were read: the rest of the last one, or a new one.
+/// Creates the write buffer, which continues the last segment or starts a new one.
 fn tail_after(
     files: &Files,
     read: &[(Arc<Segment>, u64)],
@@ -571,13 +571,13 @@ fn tail_after(
     (tail, mark)
 }
 
-/// Where a record lies, if a place can say so.
+/// Returns the location of a record, or `None` if its offset or length is out of range.
 pub(crate) fn place_of(segment: u32, offset: u64, len: usize) -> Option<Place> {
     Some(Place { segment, offset: u32::try_from(offset).ok()?, len: u32::try_from(len).ok()? })
 }
 
-/// Cuts what is behind `end`, and makes sure that what is before it is on the disk and not in
-/// the memory of the kernel alone, where a failed sync of an earlier life may have left it.
+/// Truncates the segment at `end`, and rewrites and syncs the range from `from`. After a failed
+/// sync in an earlier process, that range may exist only in the page cache.
 fn settle(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), Fatal> {
     let io = |error| Fatal::io("repair the tail of", error);
     segment.file.set_len(end).map_err(io)?;
@@ -593,7 +593,7 @@ fn settle(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), F
     files.sync_dir().map_err(io)
 }
 
-/// Entries from the versions of segments.
+/// Sorts the versions of all segments into index entries.
 fn sorted(
     mut segments: Vec<Vec<Collected>>,
     may_use_threads: bool,
@@ -623,7 +623,7 @@ fn order((key, version, _): &Collected) -> (&Key, crate::record::Revision) {
     (key, version.at)
 }
 
-/// Entries from two sorted lists of versions.
+/// Merges two sorted lists of versions into index entries.
 struct Entries {
     first: Peekable<vec::IntoIter<Collected>>,
     second: Peekable<vec::IntoIter<Collected>>,

@@ -1,19 +1,17 @@
-//! A state from the bytes of a snapshot: built beside the one that is there, and put in its
-//! place in one step.
+//! Restores a snapshot: builds the new state alongside the current one, and switches atomically.
 //!
 //! ```text
 //!   snapshot ─► segments of the next epoch, index in memory ─► all of it verified, synced
 //!            ─► STATE names the next epoch ─► swap
 //! ```
 //!
-//! A crash before `STATE` is replaced leaves the old state, a crash after it the new one. Reads
-//! that are under way end in the old state, whose files are open for as long as they need them.
-//! What arrives is verified as if an enemy had sent it; until all of it has been, the old state
-//! is what everyone sees.
+//! A crash before `STATE` is replaced leaves the old state, and a crash after it leaves the new
+//! one. In-flight reads complete on the old state, whose files stay open until they finish. The
+//! snapshot is untrusted input, and the old state remains visible until all of it is verified.
 //!
-//! Values stay on disk until somebody reads them, so that no more memory is needed than the
-//! index takes, and the index grows in the order of the events: to sort them first would be
-//! faster and would need all of them in memory twice.
+//! Values stay on disk until they are read, so a restore needs only the memory of the index. The
+//! index is built in event order. Sorting the events first would be faster, but would hold them in
+//! memory twice.
 
 use std::{io, sync::Arc};
 
@@ -38,21 +36,19 @@ use crate::{
     writer::Flushed,
 };
 
-/// How much is written to a file at a time.
+/// The size of each write.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// How much is written before it is synced: little enough that nobody else's sync waits long.
+/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
 const SYNC_BYTES: usize = 8 << 20;
 
-/// The most segments: far more than any disk holds.
+/// The maximum number of segments, which is far more than any disk holds.
 const SEGMENTS_MAX: u32 = 1 << 20;
 
-/// The highest revision that is believed: so far below the end of the numbers that no command
-/// will ever get there.
+/// The highest accepted revision. It leaves enough headroom that later commands cannot overflow.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
-/// The highest number of a segment, a copy of one or a frame that is believed, for the same
-/// reason.
+/// The highest accepted segment number, frame number and generation, for the same reason.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 const GENERATION_MAX: u32 = u32::MAX / 2;
 
@@ -121,10 +117,10 @@ impl Store {
         let mut opened = build(&old, at, from)?;
         opened.state.tail.set_changes(changes);
         let told = {
-            // The old state must not say again that it is the one that counts.
+            // The lock keeps the old state from overwriting `STATE` with its own epoch.
             let mut flushed = old.flushed.lock();
             let told = opened.files.write_state(opened.flushed.mark, opened.flushed.has_metadata);
-            // After an error nobody can say which of the two a restart would find.
+            // After an error, it is unknown which epoch a restart would find.
             flushed.is_replaced = told.map_err(|fatal| old.fail(fatal))?;
             flushed.is_replaced
         };
@@ -135,13 +131,13 @@ impl Store {
         }
         let former = old.files.clone();
         self.replace(opened).map_err(|error| old.fail(Fatal::io("restore", error)))?;
-        // If that fails, the next start does it.
+        // If this fails, the next start removes the files.
         drop(former.remove_all());
         Ok(())
     }
 }
 
-/// The new state, complete and on disk, beside the old one.
+/// Builds the new state and makes it durable, without affecting the old one.
 fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened, RestoreError> {
     let mut input = Input { from, crc: 0 };
     let (position, count) = input.header()?;
@@ -166,7 +162,7 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
         .read_all(&mut input, count)
         .and_then(|()| builder.finish((position, at), old.options.clone()));
     if built.is_err() {
-        // If that fails, the next start does it.
+        // If this fails, the next start removes the files.
         drop(files.remove_all());
     }
     built
@@ -176,10 +172,10 @@ fn failed(error: io::Error) -> Fatal {
     Fatal::io("restore", error)
 }
 
-/// The bytes of the snapshot.
+/// The snapshot stream.
 struct Input<'a> {
     from: &'a mut dyn io::Read,
-    /// Of all bytes so far.
+    /// The checksum of all bytes read so far.
     crc: u32,
 }
 
@@ -232,7 +228,7 @@ impl Input<'_> {
         Ok((position, segments))
     }
 
-    /// The next frame of a segment, of which `left` bytes are left, into `frame`.
+    /// Reads the next frame into `frame`. The segment has `left` bytes remaining.
     fn frame(
         &mut self,
         salt: u32,
@@ -250,7 +246,7 @@ impl Input<'_> {
         }
         frame.clear();
         frame.extend_from_slice(&head);
-        // Grows with what arrives: a length is no reason to take memory.
+        // The length is untrusted, so the buffer grows only as data arrives.
         let rest = u64::from(header.len) - FRAME_HEADER_BYTES as u64;
         let read = io::Read::read_to_end(&mut io::Read::take(&mut *self.from, rest), frame);
         read.map_err(RestoreError::Read)?;
@@ -264,7 +260,7 @@ impl Input<'_> {
         Ok(header)
     }
 
-    /// Nothing may follow.
+    /// Checks that the stream has ended.
     fn end(&mut self) -> Result<(), RestoreError> {
         match self.fill(&mut [0]) {
             Err(RestoreError::Truncated) => Ok(()),
@@ -274,7 +270,7 @@ impl Input<'_> {
     }
 }
 
-/// Takes numbers off the front.
+/// Reads fixed-size fields from the start of a slice.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -285,16 +281,16 @@ impl Fields<'_> {
     }
 }
 
-/// Builds a state from events in their order.
+/// Builds a state from events in revision order.
 struct Builder {
     files: Files,
     index: KeyIndex,
     tables: Tables,
     segments: Segments,
-    /// Where the snapshot ends.
+    /// The position at the end of the snapshot.
     upto: Position,
     last: Revision,
-    /// The last segment and the last frame that were read, and the state after it.
+    /// The last segment and frame read, and the position after that frame.
     last_seq: u64,
     frame_seq: u64,
     position: Position,
@@ -324,7 +320,7 @@ impl Builder {
         input.end()
     }
 
-    /// Reads a segment into a file of its own.
+    /// Copies one segment from the stream to a new file.
     fn segment(&mut self, input: &mut Input<'_>, number: u32) -> Result<(), RestoreError> {
         let header: [u8; SEGMENT_HEADER_BYTES] = input.array()?;
         let header = SegmentHeader::decode(&header).map_err(|version| match version {
@@ -386,8 +382,8 @@ impl Builder {
         }
         let mut at = offset + FRAME_HEADER_BYTES as u64;
         for item in header.records(frame) {
-            // The checksum of a frame says that it is what was sent, that of a record that it
-            // will be what is read.
+            // The frame checksum only covers the transfer. Later reads verify the record checksum,
+            // so it must be valid too.
             let (_, record) = item.map_err(RestoreError::Damaged)?;
             let event = decode(record).map_err(RestoreError::Damaged)?;
             self.check(&event, header.position.revision)?;
@@ -404,7 +400,7 @@ impl Builder {
         Ok(())
     }
 
-    /// Refuses what no store has ever written, and what could not be counted on from.
+    /// Rejects events that no store writes, and values that could overflow later.
     fn check(&self, event: &Event<'_>, upto: i64) -> Result<(), RestoreError> {
         let version = event.version;
         if version.at <= self.last || upto < version.at.main || self.upto.revision < upto {
@@ -422,7 +418,7 @@ impl Builder {
         Ok(())
     }
 
-    /// Adds a frame that says where in the log this state stands, and makes all of it durable.
+    /// Appends a frame with the log position of the snapshot, and makes the state durable.
     fn finish(
         mut self,
         (position, at): (Position, (u64, u64)),
@@ -485,7 +481,7 @@ impl Builder {
 /// A segment that is being written.
 struct Output {
     segment: Segment,
-    /// Where it ends.
+    /// The current end offset.
     at: u64,
     unsynced: usize,
 }

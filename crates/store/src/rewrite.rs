@@ -1,21 +1,19 @@
-//! Copying what is left of segments that are mostly dead, so that their space can be given
-//! back.
+//! Rewrites segments that are mostly obsolete, to reclaim their space.
 //!
 //! ```text
-//!   choose neighbours ─► copy live records to a .tmp ─► sync, rename, sync ─► the index points
-//!   to the copies, a few hundred at a time ─► remove the old files
+//!   choose adjacent segments ─► copy live records to a .tmp ─► sync, rename, sync ─► update the
+//!   index, a few hundred records at a time ─► delete the old files
 //! ```
 //!
-//! A deletion that is dead, for no reader may ask about the time before it, is not needed, but
-//! its record may be: as long as an older segment holds a put of the key that is as dead and not
-//! removed yet, whoever reads the segments would take that for the newest version. So it is
-//! copied, a *grave*, unless all older segments were copied since compaction has passed it, or a
-//! later version covers both. When graves take too much, the segments that they are kept for are
-//! copied first, the oldest first, and then they go.
+//! Readers do not need an obsolete tombstone, but recovery may. If an older segment still contains
+//! an obsolete put of the key, replaying the segments without the tombstone would resurrect the
+//! key. The tombstone is therefore *retained*, unless all older segments were rewritten after it
+//! became obsolete, or a later version supersedes both. When retained tombstones take too much
+//! space, the older segments are rewritten, oldest first, so that the tombstones can be dropped.
 //!
-//! A crash before the rename leaves the old files, one after it both: the higher generation
-//! stands for those before it. The last frame of what is copied keeps its number and position,
-//! be it without records, for it may be the last one of all.
+//! A crash before the rename leaves the old files. A crash after it leaves both, and recovery
+//! prefers the higher generation. The last source frame keeps its number and position even if it
+//! has no live records, because it may be the last frame of the store.
 
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
@@ -33,80 +31,80 @@ use crate::{
     writer::full,
 };
 
-/// Below this share of live records a segment is rewritten.
+/// A segment is rewritten if its fraction of live records is below this.
 const LIVE_RATIO: f64 = 0.7;
 
-/// When graves take more than one in so many of the bytes that are alive, and more than a
-/// segment, they have to go. A guess: all of the store is read for it at worst.
+/// Retained tombstones are purged once they exceed both one segment and this fraction of the live
+/// bytes. The value is an estimate. In the worst case, a purge reads the whole store.
 const GRAVES_SHARE: u64 = 4;
 
 /// A segment is oversized if it exceeds the configured size by this factor.
 const OVERSIZED_FACTOR: u64 = 2;
 
-/// How many segments become one, at most.
+/// The maximum number of segments that are merged into one.
 const RUN_MAX: usize = 8;
 
-/// How long they are together, at most: a copy is not longer, and a place in it has 32 bits.
+/// The maximum total size of merged segments. It bounds the copy, whose offsets have 32 bits.
 const RUN_BYTES: u64 = 3 << 30;
 
-/// What a step reads.
+/// The number of bytes read per step.
 const STEP_BYTES: u64 = 512 << 10;
 
-/// How many records a step makes the index point to.
+/// The number of index entries updated per step.
 const STEP_MOVES: usize = 500;
 
-/// What is copied before it is synced: little enough that nobody else's sync waits for long.
+/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
 const SYNC_BYTES: usize = 4 << 20;
 
-/// The frames that are written.
+/// The target size of a rewritten frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// What a step has come to.
+/// The outcome of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     More,
     Done,
-    /// The disk is full. Everything is as it was.
+    /// The disk is full. The rewrite was abandoned without any effect.
     NoSpace,
 }
 
-/// Segments that are being rewritten into one.
+/// A rewrite of adjacent segments into one.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     sources: Vec<(u32, Held)>,
-    /// The source that is being read, and how far.
+    /// The index of the source being read, and the offset in it.
     reading: usize,
     offset: u64,
-    /// The number of the new segment, its file, and the name that it will get.
+    /// The number, temporary file and final path of the new segment.
     number: u32,
     target: Segment,
     path: PathBuf,
-    /// Where `out` begins in the file, and what of the file is not synced.
+    /// The file offset of `out`, and the number of unsynced bytes in the file.
     out_start: u64,
     unsynced: usize,
     out: Vec<u8>,
-    /// The frame in `out` that is growing: where it begins, its records.
+    /// The start and the record count of the open frame in `out`.
     frame_start: usize,
     frame_count: u32,
-    /// The last frame that was read, and the last one that was written.
+    /// The last frame read, and the last frame written.
     last_read: (u64, Position),
     last_written: u64,
-    /// The compact revision by which versions are dead, and the one up to which all that is
-    /// dead in older segments is gone.
+    /// The compact revision that determines which versions are obsolete, and the one up to which
+    /// older segments contain no obsolete puts.
     walked: i64,
     floor: i64,
     graves: Graves,
     moves: Vec<Move>,
-    /// How many of `moves` the index knows.
+    /// The number of `moves` that are applied to the index.
     moved: usize,
     is_published: bool,
 }
 
-/// What there is to rewrite.
+/// The result of planning a rewrite.
 pub(crate) enum Planned {
     Rewrite(Box<Rewrite>),
     Nothing,
-    /// Something, and nowhere to put it.
+    /// A rewrite is due, but the disk is full.
     NoSpace,
 }
 
@@ -120,9 +118,8 @@ struct Move {
 }
 
 impl Shared {
-    /// Chooses neighbours that are worth to be rewritten, if there are any. Segments before
-    /// `active_seq` are complete.
-    /// No version in memory is dead by the compact revision `walked`.
+    /// Starts a rewrite if any segments qualify. Segments before `active_seq` are sealed. The index
+    /// contains no version that is obsolete at the compact revision `walked`.
     pub(crate) fn plan_rewrite(&self, active_seq: u64, walked: i64) -> Result<Planned, Fatal> {
         let mut complete = self.state.read().segments.in_order();
         complete.retain(|(_, held)| held.header.last_seq < active_seq);
@@ -171,14 +168,13 @@ impl Shared {
         })))
     }
 
-    /// Half a copy on a full disk is in the way. If it cannot be removed either, the next start
-    /// does it.
+    /// Removes a partial copy to free its space. If that fails, the next start removes it.
     fn compaction_found_no_space(&self, temporary: &std::path::Path) {
         drop(self.files.remove(temporary));
     }
 }
 
-/// The neighbours whose rewriting gives back the most for what it copies.
+/// Chooses the adjacent segments whose rewrite reclaims the most space per byte copied.
 fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> {
     let len = |held: &Held| held.end - SEGMENT_HEADER_BYTES as u64;
     #[expect(clippy::cast_precision_loss, reason = "a ratio")]
@@ -191,12 +187,11 @@ fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> 
     let order = |a: &Held, b: &Held| {
         is_oversized(a).cmp(&is_oversized(b)).then(ratio(a).total_cmp(&ratio(b)))
     };
-    // One that is worn and still as short as it gets is nothing to begin with, though its
-    // neighbours may take it along.
+    // A segment that cannot shrink never starts a run, but it may be merged into one.
     let worst = (0..complete.len())
         .filter(|&at| is_worn(&complete[at].1) && has_dead(&complete[at].1))
         .min_by(|&a, &b| order(&complete[a].1, &complete[b].1));
-    // A small one alone gives nothing back; with a small neighbour it does.
+    // A small segment is worth rewriting only together with a small neighbor.
     let alone = worst.or_else(|| buried(complete, segment_bytes));
     let start = alone.or_else(|| {
         (1..complete.len()).find(|&at| is_small(&complete[at - 1].1) && is_small(&complete[at].1))
@@ -221,9 +216,9 @@ fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> 
     (run.len() > 1 || alone.is_some()).then_some(run)
 }
 
-/// The segment to be copied next so that graves can go, if there are too many of them: the
-/// oldest that may hold what the oldest graves are kept for, or else that of the graves. What
-/// they are kept for does not grow, so this comes to an end.
+/// Returns the next segment to rewrite if too many tombstones are retained. That is the oldest
+/// segment that may contain puts deleted by the oldest retained tombstones, or else the segment of
+/// those tombstones. The set of such puts never grows, so this terminates.
 fn buried(complete: &[(u32, Held)], segment_bytes: u64) -> Option<usize> {
     let sum = |of: fn(&Held) -> u64| complete.iter().map(|(_, held)| of(held)).sum::<u64>();
     let graves = sum(|held| held.graves.bytes);
@@ -235,15 +230,15 @@ fn buried(complete: &[(u32, Held)], segment_bytes: u64) -> Option<usize> {
     complete[..first].iter().position(|(_, held)| held.graves.clean_at < upto).or(Some(first))
 }
 
-/// Whether a copy would be shorter: one that holds little more than its last position is not,
-/// and to copy it again would never end.
+/// Whether a copy would be smaller. A segment that holds little more than its last position would
+/// otherwise be rewritten forever.
 fn has_dead(held: &Held) -> bool {
     let frame = (FRAME_HEADER_BYTES as u64 + held.kept_bytes()).next_multiple_of(8);
     SEGMENT_HEADER_BYTES as u64 + frame < held.end
 }
 
 impl Rewrite {
-    /// Does a little of it.
+    /// Performs one step of the rewrite.
     pub(crate) fn step(&mut self, shared: &Shared) -> Result<Progress, Fatal> {
         let outcome = if self.reading < self.sources.len() {
             self.copy(shared)
@@ -262,7 +257,7 @@ impl Rewrite {
         Ok(Progress::More)
     }
 
-    /// Copies what is live of the next frames. False if the disk is full.
+    /// Copies the live records of the next frames. Returns `false` if the disk is full.
     fn copy(&mut self, shared: &Shared) -> Result<bool, Fatal> {
         let (number, source) = self.sources[self.reading].clone();
         let segment = source.segment.expect("complete segments are on disk");
@@ -304,7 +299,7 @@ impl Rewrite {
         self.write_out(SYNC_BYTES / 4)
     }
 
-    /// Whether the index does without a record, and those who read the segments may not.
+    /// Whether `event` is an obsolete tombstone that recovery still needs.
     fn is_grave(&self, event: &Event<'_>, known: Option<&KeyEntry>) -> bool {
         let at = event.version.at;
         event.version.is_tombstone()
@@ -312,7 +307,7 @@ impl Rewrite {
             && !known.is_some_and(|key| key.covers(at, self.walked))
     }
 
-    /// Copies a record. Returns where to.
+    /// Copies a record, and returns its new location.
     fn keep(&mut self, from: Place, record: &[u8]) -> Place {
         if self.frame_count == 0 {
             self.begin_frame();
@@ -342,7 +337,7 @@ impl Rewrite {
         self.last_written = seq;
     }
 
-    /// Writes whole frames out when there are `least` bytes of them.
+    /// Writes the sealed frames if they have at least `least` bytes.
     fn write_out(&mut self, least: usize) -> Result<bool, Fatal> {
         if self.frame_start < least.max(1) {
             return Ok(true);
@@ -363,12 +358,12 @@ impl Rewrite {
         Ok(true)
     }
 
-    /// Nobody counts on the copy yet, so if this finds the disk full all is as it was.
+    /// Nothing depends on the copy yet, so a full disk is harmless here.
     fn sync(&self) -> Result<bool, Fatal> {
         full(self.target.file.sync_data(), "compact").map(|synced| synced.is_some())
     }
 
-    /// Makes the copy durable under its name.
+    /// Makes the copy durable under its final name.
     fn publish(&mut self, shared: &Shared) -> Result<bool, Fatal> {
         if 0 < self.frame_count || self.last_written < self.last_read.0 {
             self.seal_frame();
@@ -381,7 +376,7 @@ impl Rewrite {
             return Ok(false);
         }
         if full(files.sync_dir(), "compact")?.is_none() {
-            // It must not stand beside copies that are made later, of other neighbours.
+            // Later rewrites may merge different segments, and this copy must not overlap them.
             files.remove(&self.path).map_err(|error| Fatal::io("compact", error))?;
             return Ok(false);
         }
@@ -396,7 +391,7 @@ impl Rewrite {
         Ok(true)
     }
 
-    /// Makes the index point to some of the copies.
+    /// Updates the index for the next batch of copied records.
     fn point(&mut self, shared: &Shared) {
         let mut state = shared.state.write();
         let state_ref = &mut *state;
@@ -411,7 +406,7 @@ impl Rewrite {
         RwLockWriteGuard::unlock_fair(state);
     }
 
-    /// Removes what the copy stands for.
+    /// Deletes the source segments.
     fn clean_up(&mut self, shared: &Shared) -> Result<(), Fatal> {
         let sources = self.sources.iter().map(|(number, _)| *number);
         shared.state.write().segments.replace(sources, self.number);

@@ -1,4 +1,4 @@
-//! The segments of a store, and how much of each is still needed.
+//! The segments of a store, and the number of live bytes in each.
 
 use std::{
     collections::{BTreeMap, btree_map::Range},
@@ -7,38 +7,38 @@ use std::{
 
 use crate::segment::{Place, Segment, SegmentHeader};
 
-/// All segments, by the numbers that they have in this process.
+/// All segments, by their process-local numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Segments {
     held: BTreeMap<u32, Held>,
-    /// Of all segments together.
+    /// The total over all segments.
     live_bytes: u64,
 }
 
-/// A segment.
+/// A segment and its usage.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub(crate) header: SegmentHeader,
-    /// None while all of it is in memory.
+    /// `None` until the segment is first flushed.
     pub(crate) segment: Option<Arc<Segment>>,
-    /// What is durable of its file.
+    /// The durable length of the file.
     pub(crate) end: u64,
     /// Bytes of records that the index points to.
     pub(crate) live_bytes: u64,
-    /// A copy of others, which still count.
+    /// The segment is the result of a rewrite that has not replaced its sources yet.
     pub(crate) is_copy: bool,
     pub(crate) graves: Graves,
 }
 
-/// What compaction knows of the dead records in a segment that it has copied.
+/// The obsolete records that remain in a rewritten segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Graves {
-    /// Bytes of deletions that are kept for what lies in older segments (see
-    /// [`rewrite`](crate::rewrite)),
+    /// The size of the tombstones that are retained because of puts in older segments. See
+    /// [`rewrite`](crate::rewrite).
     pub(crate) bytes: u64,
-    /// and the highest of their revisions.
+    /// The highest revision of those tombstones.
     pub(crate) upto: i64,
-    /// But for those it holds nothing that is dead by this compact revision.
+    /// Apart from those tombstones, no record is obsolete at this compact revision.
     pub(crate) clean_at: i64,
 }
 
@@ -49,7 +49,7 @@ impl Default for Graves {
 }
 
 impl Held {
-    /// A segment of which nothing is on disk.
+    /// A segment that has not been flushed yet.
     pub(crate) fn unwritten(header: SegmentHeader) -> Self {
         let graves = Graves::default();
         Self { header, segment: None, end: 0, live_bytes: 0, is_copy: false, graves }
@@ -61,7 +61,7 @@ impl Held {
         Self { segment: Some(segment), end, ..unwritten }
     }
 
-    /// Bytes of records that a copy would hold.
+    /// The size of the records that a rewrite would copy.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.live_bytes + self.graves.bytes
     }
@@ -72,12 +72,12 @@ impl Segments {
         self.held.get(&number)
     }
 
-    /// The place in history of a segment that is known.
+    /// The sequence number of a segment, or 0 if it is unknown.
     pub(crate) fn seq(&self, number: u32) -> u64 {
         self.get(number).map_or(0, |held| held.header.seq)
     }
 
-    /// The file in which a record lies that is not in memory.
+    /// The file that contains a flushed record.
     pub(crate) fn file(&self, place: Place) -> Option<&Arc<Segment>> {
         self.get(place.segment)?.segment.as_ref()
     }
@@ -88,7 +88,8 @@ impl Segments {
         assert!(former.is_none(), "segment {number} already exists");
     }
 
-    /// Lets the copy `number` count in the place of `sources`, to which the index points no more.
+    /// Replaces `sources` with the rewritten segment `number`. The index must no longer refer to
+    /// them.
     pub(crate) fn replace(&mut self, sources: impl IntoIterator<Item = u32>, number: u32) {
         for source in sources {
             let held = self.held.remove(&source).expect("the source segment exists");
@@ -97,28 +98,28 @@ impl Segments {
         self.held.get_mut(&number).expect("the copy exists").is_copy = false;
     }
 
-    /// Notes what is on disk of a segment.
+    /// Records the durable length of a segment.
     pub(crate) fn written(&mut self, number: u32, segment: &Arc<Segment>, end: u64) {
         let held = self.held.entry(number).or_insert_with(|| Held::unwritten(segment.header));
         held.segment.get_or_insert_with(|| Arc::clone(segment));
         held.end = end;
     }
 
-    /// Counts records that the index points to from here on.
+    /// Counts newly appended records as live.
     pub(crate) fn grow(&mut self, number: u32, header: SegmentHeader, bytes: u64) {
         let held = self.held.entry(number).or_insert_with(|| Held::unwritten(header));
         held.live_bytes += bytes;
         self.live_bytes += bytes;
     }
 
-    /// Counts a record that the index points to, in a segment that is there.
+    /// Counts a record in an existing segment as live.
     pub(crate) fn revive(&mut self, place: Place) {
         let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
         held.live_bytes += u64::from(place.len);
         self.live_bytes += u64::from(place.len);
     }
 
-    /// Counts a record that nothing points to any more.
+    /// Counts a record as obsolete.
     pub(crate) fn bury(&mut self, place: Place) {
         let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
         held.live_bytes -= u64::from(place.len);
@@ -130,7 +131,7 @@ impl Segments {
         self.live_bytes
     }
 
-    /// Bytes that are durable in files.
+    /// The total durable length of the segment files.
     pub(crate) fn disk_bytes(&self) -> u64 {
         self.held.values().map(|held| held.end).sum()
     }
@@ -139,7 +140,7 @@ impl Segments {
         self.held.range(..)
     }
 
-    /// Those that are on disk and count, in the order of history.
+    /// The flushed segments in sequence order, excluding incomplete rewrites.
     pub(crate) fn in_order(&self) -> Vec<(u32, Held)> {
         let on_disk = self.iter().filter(|(_, held)| held.segment.is_some() && !held.is_copy);
         let mut held: Vec<_> = on_disk.map(|(number, held)| (*number, held.clone())).collect();

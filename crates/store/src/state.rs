@@ -1,5 +1,5 @@
-//! The state of the machine and the writes that change it. Everything here runs under the one
-//! lock of the store, on the thread that applies.
+//! The store's state and the writes that change it. All of this code runs under the state lock, on
+//! the apply thread.
 
 use std::{iter, path::PathBuf, sync::Arc};
 
@@ -31,40 +31,40 @@ use crate::{
     watch::{News, WatchEvent},
 };
 
-/// What copies a larger value is not brief.
+/// A put with a larger value is not brief.
 const BRIEF_BYTES_MAX: usize = 16 << 10;
 
-/// A transaction with more guards and operations is not brief.
+/// A transaction with more comparisons and operations is not brief.
 const BRIEF_OPS_MAX: usize = 8;
 
-/// All that the lock guards.
+/// The data that the state lock protects.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) index: KeyIndex,
-    /// What is not on disk yet.
+    /// The unflushed frames.
     pub(crate) tail: Tail,
-    /// What is, and how much of it is needed.
+    /// The segment files and their usage.
     pub(crate) segments: Segments,
-    /// How far the commands in `index` go; the disk is behind by what is in `tail`.
+    /// The position of the last applied command. The files lag behind it by the contents of `tail`.
     pub(crate) position: Position,
     /// The last frame that is known to be durable.
     pub(crate) durable_frame: u64,
-    /// [`ANSWER_BYTES_MAX`](crate::measure::ANSWER_BYTES_MAX), but in tests.
+    /// [`ANSWER_BYTES_MAX`](crate::measure::ANSWER_BYTES_MAX), except in tests.
     pub(crate) answer_bytes_max: usize,
     pub(crate) limits: WriteLimits,
     pub(crate) leases: LeaseKeys,
     pub(crate) tables: Tables,
-    /// What watchers are to be told when the batch is applied.
+    /// The watch events to publish at the end of the batch.
     pub(crate) news: News,
-    /// What the command that was applied last returns, and is not read yet.
+    /// The deferred reads for the response of the last applied command.
     pub(crate) late: Vec<Late>,
 }
 
 impl State {
     /// Applies one command.
     ///
-    /// A refusal has changed nothing. [`StoreError::Fatal`] may have changed anything: the
-    /// caller must let nobody see this state again.
+    /// A rejected command has no effect. After [`StoreError::Fatal`], the state may be partly
+    /// updated, and the caller must never expose it again.
     pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, StoreError> {
         self.apply_within(request, u64::MAX)
     }
@@ -105,7 +105,7 @@ impl State {
         }
     }
 
-    /// Whether a request is about a few keys, and no file has to be read for it now.
+    /// Whether a request touches only a few keys and needs no immediate disk read.
     pub(crate) fn is_brief(&self, request: &Request) -> bool {
         match request {
             Request::Put(put) => self.is_brief_put(put),
@@ -114,7 +114,7 @@ impl State {
                 compare.len() + success.len() + failure.len() <= BRIEF_OPS_MAX
                     && compare.iter().all(|compare| self.is_brief_guard(compare))
                     && success.iter().chain(failure).all(|op| match op {
-                        // What is on disk is read later.
+                        // Reads from disk are deferred.
                         RequestOp::Range(range) => range.range_end.is_empty(),
                         RequestOp::Put(put) => self.is_brief_put(put),
                         RequestOp::DeleteRange(delete) => self.is_brief_deletion(delete),
@@ -141,18 +141,18 @@ impl State {
         compare.range_end.is_empty() && (!needs_value || self.is_at_hand(&compare.key))
     }
 
-    /// Whether a watcher is to be told what the key was before.
+    /// Whether a watcher of the key has requested previous values.
     fn is_prev_watched(&self, key: &[u8]) -> bool {
         self.news.interest(key) == Some(true)
     }
 
-    /// Whether the value of a key is in memory, if it has one.
+    /// Whether the key is absent or its value is cached.
     fn is_at_hand(&self, key: &[u8]) -> bool {
         let hit = self.index.get(key).and_then(|entry| entry.at(i64::MAX));
         hit.is_none_or(|hit| hit.value.is_some())
     }
 
-    /// Adds a frame that says how far the state goes, if none does.
+    /// Appends a frame with the current position, unless the last frame already has it.
     pub(crate) fn mark(&mut self) {
         self.roll_unless_fits(0);
         let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
@@ -185,34 +185,34 @@ impl State {
     }
 }
 
-/// The writes of one command: they share a revision and count their sub revisions.
+/// The writes of one command, which share a revision and have consecutive sub revisions.
 pub(crate) struct Write<'a> {
     state: &'a mut State,
     /// The revision of the writes, if there are any.
     main: i64,
     next_sub: u32,
-    /// How many operations have run.
+    /// The number of completed operations.
     ops: usize,
-    /// What may still be copied at once.
+    /// The response bytes that may still be copied under the lock.
     bytes_left: usize,
 }
 
 impl Write<'_> {
-    /// The revision that a response shows: the new one after the first write, the current one
-    /// before.
+    /// The revision for a response header: the new one after the first write, and the current one
+    /// before it.
     fn revision(&self) -> i64 {
         if self.next_sub == 0 { self.main - 1 } else { self.main }
     }
 
-    /// A read that sees the writes before it. Its revision has been checked.
+    /// Reads a range, including the earlier writes of this command. Its revision must be valid.
     pub(crate) fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, Fatal> {
         let response = self.read(request)?;
         self.ops += 1;
         Ok(response)
     }
 
-    /// What an operation returns; nothing yet, if it is too large to be copied under the lock, or on
-    /// disk.
+    /// Reads the result of an operation. If it is on disk or too large to copy under the lock,
+    /// defers the read and returns an empty response.
     fn read(&mut self, request: &RangeRequest) -> Result<RangeResponse, Fatal> {
         let current = self.revision();
         let at = if request.revision <= 0 { current } else { request.revision };
@@ -232,13 +232,13 @@ impl Write<'_> {
         Ok(RangeResponse::default())
     }
 
-    /// Keys as they are before this operation changes them.
+    /// Reads keys before the current operation changes them.
     fn read_prev(&mut self, key: &Bytes, range_end: &Bytes) -> Result<Vec<KeyValue>, Fatal> {
         let (key, range_end) = (key.clone(), range_end.clone());
         self.read(&RangeRequest { key, range_end, ..RangeRequest::default() }).map(|read| read.kvs)
     }
 
-    /// A put that has been checked.
+    /// Applies a validated put.
     pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Fatal> {
         let interest = self.state.news.interest(&request.key);
         let wants_prev = interest.unwrap_or(false);
@@ -315,7 +315,7 @@ impl Write<'_> {
         Ok(response)
     }
 
-    /// The newest version of a key, as this command has left it.
+    /// The newest version of a key, including the earlier writes of this command.
     fn newest(&self, key: &[u8]) -> Result<Option<KeyValue>, Fatal> {
         let Some(hit) = self.state.index.get(key).and_then(|entry| entry.at(i64::MAX)) else {
             return Ok(None);
@@ -330,8 +330,8 @@ impl Write<'_> {
     }
 }
 
-/// What clients see of a version that was found, read from where it is. Under the lock: a record
-/// is where the index says.
+/// Builds the key-value pair of a version from the cache, the write buffer or a segment. The state
+/// lock must be held, so that the record cannot be relocated.
 pub(crate) fn complete(
     tail: &Tail,
     segments: &Segments,
@@ -349,7 +349,7 @@ pub(crate) fn complete(
     Ok(key_value(key, &event.version, Bytes::copy_from_slice(event.value)))
 }
 
-/// The file that holds a record.
+/// The file that contains a record.
 pub(crate) fn file_of(segments: &Segments, place: Place) -> Result<&Arc<Segment>, Fatal> {
     segments.file(place).ok_or_else(|| Fatal::Corrupt {
         file: PathBuf::new(),

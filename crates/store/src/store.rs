@@ -1,24 +1,23 @@
-//! The store: one lock, around it reads, applying, and a thread that brings frames to disk.
+//! The store: its state under one lock, the read and apply paths, and the writer thread.
 //!
 //! ```text
 //!   apply thread ──write lock──► index + tail ◄──read lock── readers, any thread
 //!                                       │  ▲                     │
-//!                            chunks     ▼  │ forget     records  ▼
+//!                            chunks     ▼  │ release    records  ▼
 //!                       writer thread ──────────► segments ◄─────┘
 //! ```
 //!
-//! [`Store::restore`] exchanges all of it at once for what a snapshot holds: reads that are
-//! under way end where they began.
+//! [`Store::restore`] atomically replaces all of this with the contents of a snapshot. In-flight
+//! reads complete on the old state.
 //!
-//! Applying touches memory alone: each batch becomes one frame at the end of history, the
-//! position in the log with it. A large batch is split into several frames between commands.
-//! The writer thread takes what is there every `flush_interval` or
-//! `flush_bytes`, writes it and syncs it; until then the replicated log is what keeps it, and
-//! [`Store::durable_applied`] says what may be purged there. Checkpoints of the index and
-//! compaction run on the same thread in small steps.
+//! Applying only modifies memory. Each batch becomes one frame, which also records the log
+//! position. A large batch is split into several frames between commands. The writer thread writes
+//! and syncs the buffered frames every `flush_interval` or `flush_bytes`. Until then, the Raft log
+//! provides durability, and [`Store::durable_applied`] limits how far it may be purged. Index
+//! checkpoints and compaction run on the same thread in small steps.
 //!
-//! Lock order: the turn of the flush, checkpoint, compaction, state. No lock is held while
-//! waiting for a client, and the state's never during a write to disk.
+//! The lock order is flush, checkpoint, compaction, state. No lock is held while waiting for a
+//! client, and the state lock is never held during a disk write.
 
 use std::{
     fmt,
@@ -54,26 +53,26 @@ use crate::{
     writer::{self, Flushed, Signal},
 };
 
-/// How many keys a read looks at before it lets writers pass: about 50 µs.
+/// The number of keys that a read visits before it yields the lock to writers: about 50 µs.
 pub(crate) const STEP_KEYS: usize = 256;
 
-/// How long a thread that must not wait tries to get the lock: applying a batch seldom takes longer.
+/// How long a non-blocking read waits for the lock. Applying a batch rarely takes longer.
 const GET_PATIENCE: Duration = Duration::from_micros(200);
 
-/// What may be copied there.
+/// The maximum number of bytes that a non-blocking read copies.
 const GET_BYTES_MAX: usize = 64 << 10;
 
-/// How long `apply` waits for room before it looks again whether the store still works.
+/// How often `apply` checks for a failed store while it waits under backpressure.
 const ROOM_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often a read starts again because compaction has overtaken it, before it keeps
-/// compaction out. More than one compaction during a read is rare.
+/// How often a read restarts after a concurrent compaction before it holds the lock throughout.
+/// More than one compaction during a read is rare.
 const ATTEMPTS: usize = 3;
 
 /// A batch is split after the command that brings its frame to this size.
 const FRAME_BYTES: usize = 8 << 20;
 
-/// How many fetched values wait to be put back into memory, at most.
+/// The maximum number of values read from disk that wait to be cached.
 const FETCHED_MAX: usize = 4096;
 
 /// Configuration for a [`Store`]. The defaults are suitable for a server.
@@ -117,7 +116,7 @@ impl Default for StoreOptions {
     }
 }
 
-/// A number that nobody can guess.
+/// Returns an unpredictable number.
 pub(crate) fn chance() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(())
@@ -131,7 +130,7 @@ pub(crate) fn chance() -> u64 {
 #[derive(Debug)]
 pub struct Store {
     live: RwLock<Live>,
-    /// They outlive a restore.
+    /// The watchers, which survive a restore.
     watchers: Arc<Watchers>,
 }
 
@@ -194,27 +193,27 @@ pub struct Torn {
     pub bytes: u64,
 }
 
-/// What a snapshot replaces: the state with its files, and the thread that serves it.
+/// The part that a restore replaces: the state, its files and its writer thread.
 #[derive(Debug)]
 struct Live {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the threads share.
+/// The state that readers, the apply thread and the writer thread share.
 pub(crate) struct Shared {
     pub(crate) state: RwLock<State>,
     figures: Figures,
     pub(crate) write_timer: WriteTimer,
     pub(crate) files: Files,
     pub(crate) options: StoreOptions,
-    /// Held by whoever flushes.
+    /// Held during a flush.
     pub(crate) flushed: Mutex<Flushed>,
-    /// The last command that is on disk.
+    /// The index of the last durable command.
     pub(crate) durable_applied: AtomicU64,
-    /// The disk was full when it was written to last.
+    /// The last flush failed because the disk was full.
     pub(crate) is_full: AtomicBool,
-    /// Whether `apply` waits when too much is pending.
+    /// Whether backpressure is enabled.
     is_patient: AtomicBool,
     torn: Option<Torn>,
     pub(crate) checkpointing: Mutex<Checkpointing>,
@@ -223,15 +222,15 @@ pub(crate) struct Shared {
     pub(crate) pins: Pins,
     pub(crate) signal: Mutex<Signal>,
     pub(crate) wake: Condvar,
-    /// Something was written out.
+    /// Notified after each flush.
     pub(crate) room: Condvar,
-    /// Values that reads had to fetch, to be put back into memory.
+    /// Values that were read from disk and wait to be cached.
     pub(crate) fetched: Mutex<Vec<Fetched>>,
     /// The error that closed the store.
     pub(crate) fatal: OnceLock<Fatal>,
 }
 
-/// What everybody may ask for at any time, without waiting for what is being applied.
+/// Statistics that can be read without waiting for the state lock.
 #[derive(Debug, Default)]
 struct Figures {
     revision: AtomicI64,
@@ -251,7 +250,7 @@ impl Figures {
         figures
     }
 
-    /// To be called while the state is locked.
+    /// The caller must hold the state lock.
     fn note(&self, state: &State) {
         self.revision.store(state.position.revision, Ordering::Release);
         self.compact_revision.store(state.position.compact_revision, Ordering::Release);
@@ -327,7 +326,7 @@ impl Store {
         Ok(Self { live: RwLock::new(Live::start(opened, &watchers)?), watchers })
     }
 
-    /// Puts what was opened in the place of all that was.
+    /// Replaces the current state with `opened`.
     pub(crate) fn replace(&self, opened: Opened) -> std::io::Result<()> {
         let new = Live::start(opened, &self.watchers)?;
         let revision = new.shared.state.read().position.revision;
@@ -339,7 +338,7 @@ impl Store {
         self.watchers.restored(revision);
         drop(live);
         old.stop();
-        // Nobody compacts it any more, so nobody may wait for that.
+        // The old state is no longer compacted, so release its waiters.
         old.shared.compaction.lock().give_up();
         old.shared.compacted.notify_all();
         Ok(())
@@ -450,7 +449,7 @@ impl Store {
                 }
                 outcome => outcome,
             });
-            // Not before: a position never stands for half a command.
+            // Only after the command, so that a position never covers a partly applied one.
             state.set_applied(*index, *term);
         }
         state.assert_upto(upto.0);
@@ -633,8 +632,8 @@ impl Store {
         })
     }
 
-    /// Runs a read until compaction does not get in its way; the last time with the lock held
-    /// throughout, so that it cannot.
+    /// Retries a read that a compaction has invalidated. The last attempt holds the lock
+    /// throughout, which excludes compaction.
     fn attempt<T>(
         &self,
         read: impl Fn(&Shared, bool) -> Result<Option<T>, StoreError>,
@@ -799,7 +798,7 @@ impl Store {
     /// during shutdown to avoid blocking on a full disk.
     #[doc(alias = "disable_backpressure")]
     pub fn wait_no_more(&self) {
-        // A restore that is under way takes it over.
+        // A concurrent restore copies the flag to the new state.
         let live = self.live.read();
         live.shared.is_patient.store(false, Ordering::Release);
         live.shared.room.notify_all();
@@ -826,14 +825,14 @@ impl Store {
         self.shared().torn.clone()
     }
 
-    /// Looks at the state while nothing is applied, and none takes its place.
+    /// Runs `look` on the state, excluding applies and restores.
     pub(crate) fn hold_still<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, Fatal> {
         let live = self.live.read();
         let state = live.shared.read_state()?;
         Ok(look(&state))
     }
 
-    /// As [`hold_still`](Self::hold_still), if that takes no time.
+    /// Like [`hold_still`](Self::hold_still), but returns `None` if the lock is contended.
     pub(crate) fn try_hold_still<T>(
         &self,
         look: impl FnOnce(&State) -> T,
@@ -847,7 +846,7 @@ impl Store {
         &self.watchers
     }
 
-    /// The state of the moment. Whoever keeps it reads on from it after a restore.
+    /// Returns the current state. After a restore, the holder continues to read the old one.
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.live.read().shared)
     }
@@ -875,11 +874,11 @@ impl fmt::Debug for ReadBounds<'_> {
     }
 }
 
-/// The state for a read in steps: others get the lock between them.
+/// A read lock on the state that is yielded between the steps of a read.
 struct Steps<'a> {
     shared: &'a Shared,
     state: RwLockReadGuard<'a, State>,
-    /// Nobody gets it, so that compaction cannot overtake the read again.
+    /// The lock is never yielded, so that compaction cannot invalidate the read again.
     keeps_lock: bool,
     bounds: ReadBounds<'a>,
 }
@@ -893,7 +892,7 @@ impl<'a> Steps<'a> {
         Ok(Self { shared, state: shared.read_state()?, keeps_lock, bounds })
     }
 
-    /// Collects a range. False if compaction has overtaken it.
+    /// Collects a range. Returns `false` if its revision was compacted in the meantime.
     fn select(&mut self, selection: &mut Selection<'_>) -> Result<bool, StoreError> {
         let step = if self.keeps_lock { usize::MAX } else { STEP_KEYS };
         loop {
@@ -915,8 +914,8 @@ impl<'a> Steps<'a> {
         }
     }
 
-    /// Collects ranges that have to fit into the bounds together. `None` if compaction has overtaken
-    /// one of them.
+    /// Collects ranges that share one memory limit. Returns `None` if the revision of any range was
+    /// compacted in the meantime.
     fn select_all<'s>(
         mut self,
         selections: Vec<Selection<'s>>,
@@ -935,7 +934,7 @@ impl<'a> Steps<'a> {
             if needed <= self.bounds.bytes_max {
                 selected.push(selection);
             } else {
-                selected.clear(); // from here on it is only added up
+                selected.clear(); // only the total size is needed now
             }
         }
         if self.bounds.bytes_max < needed {
@@ -1002,25 +1001,25 @@ impl Shared {
         self.fatal.get().map_or(Ok(()), |fatal| Err(fatal.clone()))
     }
 
-    /// Takes the lock for reading, unless an error has left the state half changed.
+    /// Acquires the read lock. Fails if an error may have left the state partly updated.
     pub(crate) fn read_state(&self) -> Result<RwLockReadGuard<'_, State>, Fatal> {
         let state = self.state.read();
-        // Asked under the lock: whoever fails, fails under it.
+        // Checked under the lock, because a failed update records its error before unlocking.
         self.check().map(|()| state)
     }
 
-    /// Takes the lock for writing, unless an error has left the state half changed.
+    /// Acquires the write lock. Fails if an error may have left the state partly updated.
     pub(crate) fn write_state(&self) -> Result<RwLockWriteGuard<'_, State>, Fatal> {
         let state = self.state.write();
         self.check().map(|()| state)
     }
 
-    /// Closes the store for good. Returns the error that did, the first one.
+    /// Marks the store as permanently failed. Returns the first recorded error.
     pub(crate) fn fail(&self, fatal: Fatal) -> Fatal {
         self.fatal.get_or_init(|| fatal).clone()
     }
 
-    /// Takes note of an error that a read has met: what it read is damaged.
+    /// Fails the store if a read has encountered a fatal error.
     fn note<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         result.map_err(|error| match error {
             StoreError::Fatal(fatal) => self.fail(fatal).into(),
@@ -1036,7 +1035,7 @@ impl Shared {
         self.figures.note_sizes(state);
     }
 
-    /// Brings the sizes up to date, unless something long is being applied.
+    /// Refreshes the size statistics, unless the lock is contended.
     fn look_at_sizes(&self) {
         if let Some(state) = self.state.try_read_for(GET_PATIENCE) {
             self.figures.note_sizes(&state);
@@ -1052,7 +1051,7 @@ impl Shared {
         Ok(state)
     }
 
-    /// Waits until not too much is pending.
+    /// Waits until the unflushed bytes are within the limit.
     fn make_room(&self) -> Result<(), Fatal> {
         let max = self.options.pending_bytes_max;
         self.check()?;
@@ -1070,7 +1069,7 @@ impl Shared {
         self.check()
     }
 
-    /// Reads ranges of one moment.
+    /// Reads several ranges at the same revision.
     pub(crate) fn read_all(
         &self,
         selections: Vec<Selection<'_>>,
@@ -1081,7 +1080,7 @@ impl Shared {
         selected.into_iter().map(|selection| self.finish(selection)).collect()
     }
 
-    /// Completes a range, from disk where needed.
+    /// Completes a range, reading uncached values from disk.
     fn finish(&self, selection: Selection<'_>) -> Result<RangeResponse, StoreError> {
         let mut fetched = Vec::new();
         let response = self.note(selection.finish(&mut fetched))?;
@@ -1116,7 +1115,7 @@ impl State {
         assert!(last <= index, "batch ending at {index} contains command {last}");
     }
 
-    /// Ends the frame of a batch, and counts what it holds.
+    /// Seals the open frame, and counts its records as live.
     pub(crate) fn end_frame(&mut self) {
         let (segment, header) = self.tail.segment();
         let trailer = self.tables.take_entries(self.tail.begins_segment());

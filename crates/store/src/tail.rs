@@ -1,14 +1,13 @@
-//! Frames that are applied and not yet on disk: the end of history, as it will lie there. They
-//! are in the replicated log, so nothing is lost with them; they are here so that reads find
-//! them.
+//! The write buffer: frames that are applied but not yet durable, in their on-disk encoding. The
+//! Raft log protects them against a crash, and reads find their records here.
 //!
 //! ```text
 //!   on disk │ sealed chunks: a flush may be writing them │ open: still growing
 //! ──────────┴────────────────────────────────────────────┴──────────────────► segment, offset
 //! ```
 //!
-//! The place of a record is known when it is made: the file is appended to by nobody else. So
-//! applying never waits for the disk, and the index points to where the record will be.
+//! Segments have a single writer, so the location of a record is known when it is created. The
+//! index refers to that location at once, and applying never waits for the disk.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -21,53 +20,52 @@ use crate::{
     segment::{Place, SEGMENT_HEADER_BYTES, SegmentHeader},
 };
 
-/// A chunk is sealed when it reaches this. Large enough that a write costs little beside its
-/// bytes, small enough that no allocation is a matter.
+/// The size at which a chunk is sealed. It amortizes the cost of a write without large allocations.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Whole frames that follow each other in one segment.
+/// Consecutive complete frames of one segment.
 #[derive(Debug)]
 pub(crate) struct Chunk {
-    /// The segment they belong to.
+    /// The number of the segment.
     pub(crate) segment: u32,
     pub(crate) header: SegmentHeader,
-    /// Where they begin in its file.
+    /// The file offset of the first frame.
     pub(crate) start: u32,
     pub(crate) bytes: Vec<u8>,
-    /// The number of the last of the frames, and what they bring the state to.
+    /// The number of the last frame, and the position after it.
     pub(crate) last_frame: u64,
     pub(crate) position: Position,
 }
 
 impl Chunk {
-    /// Where they end in the file.
+    /// The file offset after the last frame.
     pub(crate) fn end(&self) -> u64 {
         u64::from(self.start) + self.bytes.len() as u64
     }
 }
 
-/// The frames between the disk and the current revision.
+/// The frames that are not durable yet.
 #[derive(Debug)]
 pub(crate) struct Tail {
     sealed: VecDeque<Arc<Chunk>>,
     open: Chunk,
-    /// Where the frame that is being made begins in `open`, and how many records it has.
+    /// The start of the open frame in `open`, and its record count.
     frame_start: usize,
     frame_count: u32,
-    /// A sum over the hashes of all records that were made.
+    /// The sum of the hashes of all appended records.
     changes: u64,
-    /// The length of everything here.
+    /// The total size of the buffered frames.
     bytes: usize,
     segment_bytes: u64,
-    /// The segment that grows is complete when it has this many bytes.
+    /// The size at which the active segment is sealed.
     complete_at: u64,
     next_segment: u32,
     files: Files,
 }
 
 impl Tail {
-    /// Goes on in the segment `header`, which has the number `segment` and ends at `end`, after
-    /// frame `last_frame`.
+    /// Continues the segment `header` with the number `segment`, at offset `end` and after frame
+    /// `last_frame`.
     pub(crate) fn new(
         files: Files,
         (segment, header, end): (u32, SegmentHeader, u32),
@@ -90,7 +88,7 @@ impl Tail {
         }
     }
 
-    /// Begins in a segment that does not exist yet, the first after `last_seq`.
+    /// Starts with a new segment that follows `last_seq`.
     pub(crate) fn fresh(
         files: Files,
         (last_seq, next_segment): (u64, u32),
@@ -102,8 +100,8 @@ impl Tail {
         Self::new(files, (next_segment, header, end), (last_frame, position), segment_bytes)
     }
 
-    /// A sum over the hashes of all records that were made since this was. It does not depend on how
-    /// they were batched.
+    /// The sum of the hashes of all records appended since this buffer was created. It does not
+    /// depend on batching.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
@@ -112,7 +110,7 @@ impl Tail {
         self.changes = changes;
     }
 
-    /// The length of what is not on disk, in bytes.
+    /// The number of unflushed bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -127,12 +125,12 @@ impl Tail {
         (self.open.bytes.len() - self.frame_start) as u64
     }
 
-    /// The segment that grows.
+    /// The active segment.
     pub(crate) fn segment(&self) -> (u32, SegmentHeader) {
         (self.open.segment, self.open.header)
     }
 
-    /// A number for a segment that nobody has yet.
+    /// Allocates an unused segment number.
     pub(crate) fn allocate(&mut self) -> u32 {
         let number = self.next_segment;
         self.next_segment = number.checked_add(1).expect("the segment number cannot overflow");
@@ -150,7 +148,7 @@ impl Tail {
         open.bytes.resize(self.frame_start + FRAME_HEADER_BYTES, 0);
     }
 
-    /// Adds an event to the frame. Returns where its record will lie.
+    /// Appends an event to the open frame. Returns the location that its record will have.
     pub(crate) fn push(&mut self, event: &Event<'_>) -> Place {
         let (before, len) = (self.open.bytes.len(), event.encoded_len());
         event.encode(&mut self.open.bytes);
@@ -165,12 +163,12 @@ impl Tail {
         }
     }
 
-    /// Whether the frame that is being made is the first of its segment.
+    /// Whether the open frame is the first of its segment.
     pub(crate) fn begins_segment(&self) -> bool {
         self.frame_start == 0 && self.begins_with_segment()
     }
 
-    /// Whether nothing is in the segment yet.
+    /// Whether the active segment is empty.
     pub(crate) fn is_at_segment_start(&self) -> bool {
         self.open.bytes.is_empty() && self.begins_with_segment()
     }
@@ -179,8 +177,8 @@ impl Tail {
         usize::try_from(self.open.start) == Ok(SEGMENT_HEADER_BYTES)
     }
 
-    /// Ends the frame; one without records and without a trailer is taken back. Returns the bytes of
-    /// its records.
+    /// Seals the open frame, or discards it if it has neither records nor a trailer. Returns the
+    /// size of its records.
     pub(crate) fn end(&mut self, position: &Position, durable_frame: u64, trailer: &[u8]) -> usize {
         if self.frame_count == 0 && trailer.is_empty() {
             self.open.bytes.truncate(self.frame_start);
@@ -191,8 +189,8 @@ impl Tail {
         records
     }
 
-    /// Adds a frame without records, if the position has moved since the last one or there is
-    /// a trailer to write.
+    /// Appends a frame without records, if the position has changed since the last frame or there
+    /// is a trailer to write.
     pub(crate) fn mark(&mut self, position: &Position, durable_frame: u64, trailer: &[u8]) {
         if self.open.position != *position || !trailer.is_empty() {
             self.begin();
@@ -210,7 +208,8 @@ impl Tail {
             && usize::try_from(open.start) == Ok(SEGMENT_HEADER_BYTES)
             && !trailer.is_empty()
         {
-            // The full tables, which the next segment has to repeat: so there is room for as much again.
+            // This trailer lists the full tables, and so will the next segment's. Allow at least as
+            // many bytes of other data in between.
             let least = SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES + trailer.len();
             self.complete_at = self.segment_bytes.max(2 * least as u64);
         }
@@ -234,7 +233,7 @@ impl Tail {
         self.sealed.push_back(Arc::new(mem::replace(&mut self.open, next)));
     }
 
-    /// The next frame goes into another segment.
+    /// Starts a new segment with the next frame.
     pub(crate) fn roll(&mut self) {
         self.seal_chunk();
         self.open.segment = self.allocate();
@@ -243,21 +242,21 @@ impl Tail {
         self.open.start = u32::try_from(SEGMENT_HEADER_BYTES).expect("the header size fits in u32");
     }
 
-    /// All frames, sealed. They stay until [`forget`](Self::forget).
+    /// Seals and returns all chunks. They stay buffered until [`forget`](Self::forget).
     pub(crate) fn seal(&mut self) -> Vec<Arc<Chunk>> {
         self.seal_chunk();
         self.sealed.iter().cloned().collect()
     }
 
-    /// Gives the oldest `chunks` away: they are on disk. To free them takes longer than the
-    /// lock should be held.
+    /// Removes the oldest `chunks`, which are durable. Returns them, so that the caller can free
+    /// them after releasing the lock.
     pub(crate) fn forget(&mut self, chunks: usize) -> Vec<Arc<Chunk>> {
         let forgotten: Vec<_> = self.sealed.drain(..chunks).collect();
         self.bytes -= forgotten.iter().map(|chunk| chunk.bytes.len()).sum::<usize>();
         forgotten
     }
 
-    /// The event at `place`, if it is not on disk yet. `None` says that a file has it.
+    /// Returns the event at `place` if it is buffered, or `None` if it is in a file.
     pub(crate) fn find(&self, place: Place) -> Result<Option<Event<'_>>, Fatal> {
         let at = (place.segment, place.offset);
         let is_open = self.open.segment == place.segment && self.open.start <= place.offset;

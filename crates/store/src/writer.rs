@@ -1,4 +1,4 @@
-//! The thread that brings frames to disk, and what it does there.
+//! The writer thread, which flushes frames and runs checkpoints and compaction.
 
 use std::{
     io, mem,
@@ -14,48 +14,48 @@ use crate::{
     tail::Chunk, write_times::WriteTimer,
 };
 
-/// The pause after a step of compaction or of a checkpoint, so that they take about half of
-/// the disk and of one processor at most.
+/// The pause after each compaction or checkpoint step. It limits them to about half of the disk
+/// bandwidth and half a CPU.
 const STEP_PAUSE: Duration = Duration::from_millis(2);
 
-/// After how many steps a flush comes in between.
+/// The maximum number of steps between flushes.
 const STEPS_PER_FLUSH: usize = 16;
 
-/// What the writer thread is told.
+/// Requests to the writer thread.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
-    /// Something is pending.
+    /// There is pending work.
     pub(crate) is_dirty: bool,
-    /// So much is pending that it should not wait.
+    /// Enough bytes are buffered to flush immediately.
     pub(crate) is_urgent: bool,
     /// The store is closing.
     pub(crate) is_stopping: bool,
 }
 
-/// How far the files go.
+/// The durable extent of the files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flushed {
-    /// The state after the last durable frame.
+    /// The position after the last durable frame.
     pub(crate) position: Position,
-    /// That frame, and where it ends.
+    /// The number and end offset of that frame.
     pub(crate) mark: DurableMark,
-    /// What of that is in `STATE`.
+    /// The mark that is recorded in `STATE`.
     pub(crate) told: DurableMark,
-    /// The compact revision that `told` stands for.
+    /// The compact revision at `told`.
     pub(crate) told_compact_revision: i64,
     /// Bytes written since the last checkpoint of the index.
     pub(crate) since_checkpoint: u64,
-    /// Another epoch counts: `STATE` is not ours any more.
+    /// A restore has switched to another epoch, so this state must not write `STATE`.
     pub(crate) is_replaced: bool,
     /// `STATE` has the format version that allows metadata.
     pub(crate) has_metadata: bool,
 }
 
-/// Starts the thread. It ends when it is told to stop, or at the first error, which the next
-/// `apply` reports.
+/// Spawns the writer thread. It exits on request or at the first error, which the next `apply`
+/// reports.
 pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
     spawn_thread("store-writer", move || {
-        // The error is kept in `shared`.
+        // The error is recorded in `shared`.
         if run(&shared).is_err() {
             debug_assert!(
                 shared.check().is_err(),
@@ -88,24 +88,23 @@ fn run(shared: &Shared) -> Result<(), Fatal> {
         }
         shared.flush()?;
         if shared.is_full() {
-            // Tried again when the disk has had some time.
+            // Retry after the flush interval.
             shared.wake_writer(0);
         }
     }
 }
 
 impl Shared {
-    /// A little of what is due beside writing: a checkpoint of the index, else compaction.
+    /// Performs one maintenance step. A checkpoint takes priority over compaction.
     pub(crate) fn upkeep_step(&self) -> Result<bool, Fatal> {
         Ok(self.checkpoint_step()? || self.compact_step()?)
     }
 
-    /// Waits until frames have gathered and it is time to write them out. False if the store
-    /// is closing.
+    /// Waits until a flush is due. Returns `false` if the store is closing.
     fn wait_for_work(&self) -> bool {
         let mut signal = self.signal.lock();
         self.wake.wait_while(&mut signal, |signal| !signal.is_dirty && !signal.is_stopping);
-        // Time-out or not: it is time now.
+        // The flush is due whether or not the wait times out.
         let _timed_out = self.wake.wait_while_for(
             &mut signal,
             |signal| !signal.is_urgent && !signal.is_stopping,
@@ -114,14 +113,14 @@ impl Shared {
         !signal.is_stopping
     }
 
-    /// Lets others run for a moment. Returns whether there is no time for that.
+    /// Pauses between steps. Returns `true` if an urgent flush or a shutdown interrupts the pause.
     fn pause(&self, duration: Duration) -> bool {
         let mut signal = self.signal.lock();
         let must_go_on = |signal: &mut Signal| !signal.is_urgent && !signal.is_stopping;
         !self.wake.wait_while_for(&mut signal, must_go_on, duration).timed_out()
     }
 
-    /// Tells the writer that `pending` bytes wait. Cheap when it knows.
+    /// Notifies the writer that `pending` bytes are buffered. Repeated calls are cheap.
     pub(crate) fn wake_writer(&self, pending: usize) {
         let is_urgent = self.options.flush_bytes <= pending && !self.is_full();
         let mut signal = self.signal.lock();
@@ -132,19 +131,18 @@ impl Shared {
         }
     }
 
-    /// Makes everything that is applied durable, the position in the log with it. When the
-    /// disk is full it returns without having done so: [`is_full`](Self::is_full) says that,
-    /// and the next call tries again.
+    /// Makes all applied commands and the log position durable. If the disk is full, sets
+    /// [`is_full`](Self::is_full) and returns `Ok`, and the next call retries.
     ///
-    /// An error is final. After a failed sync the process has to stop: what the kernel holds
-    /// may differ from the disk then, and only opening the files anew tells what is there.
+    /// Any error is fatal. After a failed sync, the page cache may differ from the disk, and only
+    /// reopening the store can determine what is durable.
     pub(crate) fn flush(&self) -> Result<(), Fatal> {
         self.check()?;
         let mut flushed = self.flushed.lock();
         let chunks = {
             let mut state = self.state.write();
-            // Asked again under the locks: whoever held them may have failed meanwhile, in the
-            // middle of a command or of a sync, and neither may be followed by a write.
+            // Check again under the locks. Their previous holder may have failed during a command
+            // or a sync, and nothing may be written after either.
             self.check()?;
             for value in mem::take(&mut *self.fetched.lock()) {
                 state.index.warm(&value.key, value.at, value.value);
@@ -190,7 +188,8 @@ impl Shared {
         let segment = match known {
             Some(segment) => segment,
             None => {
-                // The one before is complete now, and damage in it is damage from here on.
+                // The previous segment is sealed. Record that, so that recovery treats an invalid
+                // frame in it as corruption.
                 self.tell(flushed)?;
                 let path = self.files.segment_path(&first.header);
                 match full(
@@ -208,15 +207,15 @@ impl Shared {
                 return Ok(Written::NoSpace);
             }
         }
-        // What a failed sync was to write may be gone. The next attempt writes all of it again, as
-        // nothing leaves the tail before it is durable.
+        // A failed sync may discard the written data. The next attempt rewrites all of it, because
+        // chunks stay buffered until they are durable.
         if full(segment.file.sync_data(), "sync")?.is_none() {
             return Ok(Written::NoSpace);
         }
         if flushed.mark.segment_seq != first.header.seq
             && full(self.files.sync_dir(), "sync the directory of")?.is_none()
         {
-            return Ok(Written::NoSpace); // and then the file is made anew
+            return Ok(Written::NoSpace); // the retry recreates the file
         }
         self.write_timer.done(began);
         flushed.mark = DurableMark {
@@ -238,7 +237,7 @@ impl Shared {
         Ok(Written::Durable)
     }
 
-    /// Writes down how far everything is durable. A full disk is no error: then it is not told.
+    /// Records the durable position in `STATE`. Does nothing if the disk is full.
     pub(crate) fn tell(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
         let is_due = !flushed.is_replaced && flushed.told != flushed.mark;
         if is_due && self.files.write_state(flushed.mark, flushed.has_metadata)? {
@@ -251,14 +250,14 @@ impl Shared {
     }
 }
 
-/// What became of a write.
+/// The outcome of a write.
 enum Written {
     Durable,
-    /// Nothing is lost, and it can be tried again.
+    /// The disk is full. No data is lost, and the write can be retried.
     NoSpace,
 }
 
-/// Tells a full disk, which is `None`, from one that fails.
+/// Maps a full disk to `None`, and any other error to [`Fatal`].
 pub(crate) fn full<T>(result: io::Result<T>, op: &'static str) -> Result<Option<T>, Fatal> {
     match result {
         Ok(value) => Ok(Some(value)),

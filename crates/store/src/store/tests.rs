@@ -1,4 +1,4 @@
-//! What of the locks is seen from inside only.
+//! Tests of locking behavior that need access to private state.
 
 use std::{
     io,
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// A disk that looks, whenever it is read, at whether a writer could get in.
+/// A disk that checks on each read whether the write lock is available.
 #[derive(Clone, Debug, Default)]
 struct Watched {
     disk: Arc<MemoryDisk>,
@@ -30,11 +30,11 @@ struct Watched {
 struct Watch {
     shared: OnceLock<Weak<Shared>>,
     reads: AtomicUsize,
-    /// Reads during which the lock was taken.
+    /// The number of reads during which the lock was held.
     locked: AtomicUsize,
-    /// Whether zeros are all that is found any more.
+    /// Whether reads return only zeros.
     is_lost: AtomicBool,
-    /// Whether the next read under the lock is to find that compaction waits for it.
+    /// Whether the next read under the lock triggers a concurrent compaction.
     is_overtaken: AtomicBool,
 }
 
@@ -119,7 +119,7 @@ impl DiskFile for WatchedFile {
     }
 }
 
-/// Compacts at the current revision, as soon as the lock is free, and before anybody else.
+/// Compacts at the current revision, as the next holder of the lock.
 fn overtake(watch: &Watch) {
     let shared = watch.shared.get().and_then(Weak::upgrade).unwrap();
     let compacted = Arc::clone(&shared);
@@ -129,7 +129,7 @@ fn overtake(watch: &Watch) {
     };
     drop(std::thread::Builder::new().spawn(compact).unwrap());
     while shared.state.try_read().is_some() {
-        std::thread::yield_now(); // nobody waits yet
+        std::thread::yield_now(); // no thread is waiting yet
     }
 }
 
@@ -138,7 +138,7 @@ struct Probe {
     watch: Arc<Watch>,
 }
 
-/// A store of one key, whose value is not in memory, and of answers up to 400 bytes.
+/// A store with one uncached key and a response limit of 400 bytes.
 fn cold_store() -> Probe {
     store_with(0)
 }
@@ -160,7 +160,7 @@ fn of_the_key() -> RangeRequest {
     RangeRequest { key: "k".into(), ..RangeRequest::default() }
 }
 
-/// A writer that had to wait for the disk of a reader would hold up all others.
+/// A writer that waited for a reader's disk I/O would block all other requests.
 #[test]
 fn no_lock_is_held_while_values_are_fetched() {
     let probe = cold_store();
@@ -171,10 +171,10 @@ fn no_lock_is_held_while_values_are_fetched() {
     assert_eq!(probe.watch.locked.load(Ordering::Relaxed), 0);
 }
 
-/// What a command returns is what it saw, though it is read when the lock is free again, after later
-/// writes of the same command and of others, and compaction.
+/// A deferred read returns the state at the time of its operation, despite later writes by the same
+/// or other commands, and despite compaction.
 #[test]
-fn what_a_command_returns_is_read_without_the_lock() {
+fn deferred_responses_are_read_without_the_lock() {
     let all = || RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     let range = |revision| RequestOp::Range(RangeRequest { revision, ..all() });
     let put = |key: &'static str, len: usize| PutRequest {
@@ -214,7 +214,7 @@ fn what_a_command_returns_is_read_without_the_lock() {
     };
     for len in [1, AT_ONCE_BYTES] {
         let (hot, cold) = (answers(len, usize::MAX), answers(len, 0));
-        assert!(hot == cold, "it matters where values are");
+        assert!(hot == cold, "responses must not depend on the cache");
         let Response::Txn(txn) = &hot[0] else { panic!("{hot:?}") };
         let keys = |response: &ResponseOp| match response {
             ResponseOp::Range(range) => {
@@ -238,9 +238,9 @@ fn what_a_command_returns_is_read_without_the_lock() {
     }
 }
 
-/// A client may wait for its turn to read, and history be compacted meanwhile.
+/// History may be compacted while a deferred read is queued.
 #[test]
-fn compaction_leaves_what_an_answer_still_names() {
+fn compaction_retains_the_versions_of_a_deferred_response() {
     let Probe { store, .. } = cold_store();
     let put = |value: &'static str| {
         let value = value.into();
@@ -256,7 +256,7 @@ fn compaction_leaves_what_an_answer_still_names() {
         while store.compact_step().unwrap() {}
     };
     settle();
-    assert!(!store.wait_compacted(4, Duration::ZERO), "somebody still reads");
+    assert!(!store.wait_compacted(4, Duration::ZERO), "a deferred read is pending");
     let Ok(Outcome::Unread(unread)) = outcomes.into_iter().next().unwrap() else { panic!() };
     let Ok(Response::Put(put)) = unread.read(ReadBounds::NONE) else { panic!("{unread:?}") };
     assert_eq!(put.prev_kv.unwrap().value, "v");
@@ -265,10 +265,10 @@ fn compaction_leaves_what_an_answer_still_names() {
     assert!(store.wait_compacted(4, Duration::ZERO));
 }
 
-/// A range in steps lets compaction pass. If that takes the revision away, it does not go on
-/// with what is left.
+/// A range yields the lock between steps. If its revision is compacted in between, it must not
+/// return partial results.
 #[test]
-fn a_read_in_steps_that_compaction_overtakes_is_refused() {
+fn a_read_fails_if_its_revision_is_compacted_between_steps() {
     let probe = cold_store();
     for index in 2..4 {
         let put =
@@ -292,8 +292,8 @@ fn a_read_in_steps_that_compaction_overtakes_is_refused() {
     assert!(matches!(refused, Err(StoreError::Compacted)), "{refused:?}");
 }
 
-/// Pitfall D9: a command that the disk stops halfway is not applied, and what it has done
-/// until then gets to no disk.
+/// A command that a disk error interrupts is not applied, and its partial changes are never
+/// flushed.
 #[test]
 fn a_command_that_fails_halfway_is_neither_applied_nor_written() {
     let probe = cold_store();
@@ -310,7 +310,7 @@ fn a_command_that_fails_halfway_is_neither_applied_nor_written() {
     assert_eq!(probe.store.durable_applied(), 1);
 }
 
-/// Pitfall D4: a flush that was on its way when the store failed writes nothing any more.
+/// A flush that was waiting for a lock when the store failed writes nothing.
 #[test]
 fn a_flush_that_waits_while_the_store_fails_writes_nothing() {
     let probe = cold_store();
@@ -323,17 +323,17 @@ fn a_flush_that_waits_while_the_store_fails_writes_nothing() {
         while shared.flushed.try_lock().is_some() {
             std::thread::yield_now();
         }
-        shared.fail(Fatal::unsound(1, "as a test says"));
+        shared.fail(Fatal::unsound(1, "injected by a test"));
         drop(state);
         assert!(flushing.join().unwrap().is_err());
     });
     assert_eq!(probe.store.durable_applied(), 1);
 }
 
-/// What would take all replicas down is refused by all: wherever the values are, to the byte,
-/// and before anything is written.
+/// Every replica rejects an oversized response at exactly the same size, regardless of its cache,
+/// and before the first write.
 #[test]
-fn an_answer_that_is_too_large_is_refused_before_the_first_write() {
+fn an_oversized_response_is_rejected_before_the_first_write() {
     let all = || DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
     let range = || RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     let put = |key: &'static str, len: usize| PutRequest {
@@ -369,7 +369,7 @@ fn an_answer_that_is_too_large_is_refused_before_the_first_write() {
                 assert_eq!(probe.store.revision(), if fits { 4 } else { 3 });
                 assert!(fits || matches!(outcome, Err(StoreError::TooLarge)));
                 assert_eq!(probe.store.applied(), (3, 1));
-                // A count, or a few keys of many, are no matter.
+                // A count or a limited range stays within the limit.
                 let counted = RangeRequest { count_only: true, ..range() };
                 let small = [counted, limited.clone()].map(RequestOp::Range).to_vec();
                 assert!(probe.store.apply(&[(4, 1, txn(small))], (4, 1)).unwrap()[0].is_ok());
@@ -378,9 +378,9 @@ fn an_answer_that_is_too_large_is_refused_before_the_first_write() {
     }
 }
 
-/// What each operation may return is no matter if all of them together return too much.
+/// The limit applies to the total, even if each operation is within it.
 #[test]
-fn the_answers_of_one_transaction_count_together() {
+fn the_responses_of_a_transaction_share_the_limit() {
     let probe = cold_store();
     let range = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     for (count, fits) in [(3, true), (4, false)] {
@@ -393,10 +393,10 @@ fn the_answers_of_one_transaction_count_together() {
     }
 }
 
-/// The writer of the old state may be at work while a snapshot takes its place. What it writes
-/// down then must not bring the old state back at the next start.
+/// The old state's writer may still be running during a restore. Its writes must not bring back the
+/// old state at the next start.
 #[test]
-fn a_state_that_was_replaced_does_not_say_that_it_counts() {
+fn a_replaced_state_does_not_overwrite_the_state_file() {
     let source = store_with(0);
     let mut bytes = Vec::new();
     source.store.snapshot().unwrap().write_to(&mut bytes).unwrap();
@@ -417,9 +417,9 @@ fn a_state_that_was_replaced_does_not_say_that_it_counts() {
     assert_eq!(open().applied(), (9, 2));
 }
 
-/// Metrics and headers are asked for on threads that must not wait.
+/// Metrics and headers are read on threads that must not block.
 #[test]
-fn the_revision_is_known_while_something_is_applied() {
+fn the_revision_is_readable_during_an_apply() {
     let Probe { store, .. } = cold_store();
     let shared = store.shared();
     let state = shared.state.write();
@@ -428,7 +428,7 @@ fn the_revision_is_known_while_something_is_applied() {
     drop(state);
 }
 
-/// Whoever must not wait applies what is brief.
+/// Brief commands are applied on a thread that must not block.
 #[test]
 fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
     let of = |request| StoreCommand::Request(request);
@@ -467,13 +467,13 @@ fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
     let command = of(Request::Put(put()));
     let shared = store.shared();
     let reader = shared.state.read();
-    assert!(!store.is_brief(&command), "somebody reads");
+    assert!(!store.is_brief(&command), "a reader holds the lock");
     drop(reader);
     let stream = store.open_watch_stream(Arc::new(|| {}));
     let key = Bytes::from("k");
     let watched = crate::WatchRequest { key, prev_kv: true, ..Default::default() };
     store.watch(&stream, &watched).unwrap();
-    assert!(!store.is_brief(&command), "somebody wants to hear what is on disk");
+    assert!(!store.is_brief(&command), "a watcher needs an uncached previous value");
 }
 
 /// Compaction wakes the writer while it holds the state, so nobody may hold `signal` while waiting
