@@ -26,9 +26,9 @@ pub(crate) struct Following {
     /// The last index known to match this leader's log.
     received: Index,
     /// The match index last reported to the leader.
-    told: Index,
+    reported: Index,
     /// Whether a reply is due even if the durable match index has not advanced.
-    owes_reply: bool,
+    is_reply_due: bool,
 }
 
 /// The result of merging an append request into the log.
@@ -73,8 +73,8 @@ impl Following {
     }
 
     /// Schedules a reply to the leader for the next poll.
-    pub(crate) fn owe_reply(&mut self) {
-        self.owes_reply = true;
+    pub(crate) fn schedule_reply(&mut self) {
+        self.is_reply_due = true;
     }
 }
 
@@ -117,7 +117,7 @@ impl RaftCore {
 
 impl Following {
     fn on_append_entries(&mut self, node: &mut Node, from: NodeId, append: AppendEntries) {
-        node.pledge_loyalty(node.now);
+        node.renew_stickiness(node.now);
         self.is_leader_unreachable = false;
         if append.session < self.session {
             return; // from an earlier replication session
@@ -138,7 +138,7 @@ impl Following {
             Merged::Agreed(upto) => {
                 // Entries that are not durable yet are acknowledged when their write completes.
                 let is_durable = upto <= node.writes.durable_index();
-                self.owes_reply |= is_answered && (is_empty || is_durable);
+                self.is_reply_due |= is_answered && (is_empty || is_durable);
                 self.on_agreed(node, upto, commit, held_by_all);
             }
             Merged::Conflict(hint) => self.reply(node, from, AppendResult::Conflict { prev, hint }),
@@ -174,10 +174,10 @@ impl Following {
                 if index <= node.commit_index {
                     return Merged::Impossible { committed: known, theirs: entry.id };
                 }
-                node.cut_log(index);
+                node.truncate_log(index);
                 self.forget_received(index);
             }
-            node.take_entry(entry);
+            node.append_entry(entry);
         }
         Merged::Agreed(upto)
     }
@@ -186,7 +186,7 @@ impl Following {
     /// contradicts what it sent in the same term, but a faulty one might (pitfall D15).
     pub(crate) fn forget_received(&mut self, from: Index) {
         self.received = self.received.min(from.prev());
-        self.told = self.told.min(from.prev());
+        self.reported = self.reported.min(from.prev());
     }
 
     fn on_agreed(&mut self, node: &mut Node, upto: Index, commit: Index, held_by_all: Index) {
@@ -205,11 +205,11 @@ impl Following {
     pub(crate) fn maybe_reply_to_leader(&mut self, node: &mut Node) {
         let Some(leader) = self.leader else { return };
         let matched = self.received.min(node.writes.durable_index());
-        if !self.owes_reply && matched <= self.told {
+        if !self.is_reply_due && matched <= self.reported {
             return;
         }
-        self.owes_reply = false;
-        self.told = matched;
+        self.is_reply_due = false;
+        self.reported = matched;
         self.reply(node, leader, AppendResult::Match(matched));
     }
 

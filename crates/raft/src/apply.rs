@@ -11,12 +11,12 @@ use crate::{Apply, Entry, EntryId, Index, Membership, NodeId, RaftCore, Snapshot
 /// Tracks the progress of the state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Applying {
-    handed_out: Index,
+    emitted: Index,
     applied: Index,
     /// The last applied index that survives power loss.
     durable: Index,
     /// Whether the state machine needs purged entries. Nothing is applied until a snapshot arrives.
-    is_bereft: bool,
+    is_awaiting_snapshot: bool,
     /// A snapshot to install before any further entry is applied. It is dispatched once the log
     /// reset is durable.
     install: Option<SnapshotMeta>,
@@ -28,7 +28,7 @@ pub(crate) struct Applying {
     /// The last index and size of each batch that is dispatched but not yet applied.
     outstanding: VecDeque<(Index, usize)>,
     outstanding_bytes: usize,
-    purge_asked: Index,
+    purge_emitted: Index,
     /// The index up to which the host has requested a purge to free space.
     purge_wanted: Index,
 }
@@ -43,16 +43,16 @@ const UNNEEDED_CACHE_DIVISOR: usize = 128;
 impl Applying {
     pub(crate) fn new(applied: Index, log_start: Index) -> Self {
         Self {
-            handed_out: applied,
+            emitted: applied,
             applied,
             durable: Index::ZERO,
-            is_bereft: applied < log_start,
+            is_awaiting_snapshot: applied < log_start,
             install: None,
             stored_upto: Index::ZERO,
             held: None,
             outstanding: VecDeque::new(),
             outstanding_bytes: 0,
-            purge_asked: Index::ZERO,
+            purge_emitted: Index::ZERO,
             purge_wanted: Index::ZERO,
         }
     }
@@ -61,8 +61,8 @@ impl Applying {
         self.applied
     }
 
-    pub(crate) fn handed_out(&self) -> Index {
-        self.handed_out
+    pub(crate) fn emitted(&self) -> Index {
+        self.emitted
     }
 
     pub(crate) fn outstanding_bytes(&self) -> usize {
@@ -71,9 +71,9 @@ impl Applying {
 
     pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
         assert!(
-            upto <= self.handed_out,
+            upto <= self.emitted,
             "applied index {upto} exceeds the last dispatched index {}",
-            self.handed_out,
+            self.emitted,
         );
         self.applied = self.applied.max(upto);
         // A higher value refers to a snapshot that was received but not installed. The log may
@@ -90,15 +90,15 @@ impl Applying {
 
     /// Schedules the installation of a snapshot, unless its last entry was already dispatched.
     pub(crate) fn install(&mut self, meta: &SnapshotMeta) {
-        if self.handed_out < meta.last.index {
+        if self.emitted < meta.last.index {
             self.install = Some(meta.clone());
-            self.is_bereft = false;
+            self.is_awaiting_snapshot = false;
         }
     }
 
     /// Returns whether the state machine needs entries that were purged.
-    pub(crate) fn is_bereft(&self) -> bool {
-        self.is_bereft
+    pub(crate) fn is_awaiting_snapshot(&self) -> bool {
+        self.is_awaiting_snapshot
     }
 
     /// Defers a snapshot while the state machine is reading from the log, because a reset would
@@ -123,9 +123,9 @@ impl Applying {
         self.install.as_ref().map(|meta| meta.last)
     }
 
-    fn on_handed_out(&mut self, last: Index, bytes: usize) {
-        assert!(self.handed_out < last, "entry {last} was dispatched twice");
-        self.handed_out = last;
+    fn on_emitted(&mut self, last: Index, bytes: usize) {
+        assert!(self.emitted < last, "entry {last} was dispatched twice");
+        self.emitted = last;
         self.outstanding.push_back((last, bytes));
         self.outstanding_bytes += bytes;
     }
@@ -153,38 +153,41 @@ impl RaftCore {
     /// before `index` may hide a later membership.
     #[must_use]
     pub fn committed_membership(&self, index: Index) -> Option<(EntryId, Arc<Membership>)> {
-        let is_certain =
-            self.node.damage.as_ref().is_none_or(|damage| index < *damage.range().start());
+        let is_certain = self
+            .node
+            .corruption
+            .as_ref()
+            .is_none_or(|corruption| index < *corruption.range().start());
         let is_held = self.node.log.start().index <= index && index <= self.node.commit_index;
         if is_certain && is_held { self.node.memberships.at(index) } else { None }
     }
 }
 
 impl Node {
-    pub(crate) fn hand_out_apply(&mut self, out: &mut Vec<Apply>) {
+    pub(crate) fn emit_apply(&mut self, out: &mut Vec<Apply>) {
         let target = self.commit_index.min(self.writes.durable_index());
         if let Some(meta) = self.applying.install.take_if(|meta| meta.last.index <= target) {
-            self.applying.on_handed_out(meta.last.index, 0);
+            self.applying.on_emitted(meta.last.index, 0);
             out.push(Apply::Snapshot(meta));
         }
-        if self.applying.install.is_some() || self.applying.is_bereft {
+        if self.applying.install.is_some() || self.applying.is_awaiting_snapshot {
             return; // no entry can be applied until the snapshot is installed (pitfall M10)
         }
-        while self.applying.handed_out < target
+        while self.applying.emitted < target
             && self.applying.outstanding_bytes < self.config.unapplied_bytes_max
             && (!self.is_throttled || self.applying.outstanding.is_empty())
         {
-            let first = self.applying.handed_out.next();
+            let first = self.applying.emitted.next();
             let entries = self.log.cached(first..=target, self.config.unapplied_bytes_max);
             if let Some(last) = entries.last() {
                 let bytes = entries.iter().map(Entry::byte_len).sum();
-                self.applying.on_handed_out(last.id.index, bytes);
+                self.applying.on_emitted(last.id.index, bytes);
                 out.push(Apply::Entries(entries));
             } else if self.applying.outstanding.is_empty() {
                 let upto = Index(first.get() + STORED_ENTRIES_MAX - 1)
                     .min(target)
                     .min(self.log.cache_start().prev());
-                self.applying.on_handed_out(upto, 0);
+                self.applying.on_emitted(upto, 0);
                 self.applying.stored_upto = upto;
                 out.push(Apply::Stored(first..=upto));
             } else {
@@ -203,7 +206,7 @@ impl Node {
     pub(crate) fn maybe_purge(&mut self) -> Option<EntryId> {
         let (sizes, config, last) = (self.log.sizes(), &self.config, self.log.last().index);
         let durable = self.applying.durable;
-        let from = self.applying.purge_asked.max(self.log.start().index);
+        let from = self.applying.purge_emitted.max(self.log.start().index);
         let enough = Index(from.get().saturating_add(config.purge_entries_min));
         let mut upto = self.held_by_all.min(durable);
         if enough <= upto {
@@ -222,7 +225,7 @@ impl Node {
         if upto <= from {
             return None;
         }
-        self.applying.purge_asked = upto;
+        self.applying.purge_emitted = upto;
         self.log.id_at(upto)
     }
 
@@ -233,7 +236,7 @@ impl Node {
         let bytes_max = self.config.log_cache_bytes_max;
         self.log.evict(bytes_max, keep_after);
         // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.
-        let unneeded = keep_after.min(self.held_by_all).min(self.applying.handed_out);
+        let unneeded = keep_after.min(self.held_by_all).min(self.applying.emitted);
         let unneeded_max = if self.evicts_eagerly { 0 } else { bytes_max / UNNEEDED_CACHE_DIVISOR };
         self.log.evict(unneeded_max, unneeded);
     }

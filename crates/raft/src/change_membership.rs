@@ -119,7 +119,7 @@ impl Leading {
     fn request_change(&mut self, node: &mut Node, requester: Requester, change: ChangeSet) {
         let at = node.memberships.current_at();
         if self.requested_change.is_some() {
-            node.answer_change(requester, Err(Rejection::MembershipInProgress { at }));
+            node.reply_to_change(requester, Err(Rejection::MembershipInProgress { at }));
             return;
         }
         // A forwarding follower waits for one election timeout, and must receive a rejection before
@@ -146,7 +146,7 @@ impl Leading {
         };
         let result = result.map(|next| self.append(node, Payload::Membership(Arc::new(next))));
         if let Some(RequestedChange { requester, .. }) = self.requested_change.take() {
-            node.answer_change(requester, result);
+            node.reply_to_change(requester, result);
         }
     }
 
@@ -167,14 +167,14 @@ impl Leading {
         }
         // Until the no-op entry commits, an earlier leader may have a pending change that this one
         // lacks, and the two changes could commit with disjoint quorums (pitfall B1).
-        if node.commit_index < self.blank {
+        if node.commit_index < self.noop_index {
             return Err(Rejection::NotReady);
         }
         let (at, current) = (node.memberships.current_at(), node.memberships.current());
         if node.commit_index < at.index || current.is_joint() {
             return Err(Rejection::MembershipInProgress { at });
         }
-        if change.expect.is_some_and(|expected| !node.is_in_force_since(expected)) {
+        if change.expect.is_some_and(|expected| !node.is_unchanged_since(expected)) {
             return Err(Rejection::MembershipChanged { now: at });
         }
         let next = reconfigure::change(current, change, |id| self.is_caught_up(id))
@@ -232,7 +232,7 @@ impl Leading {
     /// then, a recovered membership may still be overwritten, and a joint membership may be stored
     /// by only one of its voter sets (pitfall M2).
     fn is_membership_settled(&self, node: &Node) -> bool {
-        self.blank.max(node.memberships.current_at().index) <= node.commit_index
+        self.noop_index.max(node.memberships.current_at().index) <= node.commit_index
     }
 
     /// Returns the membership that promotes the first eligible learner. A learner is eligible after
@@ -277,14 +277,14 @@ impl Leading {
     /// Drops the progress of removed members that have learned of their removal or have timed out.
     fn forget_removed(&mut self, node: &mut Node) {
         let (at, now) = (node.memberships.current_at().index, node.now);
-        let is_to_go = |progress: &Progress| {
-            let is_over = |leaves_at| leaves_at <= now && !progress.sending.is_under_way();
+        let should_drop = |progress: &Progress| {
+            let is_over = |leaves_at| leaves_at <= now && !progress.sending.is_in_flight();
             let leaves_at = progress.leaves_at;
             leaves_at.is_some_and(|at_last| is_over(at_last) || progress.knows_committed(at))
         };
         let progress = self.progress.iter();
         let gone: Vec<NodeId> =
-            progress.filter(|(_, progress)| is_to_go(progress)).map(|(&id, _)| id).collect();
+            progress.filter(|(_, progress)| should_drop(progress)).map(|(&id, _)| id).collect();
         for id in gone {
             self.seen.remove(&id);
             if let Some(progress) = self.progress.remove(&id) {
@@ -323,7 +323,7 @@ impl Leading {
 impl Node {
     /// Appends an entry to the log. A membership takes effect immediately, whether or not it is
     /// committed (thesis §4.1).
-    pub(crate) fn take_entry(&mut self, entry: Entry) {
+    pub(crate) fn append_entry(&mut self, entry: Entry) {
         let id = entry.id;
         let membership = match &entry.payload {
             Payload::Membership(membership) => Some(Arc::clone(membership)),
@@ -337,7 +337,7 @@ impl Node {
     }
 
     /// Truncates the log at `from`, inclusive, and reverts any membership in the removed entries.
-    pub(crate) fn cut_log(&mut self, from: Index) {
+    pub(crate) fn truncate_log(&mut self, from: Index) {
         self.log.truncate(from);
         self.memberships.truncate(from);
     }
@@ -351,7 +351,7 @@ impl Node {
         self.memberships.current().is_voter(id) || (self.commit_index < at.index && was_voter)
     }
 
-    fn answer_change(&mut self, requester: Requester, result: Result<EntryId, Rejection>) {
+    fn reply_to_change(&mut self, requester: Requester, result: Result<EntryId, Rejection>) {
         match requester {
             Requester::Here(id) => self.proposal_outcomes.push(match result {
                 Ok(at) => ProposalOutcome::Appended { id, at },
@@ -366,7 +366,7 @@ impl Node {
     /// Returns whether `entry` is in the log and the membership has not changed since. A node
     /// restored from a snapshot knows only an entry at which its membership was in effect, and not
     /// the entry that introduced it.
-    fn is_in_force_since(&self, entry: EntryId) -> bool {
+    fn is_unchanged_since(&self, entry: EntryId) -> bool {
         let at = self.memberships.current_at();
         entry == at || (at.index < entry.index && self.log.id_at(entry.index) == Some(entry))
     }
@@ -420,7 +420,7 @@ mod tests {
 
     /// The map must not grow as members are added and removed over the cluster's lifetime.
     #[test]
-    fn the_data_directory_of_a_peer_is_forgotten_in_time() {
+    fn pending_store_ids_are_dropped_once_recorded_or_removed() {
         let membership = Arc::new(Membership::of_voters([(LEADER, "a:1")]));
         let memberships = vec![(EntryId::ZERO, membership)];
         let recovered = Recovered { memberships, is_pristine: true, ..Recovered::default() };

@@ -15,9 +15,8 @@ use crate::{
     SoftState, Status, Term, Timestamp, VoteKind, WriteTicket,
     append::Following,
     apply::Applying,
-    bereft::check_state,
-    damage::{Damage, check_damage},
-    election::{Election, owes_nobody},
+    corruption::{Corruption, check_corruption},
+    election::{Election, can_skip_stickiness},
     log::LogView,
     membership::VOTERS_MAX,
     memberships::Memberships,
@@ -28,6 +27,7 @@ use crate::{
     replicate::Leading,
     rng::Rng,
     size::Sizes,
+    state_loss::check_state,
     storage::Storage,
     write::Writes,
 };
@@ -47,9 +47,9 @@ use crate::{
 pub struct RaftCore {
     pub(crate) node: Node,
     pub(crate) state: State,
-    told: Option<SoftState>,
+    reported: Option<SoftState>,
     /// The entry of the membership last reported to the host.
-    told_membership: Option<EntryId>,
+    reported_membership: Option<EntryId>,
 }
 
 /// The current role and its role-specific state. A role change drops all of that state, so no flag
@@ -112,9 +112,9 @@ impl RaftCore {
     ) -> Result<Self, RestoreError> {
         config.validate().map_err(RestoreError::Config)?;
         check(&recovered)?;
-        check_damage(config.id, &recovered, has_had_peers)?;
+        check_corruption(config.id, &recovered, has_had_peers)?;
         check_state(config.id, &recovered, has_had_peers)?;
-        let owes_nobody = owes_nobody(config.id, &recovered);
+        let can_skip_stickiness = can_skip_stickiness(config.id, &recovered);
         let Recovered { hard_state, log_start, term_runs, last, applied, .. } = recovered;
         let memberships = Memberships::new(recovered.memberships).ok_or(RestoreError::NoVoters)?;
         let ends = (log_start.index, last.index);
@@ -123,11 +123,11 @@ impl RaftCore {
         // Applied and purged entries were committed, even if the persisted commit index is lower
         // (pitfall D8). In a corrupt log, this holds only before the corrupt range. Later entries
         // were appended since then, and may come from a deposed leader.
-        let damaged_from = recovered.damaged.as_ref().map(|damaged| damaged.start().prev());
-        let certain = damaged_from.unwrap_or(last.index).min(last.index);
+        let corrupt_from = recovered.damaged.as_ref().map(|damaged| damaged.start().prev());
+        let certain = corrupt_from.unwrap_or(last.index).min(last.index);
         let commit_index = hard_state.commit.max(applied).min(certain).max(log_start.index);
         // Leader stickiness may have been in effect just before the restart (pitfall R9).
-        let loyal_until = if owes_nobody { now } else { now + config.election_timeout };
+        let sticky_until = if can_skip_stickiness { now } else { now + config.election_timeout };
         let mut node = Node {
             now,
             term: hard_state.term,
@@ -136,12 +136,12 @@ impl RaftCore {
             log: LogView::new(log_start, &term_runs, last, sizes),
             memberships,
             peer_stores: BTreeMap::new(),
-            damaged_peers: BTreeMap::new(),
+            corrupt_peers: BTreeMap::new(),
             writes: Writes::new(last.index),
             applying: Applying::new(applied, log_start.index),
             forwarded: Forwarded::new(rng.next_u64()),
             forwarded_reads: ForwardedReads::new(rng.next_u64()),
-            loyal_until,
+            sticky_until,
             election_deadline: now,
             is_throttled: false,
             skips_heartbeats: false,
@@ -153,9 +153,9 @@ impl RaftCore {
             proposal_outcomes: Vec::new(),
             read_outcomes: Vec::new(),
             snapshot_effects: Vec::new(),
-            damage: recovered
+            corruption: recovered
                 .damaged
-                .map(|range| Damage::new(range, rng.next_u64() ^ now.0, applied)),
+                .map(|range| Corruption::new(range, rng.next_u64() ^ now.0, applied)),
             storage: Storage::default(),
             tenures: Tenures::default(),
             stuck_in: None,
@@ -165,7 +165,7 @@ impl RaftCore {
         };
         node.arm_first_election();
         let state = State::Follower(Following::default());
-        let core = Self { node, state, told: None, told_membership: None };
+        let core = Self { node, state, reported: None, reported_membership: None };
         core.assert_invariants();
         Ok(core)
     }
@@ -181,7 +181,7 @@ impl RaftCore {
         let node = &mut self.node;
         node.now = node.now.max(now);
         if matches!(self.state, State::Stopped) {
-            node.refuse(input);
+            node.step_stopped(input);
             return;
         }
         let before = (node.term, node.commit_index);
@@ -242,27 +242,27 @@ impl RaftCore {
             State::PreCandidate(_) | State::Candidate(_) | State::Stopped => {}
         }
         if !matches!(state, State::Stopped) {
-            effects.write = node.hand_out_write();
+            effects.write = node.emit_write();
         }
         node.release_waiting();
         effects.messages.append(&mut node.ready);
-        node.hand_out_apply(&mut effects.apply);
+        node.emit_apply(&mut effects.apply);
         effects.proposals.append(&mut node.proposal_outcomes);
         effects.reads.append(&mut node.read_outcomes);
         effects.purge = node.maybe_purge();
         effects.snapshots.append(&mut node.snapshot_effects);
         let soft_state = self.soft_state();
         let node = &mut self.node;
-        if self.told != Some(soft_state) {
-            self.told = Some(soft_state);
+        if self.reported != Some(soft_state) {
+            self.reported = Some(soft_state);
             if let Some(leader) = soft_state.leader {
                 node.note_leader(leader);
             }
             effects.soft_state = Some(soft_state);
         }
         let membership_at = node.memberships.current_at();
-        if self.told_membership != Some(membership_at) {
-            self.told_membership = Some(membership_at);
+        if self.reported_membership != Some(membership_at) {
+            self.reported_membership = Some(membership_at);
             effects.membership = Some((membership_at, Arc::clone(node.memberships.current())));
         }
         node.evict_cache();
@@ -278,7 +278,7 @@ impl RaftCore {
             _ if self.is_quiescent() => None,
             State::Follower(_) => Some(node.election_deadline),
             State::PreCandidate(election) | State::Candidate(election) => {
-                Some(node.election_deadline.min(election.ask_again_at()))
+                Some(node.election_deadline.min(election.resend_at()))
             }
             State::Leader(leading) => Some(leading.leader_deadline(node)),
             State::Stopped => None,
@@ -303,7 +303,7 @@ impl RaftCore {
             membership_at: node.memberships.current_at(),
             lease_until: lease_until.filter(|&until| node.now < until),
             transfer_to: leading.and_then(Leading::transfer_to),
-            damaged: node.damage.as_ref().map(Damage::range),
+            damaged: node.corruption.as_ref().map(Corruption::range),
             needs_snapshot: node.needs_snapshot(),
             log_bytes: node.log.sizes().total(),
             is_storage_full: node.storage.is_full,
@@ -328,7 +328,7 @@ impl RaftCore {
     fn on_message(&mut self, from: NodeId, message: Message) {
         let Message { term, body } = message;
         let node = &self.node;
-        if from == node.config.id || from.get() == 0 || !node.may_say(from, &body) {
+        if from == node.config.id || from.get() == 0 || !node.accepts_from(from, &body) {
             return; // an invalid sender, or a forwarded request from a non-member
         }
         if NUMBER_MAX <= term.get() {
@@ -336,7 +336,7 @@ impl RaftCore {
         }
         if let Body::RequestVote(request) = &body {
             self.lead(|leading, node| leading.remind_removed(node, from, true));
-            if request.kind != VoteKind::Transfer && self.is_loyal() {
+            if request.kind != VoteKind::Transfer && self.is_sticky() {
                 // Leader stickiness: a node that cannot reach a live leader must not depose it,
                 // either by winning votes or by spreading a higher term (thesis §4.2.3). Deviation:
                 // in §5.1, any higher term deposes a leader.
@@ -348,7 +348,7 @@ impl RaftCore {
             self.become_follower(term, None);
         }
         if term < self.node.term {
-            self.node.answer_the_past(from, &body);
+            self.node.reject_stale(from, &body);
             return;
         }
         match body {
@@ -380,10 +380,10 @@ impl RaftCore {
 
     /// Returns whether leader stickiness is in effect: within the last election timeout, this node
     /// has heard from a leader or restarted, or, as the leader, has been acknowledged by a quorum.
-    fn is_loyal(&self) -> bool {
+    fn is_sticky(&self) -> bool {
         let leading = self.state.leading();
         let until = leading.map(|leading| leading.quorum_expires(&self.node));
-        self.node.now < until.unwrap_or(self.node.loyal_until)
+        self.node.now < until.unwrap_or(self.node.sticky_until)
     }
 
     /// Becomes a follower of `leader`, if known, in `term`. Drops the state of the previous role
@@ -444,7 +444,7 @@ impl RaftCore {
             State::Follower(following) => node.expire_forwarded(following.reachable_leader()),
             State::PreCandidate(election) | State::Candidate(election) => {
                 if !is_election_due {
-                    election.maybe_ask_again(node);
+                    election.maybe_resend_requests(node);
                 }
             }
             State::Stopped => return,

@@ -42,14 +42,14 @@ pub(crate) struct Election {
     /// The responses so far, keyed by voter so that duplicates count once.
     votes: BTreeMap<NodeId, bool>,
     /// When to resend the request to voters that have not responded.
-    ask_again_at: Timestamp,
+    resend_at: Timestamp,
     /// The current resend interval.
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Election {
-    pub(crate) fn ask_again_at(&self) -> Timestamp {
-        self.ask_again_at
+    pub(crate) fn resend_at(&self) -> Timestamp {
+        self.resend_at
     }
 }
 
@@ -69,7 +69,7 @@ impl Election {
 ///
 /// A corrupt log may have lost a membership, a term or a vote, so the argument does not hold for
 /// it.
-pub(crate) fn owes_nobody(id: NodeId, recovered: &Recovered) -> bool {
+pub(crate) fn can_skip_stickiness(id: NodeId, recovered: &Recovered) -> bool {
     let Recovered { hard_state, memberships, damaged, is_pristine, .. } = recovered;
     let is_alone = memberships.last().is_some_and(|(_, newest)| newest.is_lone_voter(id));
     let before = memberships.iter().rev().find(|(at, _)| at.term < hard_state.term);
@@ -107,14 +107,14 @@ impl RaftCore {
     /// Handles an explicit campaign request. Pre-vote and leader stickiness still apply.
     pub(crate) fn on_campaign(&mut self) {
         let is_leader = matches!(self.state, State::Leader(_));
-        if !is_leader && self.node.loyal_until <= self.node.now {
+        if !is_leader && self.node.sticky_until <= self.node.now {
             self.on_election_timeout();
         }
     }
 
     fn become_pre_candidate(&mut self) {
         self.become_follower(self.node.term, None);
-        self.stand(VoteKind::PreVote, self.node.term.next());
+        self.start_election(VoteKind::PreVote, self.node.term.next());
     }
 
     /// Enters a new term and votes for itself (§5.2).
@@ -124,15 +124,15 @@ impl RaftCore {
         node.voted_for = Some(node.config.id);
         node.writes.note_hard_state();
         node.arm_election();
-        self.stand(kind, term);
+        self.start_election(kind, term);
     }
 
-    fn stand(&mut self, kind: VoteKind, for_term: Term) {
+    fn start_election(&mut self, kind: VoteKind, for_term: Term) {
         let node = &mut self.node;
-        let pause = node.config.heartbeat_interval / 2;
-        let ask_again_at = node.now + pause;
-        let election = Election { kind, for_term, votes: BTreeMap::new(), ask_again_at, pause };
-        election.ask_voters(node);
+        let backoff = node.config.heartbeat_interval / 2;
+        let resend_at = node.now + backoff;
+        let election = Election { kind, for_term, votes: BTreeMap::new(), resend_at, backoff };
+        election.request_votes(node);
         self.state = match kind {
             VoteKind::PreVote => State::PreCandidate(election),
             VoteKind::Vote | VoteKind::Transfer => State::Candidate(election),
@@ -146,7 +146,7 @@ impl RaftCore {
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
         let is_up_to_date = request.last.is_up_to_date_with(self.node.log.last());
         // A node with a corrupt log may also have lost a vote, so it grants none.
-        let is_up_to_date = is_up_to_date && self.node.damage.is_none();
+        let is_up_to_date = is_up_to_date && self.node.corruption.is_none();
         let granted = match request.kind {
             VoteKind::PreVote => self.node.term < request.for_term && is_up_to_date,
             VoteKind::Vote | VoteKind::Transfer => {
@@ -187,7 +187,7 @@ impl Election {
     }
 
     /// Sends the vote request to every voter that has not responded.
-    fn ask_voters(&self, node: &mut Node) {
+    fn request_votes(&self, node: &mut Node) {
         let Self { kind, for_term, .. } = *self;
         let mut silent = node.other_voters();
         silent.retain(|voter| !self.votes.contains_key(voter));
@@ -199,15 +199,15 @@ impl Election {
 
     /// Resends the vote request, because it or its response may have been lost (§5.1). Uses
     /// exponential backoff, because unresponsive voters may be down.
-    pub(crate) fn maybe_ask_again(&mut self, node: &mut Node) {
-        if node.now < self.ask_again_at {
+    pub(crate) fn maybe_resend_requests(&mut self, node: &mut Node) {
+        if node.now < self.resend_at {
             return;
         }
-        self.pause *= 2;
-        self.ask_again_at = node.now + self.pause;
+        self.backoff *= 2;
+        self.resend_at = node.now + self.backoff;
         // No request is sent until this node's own vote is durable.
         if node.writes.is_hard_state_durable() {
-            self.ask_voters(node);
+            self.request_votes(node);
         }
     }
 
@@ -262,8 +262,10 @@ impl Node {
     /// (§5.2).
     pub(crate) fn arm_election(&mut self) {
         let timeout = self.config.election_timeout;
-        self.election_deadline =
-            self.now + timeout + self.deference() + self.random_delay(self.patience(timeout));
+        self.election_deadline = self.now
+            + timeout
+            + self.election_penalty()
+            + self.random_delay(self.jitter_max(timeout));
     }
 
     /// Sets the election timer at startup. A new cluster has no leader, so there is no stickiness
@@ -272,9 +274,9 @@ impl Node {
     ///
     /// Deviation: in Figure 2, a restarted node may vote immediately (pitfall R9).
     pub(crate) fn arm_first_election(&mut self) {
-        let earliest = self.loyal_until.max(self.now) + self.deference();
+        let earliest = self.sticky_until.max(self.now) + self.election_penalty();
         let is_alone = self.memberships.current().is_lone_voter(self.config.id);
-        let half = self.patience(self.config.election_timeout / 2);
+        let half = self.jitter_max(self.config.election_timeout / 2);
         let spread = if is_alone { Duration::ZERO } else { self.random_delay(half) };
         self.election_deadline = earliest + spread;
     }
@@ -286,7 +288,8 @@ impl Node {
     /// Deviation: §5.2 always waits for the full election timeout.
     pub(crate) fn hurry_election(&mut self) {
         let soon = self.config.election_timeout / 8;
-        let deadline = self.loyal_until.max(self.now) + self.deference() + self.random_delay(soon);
+        let deadline =
+            self.sticky_until.max(self.now) + self.election_penalty() + self.random_delay(soon);
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
@@ -296,9 +299,10 @@ impl Node {
     pub(crate) fn resume_election(&mut self, leader_seen: Option<Timestamp>) {
         let timeout = self.config.election_timeout;
         if let Some(seen) = leader_seen {
-            self.loyal_until = self.loyal_until.max(seen + timeout);
-            self.election_deadline =
-                self.loyal_until + self.deference() + self.random_delay(self.patience(timeout));
+            self.sticky_until = self.sticky_until.max(seen + timeout);
+            self.election_deadline = self.sticky_until
+                + self.election_penalty()
+                + self.random_delay(self.jitter_max(timeout));
         }
         let soon = self.now + self.random_delay(timeout / 8);
         self.election_deadline = self.election_deadline.max(soon);
@@ -306,9 +310,9 @@ impl Node {
 
     /// Returns the extra election delay of a node that would be a poor leader: its disk is full,
     /// its state machine needs a snapshot, or its entries do not reach its peers.
-    fn deference(&self) -> Duration {
+    fn election_penalty(&self) -> Duration {
         let unable = if self.could_serve() { Duration::ZERO } else { self.config.election_timeout };
-        unable + self.stuck_deference()
+        unable + self.stuck_penalty()
     }
 
     fn random_delay(&mut self, max: Duration) -> Duration {
@@ -318,7 +322,7 @@ impl Node {
 
     /// Returns whether this node may campaign. A node with a stalled disk or a corrupt log may not.
     pub(crate) fn can_campaign(&self) -> bool {
-        self.is_electable() && !self.is_storage_stalled() && self.damage.is_none()
+        self.is_electable() && !self.is_storage_stalled() && self.corruption.is_none()
     }
 
     /// Rejects a vote request without comparing logs.
@@ -332,8 +336,8 @@ impl Node {
     }
 
     /// Extends leader stickiness to one election timeout after `at`, and resets the election timer.
-    pub(crate) fn pledge_loyalty(&mut self, at: Timestamp) {
-        self.loyal_until = self.loyal_until.max(at + self.config.election_timeout);
+    pub(crate) fn renew_stickiness(&mut self, at: Timestamp) {
+        self.sticky_until = self.sticky_until.max(at + self.config.election_timeout);
         self.arm_election();
     }
 }

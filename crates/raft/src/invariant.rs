@@ -21,22 +21,23 @@ impl RaftCore {
     pub(crate) fn assert_invariants(&self) {
         let (start, last) = (self.node.log.start().index, self.node.log.last().index);
         let durable = self.node.writes.durable_index();
-        let handed_out = self.node.applying.handed_out();
+        let emitted = self.node.applying.emitted();
         // A corrupt log may end before the applied index.
-        let known = self.node.damage.as_ref().map_or(Index::ZERO, |damage| damage.applied);
+        let known =
+            self.node.corruption.as_ref().map_or(Index::ZERO, |corruption| corruption.applied);
         // Purged entries were dispatched, or are covered by a pending or awaited snapshot.
-        let is_covered = start <= handed_out
+        let is_covered = start <= emitted
             || self.node.applying.installs().is_some_and(|last| start <= last.index)
-            || self.node.applying.is_bereft();
-        assert!(is_covered, "log is purged to {start} but dispatched only to {handed_out}");
+            || self.node.applying.is_awaiting_snapshot();
+        assert!(is_covered, "log is purged to {start} but dispatched only to {emitted}");
         assert!(
-            handed_out <= self.node.commit_index.max(known),
-            "dispatched index {handed_out} exceeds the commit index {}",
+            emitted <= self.node.commit_index.max(known),
+            "dispatched index {emitted} exceeds the commit index {}",
             self.node.commit_index,
         );
         assert!(
-            handed_out <= durable.max(known),
-            "dispatched index {handed_out} exceeds the durable index {durable}",
+            emitted <= durable.max(known),
+            "dispatched index {emitted} exceeds the durable index {durable}",
         );
         assert!(
             self.node.commit_index <= last,
@@ -44,7 +45,7 @@ impl RaftCore {
             self.node.commit_index,
         );
         assert!(durable <= last, "durable index {durable} exceeds the last index {last}");
-        assert!(self.node.applying.applied() <= handed_out, "applied an undispatched entry");
+        assert!(self.node.applying.applied() <= emitted, "applied an undispatched entry");
         assert!(self.node.log.last().term <= self.node.term, "log has an entry of a future term");
         let membership_at = self.node.memberships.current_at().index;
         assert!(
@@ -65,7 +66,7 @@ impl RaftCore {
                     replicas.all(|peer| peer == id || leading.progress.contains_key(&peer)),
                     "the leader must track the progress of every replica",
                 );
-                assert!(leading.blank <= last, "a leader must not truncate its log");
+                assert!(leading.noop_index <= last, "a leader must not truncate its log");
                 for (&peer, progress) in &leading.progress {
                     progress.assert_invariants(peer, last);
                 }

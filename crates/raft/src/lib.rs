@@ -57,12 +57,11 @@
 
 mod append;
 mod apply;
-mod bereft;
 mod change;
 mod change_membership;
 mod config;
 mod core;
-mod damage;
+mod corruption;
 mod effect;
 mod election;
 mod entry;
@@ -89,6 +88,7 @@ mod replicate;
 mod rng;
 mod size;
 mod snapshot;
+mod state_loss;
 mod status;
 mod storage;
 mod stored;

@@ -19,7 +19,7 @@
 //!
 //! A spurious timeout is cheap: if several messages are in flight, only the newest entry is resent
 //! (a tail loss probe, RFC 8985). If earlier entries were lost, the follower rejects the probe,
-//! which confirms the loss. For the detection of lost *acknowledged* entries, see `damage`.
+//! which confirms the loss. For the detection of lost *acknowledged* entries, see `corruption`.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use crate::{Index, Round, Timestamp};
 const BYTES_PER_MILLI: usize = 1 << 10;
 
 /// The upper bound on the remembered delivery time.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// The maximum number of timeout doublings, which gives 64 times the initial timeout.
 const DOUBLINGS_MAX: u32 = 6;
@@ -52,7 +52,7 @@ pub(crate) struct Link {
     /// The round of the last timeout.
     tried: Round,
     /// The recent delivery time of entries, as a decaying maximum.
-    pause: Duration,
+    delivery_time: Duration,
     /// While entries are in flight, the time of the first send or of the latest delivery.
     busy_since: Option<Timestamp>,
 }
@@ -68,7 +68,7 @@ impl Link {
     }
 
     /// Updates the round-trip estimate with a new sample (RFC 6298, section 2).
-    pub(crate) fn on_answer(&mut self, took: Duration) {
+    pub(crate) fn on_reply(&mut self, took: Duration) {
         (self.round_trip, self.variation) = match self.round_trip {
             None => (Some(took), took / 2),
             Some(before) => {
@@ -91,9 +91,10 @@ impl Link {
     }
 
     /// Records that more entries were delivered.
-    pub(crate) fn on_carried(&mut self, now: Timestamp) {
+    pub(crate) fn on_delivered(&mut self, now: Timestamp) {
         if let Some(since) = self.busy_since.replace(now) {
-            self.pause = (now - since).max(self.pause * 3 / 4).min(PAUSE_MAX);
+            self.delivery_time =
+                (now - since).max(self.delivery_time * 3 / 4).min(DELIVERY_TIME_MAX);
         }
     }
 
@@ -128,7 +129,7 @@ impl Link {
         let transfer = Duration::from_millis(millis);
         let wait =
             timeout.max(wait_min).saturating_add(transfer).saturating_mul(1 << self.doublings);
-        let wait = wait.saturating_add(self.pause * 3 / 2).min(WAIT_MAX);
+        let wait = wait.saturating_add(self.delivery_time * 3 / 2).min(WAIT_MAX);
         let sent = sent.max(self.tried);
         Timestamp(sent.max(self.arrived.1).get()) + wait <= Timestamp(answered.get())
     }
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_lost_again_and_again_is_still_sent_again() {
+    fn the_loss_timeout_is_capped() {
         let mut link = Link::default();
         let at = |seconds| Round((Timestamp(0) + Duration::from_secs(seconds)).0);
         for _ in 0..20 {

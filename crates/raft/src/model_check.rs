@@ -13,7 +13,7 @@ impl RaftCore {
     pub fn normalize_for_model_checking(&mut self, now: Timestamp) {
         let node = &mut self.node;
         node.now = now;
-        node.loyal_until = now;
+        node.sticky_until = now;
         node.election_deadline = now + node.config.election_timeout;
         node.rng = Rng::new(node.config.seed);
         node.tenures = Tenures::default();

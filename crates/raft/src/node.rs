@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use crate::{
     Body, Config, EntryId, Envelope, HardState, Index, Input, LogWrite, Message, NodeId, Outbound,
     ProposalOutcome, Purpose, ReadOutcome, Rejection, Report, SnapshotEffect, StoreId, Term,
-    Timestamp, WriteBatch, WriteTicket, append::Contradiction, apply::Applying, damage::Damage,
-    log::LogView, memberships::Memberships, priority::Tenures, propose::Forwarded,
-    read::ForwardedReads, rng::Rng, storage::Storage, write::Writes,
+    Timestamp, WriteBatch, WriteTicket, append::Contradiction, apply::Applying,
+    corruption::Corruption, log::LogView, memberships::Memberships, priority::Tenures,
+    propose::Forwarded, read::ForwardedReads, rng::Rng, storage::Storage, write::Writes,
 };
 
 /// The role-independent state of a node. Role-specific state is in types such as
@@ -29,14 +29,14 @@ pub(crate) struct Node {
     pub(crate) peer_stores: BTreeMap<NodeId, StoreId>,
     /// Followers that reported corruption to this node as the leader: the incarnation ID, and the
     /// term of the first report.
-    pub(crate) damaged_peers: BTreeMap<NodeId, (u64, Term)>,
+    pub(crate) corrupt_peers: BTreeMap<NodeId, (u64, Term)>,
     pub(crate) writes: Writes,
     pub(crate) applying: Applying,
     pub(crate) forwarded: Forwarded,
     pub(crate) forwarded_reads: ForwardedReads,
     /// The end of leader stickiness. Until then, this node neither votes nor campaigns, except in a
     /// transfer election (thesis §4.2.3, §6.4.1).
-    pub(crate) loyal_until: Timestamp,
+    pub(crate) sticky_until: Timestamp,
     /// When to campaign, unless a leader makes contact first.
     pub(crate) election_deadline: Timestamp,
     /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
@@ -58,7 +58,7 @@ pub(crate) struct Node {
     pub(crate) read_outcomes: Vec<ReadOutcome>,
     pub(crate) snapshot_effects: Vec<SnapshotEffect>,
     /// Set while the log is corrupt and not yet resynchronized.
-    pub(crate) damage: Option<Damage>,
+    pub(crate) corruption: Option<Corruption>,
     pub(crate) storage: Storage,
     pub(crate) tenures: Tenures,
     /// See [`RaftCore::stuck_in`](crate::RaftCore::stuck_in).
@@ -72,7 +72,7 @@ impl Node {
     /// from members. Other messages are accepted from any node: a new member must follow a leader
     /// and vote for a candidate that its log does not list yet, and a removed node may still be the
     /// leader (thesis §4.1, pitfall B18).
-    pub(crate) fn may_say(&self, from: NodeId, body: &Body) -> bool {
+    pub(crate) fn accepts_from(&self, from: NodeId, body: &Body) -> bool {
         match body.purpose() {
             Purpose::Lead | Purpose::Answer => true,
             Purpose::Propose | Purpose::Ask => self.memberships.current().member(from).is_some(),
@@ -84,7 +84,7 @@ impl Node {
         Report {
             priority: self.config.priority,
             is_full: self.storage.is_full,
-            damaged: self.damage.as_ref().map(|damage| damage.life),
+            damaged: self.corruption.as_ref().map(|corruption| corruption.incarnation),
             needs_snapshot: self.needs_snapshot(),
         }
     }
@@ -92,7 +92,7 @@ impl Node {
     /// Rejects a vote or append request from an earlier term. The reply carries the current term,
     /// so that a deposed leader or stale candidate steps down instead of retrying forever (pitfall
     /// B9). Other stale messages are ignored.
-    pub(crate) fn answer_the_past(&mut self, from: NodeId, body: &Body) {
+    pub(crate) fn reject_stale(&mut self, from: NodeId, body: &Body) {
         if let Body::RequestVote(request) = body {
             self.reject_vote(from, *request);
         } else if let Body::AppendEntries(append) = body {
@@ -105,7 +105,7 @@ impl Node {
             return;
         }
         assert!(
-            upto.index <= self.applying.handed_out() && self.log.id_at(upto.index) == Some(upto),
+            upto.index <= self.applying.emitted() && self.log.id_at(upto.index) == Some(upto),
             "cannot purge up to {upto}: entry is not in the log or not yet dispatched for apply",
         );
         self.log.purge(upto);
@@ -114,7 +114,7 @@ impl Node {
 
     /// Handles an input on a stopped node. Requests are rejected, and most other inputs are
     /// ignored.
-    pub(crate) fn refuse(&mut self, input: Input) {
+    pub(crate) fn step_stopped(&mut self, input: Input) {
         match input {
             Input::Propose(proposals) => {
                 self.proposal_outcomes.extend(proposals.into_iter().map(|proposal| {
@@ -179,7 +179,7 @@ impl Node {
 
     /// Emits one write with all changes since the previous one: the new entries, together with the
     /// term and vote under which they were accepted (pitfall B5).
-    pub(crate) fn hand_out_write(&mut self) -> Option<LogWrite> {
+    pub(crate) fn emit_write(&mut self) -> Option<LogWrite> {
         let last = self.log.last().index;
         let first = self.writes.unwritten_from();
         let is_idle = !self.writes.is_hard_state_pending() && !self.writes.is_reset_pending();
@@ -195,7 +195,7 @@ impl Node {
         );
         let hard_state =
             HardState { term: self.term, voted_for: self.voted_for, commit: self.commit_index };
-        let (sequence, reset_to, is_repaired) = self.writes.hand_out(last, self.now);
+        let (sequence, reset_to, is_repaired) = self.writes.emit(last, self.now);
         let batch = WriteBatch { hard_state: Some(hard_state), entries, reset_to, is_repaired };
         Some(LogWrite { batch, ticket: WriteTicket::new(self.config.id, sequence) })
     }

@@ -14,7 +14,7 @@ use crate::{NodeId, Timestamp, node::Node, replicate::Leading};
 
 /// The random part of the election delay is divided by the priority plus one, up to this limit.
 /// With less jitter, nodes with the same high priority would campaign simultaneously.
-const PATIENCE_DIVISOR_MAX: u32 = 8;
+const JITTER_DIVISOR_MAX: u32 = 8;
 
 /// The probation period after the first loss of leadership, in election timeouts.
 const PROBATION_TIMEOUTS: u32 = 10;
@@ -59,8 +59,8 @@ impl Node {
     /// Returns the maximum random delay added to the stickiness period. At the default priority, it
     /// is the full `timeout`. It is never zero, so an election always starts after the voters'
     /// stickiness has ended (pitfall B12).
-    pub(crate) fn patience(&self, timeout: Duration) -> Duration {
-        timeout / (1 + u32::from(self.config.priority)).min(PATIENCE_DIVISOR_MAX)
+    pub(crate) fn jitter_max(&self, timeout: Duration) -> Duration {
+        timeout / (1 + u32::from(self.config.priority)).min(JITTER_DIVISOR_MAX)
     }
 
     /// Returns whether a node that has been caught up since `since` may be given leadership.

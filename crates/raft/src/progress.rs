@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use crate::{
     Index, NodeId, ProgressState, ProgressStatus, Readmission, Report, Round, Session, Timestamp,
-    damage::Ailing, link::Link, snapshot::Sending,
+    corruption::CorruptFollower, link::Link, snapshot::Sending,
 };
 
 /// The leader's view of one follower's log.
@@ -44,13 +44,13 @@ pub(crate) struct Progress {
     awaits: Option<Awaited>,
     /// Whether the awaited message had no entries, so that any reply that matches there completes
     /// it.
-    is_asking: bool,
+    is_empty_probe: bool,
     /// The latest round that the follower has acknowledged.
     pub(crate) acked_round: Round,
     /// Round-trip and delivery time estimates.
     link: Link,
     /// The last commit index sent, and the first round that carried it.
-    told_commit: (Index, Round),
+    sent_commit: (Index, Round),
     /// The follower's latest status report.
     pub(crate) report: Report,
     /// The time since which all entries that the follower lacks have been in flight.
@@ -63,7 +63,7 @@ pub(crate) struct Progress {
     /// The state of the snapshot transfer to the follower.
     pub(crate) sending: Sending,
     /// Set while the follower reports a corrupt log.
-    pub(crate) ailing: Option<Ailing>,
+    pub(crate) corrupt: Option<CorruptFollower>,
 }
 
 /// The event that paused replication is waiting for.
@@ -102,16 +102,16 @@ impl Progress {
             window_bytes: 0,
             must_probe: false,
             awaits: None,
-            is_asking: false,
+            is_empty_probe: false,
             acked_round: since,
             link: Link::default(),
-            told_commit: (Index::ZERO, since),
+            sent_commit: (Index::ZERO, since),
             report: Report::default(),
             caught_up_since: None,
             leaves_at: None,
             is_unaware: false,
             sending: Sending::default(),
-            ailing: None,
+            corrupt: None,
         }
     }
 
@@ -122,7 +122,7 @@ impl Progress {
     /// Returns the match index and round that count towards quorums. Both are zero for a follower
     /// that has lost data, until the leader has skipped terms.
     pub(crate) fn counted(&self) -> (Index, Round) {
-        if !self.has_lost && self.ailing.is_none_or(Ailing::is_proven) {
+        if !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven) {
             (self.match_index, self.acked_round)
         } else {
             (Index::ZERO, Round::default())
@@ -132,11 +132,11 @@ impl Progress {
     /// Returns the readmission or loss notice to send to the follower, if any.
     pub(crate) fn readmission(&self) -> Option<Readmission> {
         let lost = Readmission { life: Readmission::LOST, upto: self.match_index };
-        self.ailing.and_then(Ailing::readmission).or(self.has_lost.then_some(lost))
+        self.corrupt.and_then(CorruptFollower::readmission).or(self.has_lost.then_some(lost))
     }
 
     /// Resets the replication state, and returns the previous snapshot transfer state.
-    pub(crate) fn start_anew(&mut self, session: Session, last_index: Index) -> Sending {
+    pub(crate) fn reset_progress(&mut self, session: Session, last_index: Index) -> Sending {
         let sending = std::mem::take(&mut self.sending);
         let Self { acked_round, link, leaves_at, is_unaware, report, .. } = *self;
         let new = Self::new(session, last_index, acked_round);
@@ -150,21 +150,21 @@ impl Progress {
     }
 
     /// Returns the last commit index sent.
-    pub(crate) fn told_commit(&self) -> Index {
-        self.told_commit.0
+    pub(crate) fn sent_commit(&self) -> Index {
+        self.sent_commit.0
     }
 
     /// Records that `commit` is being sent in `round`.
-    pub(crate) fn tell_commit(&mut self, commit: Index, round: Round) {
-        if self.told_commit.0 < commit {
-            self.told_commit = (commit, round);
+    pub(crate) fn note_commit_sent(&mut self, commit: Index, round: Round) {
+        if self.sent_commit.0 < commit {
+            self.sent_commit = (commit, round);
         }
     }
 
     /// Returns whether the follower has the entry at `index` and knows that it is committed.
     pub(crate) fn knows_committed(&self, index: Index) -> bool {
-        let (told, since) = self.told_commit;
-        index <= self.match_index && index <= told && since <= self.acked_round
+        let (reported, since) = self.sent_commit;
+        index <= self.match_index && index <= reported && since <= self.acked_round
     }
 
     pub(crate) fn next_index(&self) -> Index {
@@ -187,7 +187,7 @@ impl Progress {
     }
 
     /// Whether another message with entries may be sent.
-    pub(crate) fn has_room(&self, messages_max: usize, bytes_max: usize) -> bool {
+    pub(crate) fn can_send(&self, messages_max: usize, bytes_max: usize) -> bool {
         match self.state {
             ProgressState::Probe => self.awaits.is_none(),
             ProgressState::Replicate => {
@@ -209,7 +209,7 @@ impl Progress {
             self.window_bytes += bytes;
         } else {
             self.awaits = Some(Awaited::Answer(round, bytes));
-            self.is_asking = last < self.next_index;
+            self.is_empty_probe = last < self.next_index;
         }
     }
 
@@ -229,17 +229,17 @@ impl Progress {
     }
 
     /// Returns whether a probe has been unanswered for at least the given time.
-    pub(crate) fn is_overdue(&self, now: Timestamp, patience: Duration) -> bool {
+    pub(crate) fn is_overdue(&self, now: Timestamp, timeout: Duration) -> bool {
         let asked = match self.awaits {
             Some(Awaited::Answer(round, _)) => Timestamp(round.get()),
             Some(Awaited::SignOfLife(_)) | None => return false,
         };
-        self.state == ProgressState::Probe && asked + patience <= now
+        self.state == ProgressState::Probe && asked + timeout <= now
     }
 
     /// Returns whether a probe is needed even if there are no entries to send. The log may have
     /// been purged up to its last entry (pitfall M12).
-    pub(crate) fn must_ask(&self, last_index: Index) -> bool {
+    pub(crate) fn needs_probe(&self, last_index: Index) -> bool {
         self.state == ProgressState::Probe && self.match_index < last_index
     }
 
@@ -251,17 +251,17 @@ impl Progress {
     }
 
     /// Enters the snapshot state, because the follower needs purged entries.
-    pub(crate) fn strand(&mut self) {
+    pub(crate) fn require_snapshot(&mut self) {
         self.state = ProgressState::Snapshot;
         self.clear_window();
     }
 
     /// Updates the delivery time estimate if `received` covers newly delivered entries.
-    pub(crate) fn note_carried(&mut self, now: Timestamp, received: Index) {
-        let is_news = |last: Index| self.link.arrived() < last && last <= received;
+    pub(crate) fn note_delivered(&mut self, now: Timestamp, received: Index) {
+        let is_new = |last: Index| self.link.arrived() < last && last <= received;
         let was_awaited = self.awaits.is_some() && self.next_index <= received;
-        if was_awaited || self.window.iter().any(|sent| is_news(sent.last)) {
-            self.link.on_carried(now);
+        if was_awaited || self.window.iter().any(|sent| is_new(sent.last)) {
+            self.link.on_delivered(now);
         }
     }
 
@@ -289,9 +289,9 @@ impl Progress {
         // A heartbeat reply also matches, at the known match index. That does not confirm the index
         // being probed.
         let is_found = self.next_index <= received.next();
-        if is_found && self.is_asking {
+        if is_found && self.is_empty_probe {
             self.awaits = None;
-            self.is_asking = false;
+            self.is_empty_probe = false;
         }
         let is_within_reach = self.state != ProgressState::Snapshot || log_start <= received;
         if self.state != ProgressState::Replicate && is_found && is_within_reach {
@@ -300,7 +300,7 @@ impl Progress {
         self.next_index = self.next_index.max(received.next());
     }
 
-    /// Detects data loss from a rejection. In `round`, the follower lacked the entry at `refused`,
+    /// Detects data loss from a rejection. In `round`, the follower lacked the entry at `rejected`,
     /// and its log matched at most up to `hint`. A follower that has the entry at `match_index`
     /// never rejects an index up to it, and never hints at an earlier one. A rejection from a round
     /// before the match was learned may be stale, and is ignored.
@@ -309,33 +309,33 @@ impl Progress {
     ///   leader    1 2 3 4 5      match_index 5, learned in round 7
     ///   follower  1 2            rejects 5 in round 8: it was rolled back to an older copy
     /// ```
-    pub(crate) fn note_refusal(&mut self, refused: Index, hint: Index, round: Round) {
-        let is_held = self.match_index < refused && self.match_index <= hint;
+    pub(crate) fn detect_data_loss(&mut self, rejected: Index, hint: Index, round: Round) {
+        let is_held = self.match_index < rejected && self.match_index <= hint;
         self.has_lost |= !is_held && self.matched_at < round && self.match_index != Index::ZERO;
     }
 
-    /// Handles a rejection at `refused`. `hint` is the last index in the leader's log that may
+    /// Handles a rejection at `rejected`. `hint` is the last index in the leader's log that may
     /// match. Returns `false` if the rejection is stale.
-    pub(crate) fn on_conflict(&mut self, refused: Index, hint: Index) -> bool {
-        let is_stale = refused <= self.match_index
+    pub(crate) fn on_conflict(&mut self, rejected: Index, hint: Index) -> bool {
+        let is_stale = rejected <= self.match_index
             || self.state == ProgressState::Snapshot // already handled
-            || (self.awaits.is_some() && refused != self.next_index.prev()) // an earlier request
-            || (self.state == ProgressState::Probe && refused != self.next_index.prev());
+            || (self.awaits.is_some() && rejected != self.next_index.prev()) // an earlier request
+            || (self.state == ProgressState::Probe && rejected != self.next_index.prev());
         if is_stale {
             return false;
         }
         self.state = ProgressState::Probe;
         self.clear_window();
-        self.next_index = hint.min(refused.prev()).max(self.match_index).next();
+        self.next_index = hint.min(rejected.prev()).max(self.match_index).next();
         true
     }
 
     /// Records a reply to `round`. A round is its send time, so the first reply to each round
     /// yields a round-trip sample. Later replies to the same round do not.
-    pub(crate) fn on_answer(&mut self, now: Timestamp, round: Round) {
+    pub(crate) fn on_reply(&mut self, now: Timestamp, round: Round) {
         if self.acked_round < round {
             self.acked_round = round;
-            self.link.on_answer(now - Timestamp(round.get()));
+            self.link.on_reply(now - Timestamp(round.get()));
         }
     }
 
@@ -381,7 +381,7 @@ impl Progress {
             && received.next() < self.next_index;
         if has_fallen_back || (is_missing_lost && self.awaits.is_none()) {
             let known = received.max(self.match_index);
-            self.take_back_newest(known.max(log_start));
+            self.rewind_for_probe(known.max(log_start));
             if known < log_start && self.is_idle() {
                 self.probe_after(log_start); // there may be no entry left that it could reject
             }
@@ -393,7 +393,7 @@ impl Progress {
 
     /// Rewinds to resend the newest entry, or all entries if they were in one message. The follower
     /// rejects this probe if any entry between `known` and the probe was lost.
-    fn take_back_newest(&mut self, known: Index) {
+    fn rewind_for_probe(&mut self, known: Index) {
         let newest = self.window.pop_back();
         let before = self.window.back().map_or(known, |sent| sent.last);
         self.next_index = before.next();
@@ -427,7 +427,7 @@ impl Progress {
         self.window_bytes = 0;
         self.must_probe = false;
         self.awaits = None;
-        self.is_asking = false;
+        self.is_empty_probe = false;
         self.link.on_given_up();
     }
 
@@ -475,9 +475,9 @@ mod tests {
         progress.on_match((held, held), Index::ZERO, Round(2));
         progress.on_sent(last, 100, Round(3));
         for heartbeat in [10, 20].map(|seconds| Round(seconds * 1_000_000_000)) {
-            progress.on_answer(Timestamp(heartbeat.get()), heartbeat);
+            progress.on_reply(Timestamp(heartbeat.get()), heartbeat);
             progress.maybe_resend(held, heartbeat, (Duration::from_millis(75), last));
         }
-        assert!(progress.must_ask(last), "{progress:?}");
+        assert!(progress.needs_probe(last), "{progress:?}");
     }
 }

@@ -138,7 +138,7 @@ impl Leading {
         if !self.has_space_for(node, &proposal) {
             return Err(Rejection::NoSpace);
         }
-        if node.applying.is_bereft() {
+        if node.applying.is_awaiting_snapshot() {
             return Err(Rejection::NoState);
         }
         if proposal.is_session && !node.config.keeps_sessions {

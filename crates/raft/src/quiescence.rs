@@ -20,7 +20,7 @@ impl RaftCore {
         let is_settled = node.commit_index == last.index
             && node.applying.applied() == last.index
             && node.writes.oldest().is_none()
-            && node.damage.is_none()
+            && node.corruption.is_none()
             && node.forwarded_deadline().is_none()
             && !node.memberships.current().is_joint();
         let is_idle = is_settled
@@ -105,7 +105,7 @@ impl Leading {
         let (id, membership) = (node.config.id, node.memberships.current());
         let is_idle = |(&peer, progress): (&NodeId, &Progress)| {
             progress.leaves_at.is_none()
-                && !progress.sending.is_under_way()
+                && !progress.sending.is_in_flight()
                 && (!is_reachable(peer) || needs_nothing(node, peer, progress))
         };
         self.transfer.is_none()
@@ -125,7 +125,7 @@ fn needs_nothing(node: &Node, peer: NodeId, progress: &Progress) -> bool {
     };
     !is_waiting
         && progress.match_index() == node.log.last().index
-        && progress.ailing.is_none()
+        && progress.corrupt.is_none()
         && progress.readmission().is_none()
         && progress.report.needs_snapshot.is_none()
 }

@@ -140,7 +140,7 @@ impl Leading {
     pub(crate) fn lease_until(&self, node: &Node) -> Option<Timestamp> {
         const MILLION: u128 = 1_000_000;
         let drift = u128::from(node.config.clock_drift_ppm_max);
-        let needed = self.blank.max(self.lease_blocked_until.unwrap_or_default());
+        let needed = self.noop_index.max(self.lease_blocked_until.unwrap_or_default());
         if drift == 0 || node.commit_index < needed || self.transfer.is_some() {
             return None;
         }
@@ -157,7 +157,7 @@ impl Leading {
         }
         // Until the no-op entry is committed, the commit index may not cover all writes that an
         // earlier leader acknowledged (pitfall R1).
-        let index = node.commit_index.max(self.blank);
+        let index = node.commit_index.max(self.noop_index);
         self.reads.waiting.push_back(Waiting { after: self.round, index, origin });
         self.confirm_reads(node);
         Ok(())
@@ -165,7 +165,7 @@ impl Leading {
 
     /// Completes the reads for which a quorum has acknowledged a later round.
     pub(crate) fn confirm_reads(&mut self, node: &mut Node) {
-        if node.commit_index < self.blank {
+        if node.commit_index < self.noop_index {
             return;
         }
         let confirmed = self.quorum_round(node);
@@ -251,14 +251,14 @@ impl Node {
     /// after it is sent (pitfall R2).
     pub(crate) fn expire_forwarded_reads(&mut self, leader: Option<NodeId>) {
         let (now, retry) = (self.now, self.config.heartbeat_interval * 2);
-        let mut questions = Vec::new();
+        let mut retries = Vec::new();
         let mut expired = Vec::new();
         for (&number, batch) in &mut self.forwarded_reads.open {
             if batch.since + self.config.election_timeout <= now {
                 expired.push(number);
             } else if batch.sent_at + retry <= now {
                 batch.sent_at = now;
-                questions.push(number);
+                retries.push(number);
             }
         }
         for number in expired {
@@ -268,7 +268,7 @@ impl Node {
             self.read_outcomes.extend(ids.map(|id| ReadOutcome::Rejected { id, why: why.clone() }));
         }
         if let Some(leader) = leader {
-            for batch in questions {
+            for batch in retries {
                 self.send(leader, Body::ReadIndex { batch });
             }
         }

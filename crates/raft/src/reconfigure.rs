@@ -181,14 +181,14 @@ mod tests {
 
     /// A replacement may reuse the address of the member that it replaces, but no other member's.
     #[test]
-    fn a_replacement_may_have_the_address_of_whom_it_replaces() {
+    fn a_replacement_may_reuse_the_replaced_members_address() {
         let members = Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:1")]);
         let next =
             change(&members, &replace(2, "b:1"), |_| false).expect("the address is reusable");
         assert_eq!(next.members.last().map(|member| &*member.address), Some("b:1"));
         assert!(!next.is_joint(), "no voter has changed yet");
 
-        let refused = change(&members, &replace(2, "a:1"), |_| false);
-        assert_eq!(refused, Err(ChangeError::AddressInUse(NodeId(1))));
+        let rejected = change(&members, &replace(2, "a:1"), |_| false);
+        assert_eq!(rejected, Err(ChangeError::AddressInUse(NodeId(1))));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Leading {
     /// The next unused ID for a replication session or snapshot transfer.
     pub(crate) next_session: Session,
     /// The index of this term's no-op entry. The commit index may be stale until it commits (§8).
-    pub(crate) blank: Index,
+    pub(crate) noop_index: Index,
     /// The latest round sent.
     pub(crate) round: Round,
     heartbeat_due: Timestamp,
@@ -120,7 +120,7 @@ impl Leading {
         Self {
             progress,
             next_session,
-            blank: last.next(),
+            noop_index: last.next(),
             round: since,
             heartbeat_due: node.now + node.config.heartbeat_interval,
             woken_at: Timestamp(0),
@@ -160,7 +160,7 @@ impl Leading {
         }
         self.uncommitted.push_back((id.index, entry.byte_len()));
         self.uncommitted_bytes += entry.byte_len();
-        node.take_entry(entry);
+        node.append_entry(entry);
         if is_membership {
             self.sync_progress(node);
         }
@@ -173,7 +173,7 @@ impl Leading {
         let ids: Vec<NodeId> = self.progress.keys().copied().collect();
         for &id in &ids {
             while self.send_entries(node, id) {}
-            self.maybe_tell_commit(node, id);
+            self.maybe_send_commit(node, id);
         }
         if self.reads.wants_round(self.round) {
             self.broadcast_heartbeat(node);
@@ -186,9 +186,9 @@ impl Leading {
         let Some(progress) = self.progress.get_mut(&to) else { return false };
         let (first, last) = (progress.next_index(), node.log.last().index);
         let config = &node.config;
-        let is_nothing_to_send = last < first && !progress.must_ask(last);
+        let is_nothing_to_send = last < first && !progress.needs_probe(last);
         if is_nothing_to_send
-            || !progress.has_room(config.inflight_messages_max, config.inflight_bytes_max)
+            || !progress.can_send(config.inflight_messages_max, config.inflight_bytes_max)
         {
             return false;
         }
@@ -210,7 +210,7 @@ impl Leading {
             }
             None => progress.on_stored_sent(round),
         }
-        progress.tell_commit(node.commit_index, round);
+        progress.note_commit_sent(node.commit_index, round);
         let envelope = self.append_envelope(node, to, session, round, prev, entries);
         if cached.is_some() {
             node.ready.push(Outbound::Send(envelope));
@@ -229,16 +229,16 @@ impl Leading {
     ///
     /// Deviation: in Figure 2, every append gets a reply. This one gets none, because that would
     /// double the number of replies.
-    fn maybe_tell_commit(&mut self, node: &mut Node, to: NodeId) {
+    fn maybe_send_commit(&mut self, node: &mut Node, to: NodeId) {
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let is_due = progress.state() == ProgressState::Replicate
             && progress.is_idle()
-            && progress.told_commit() < node.commit_index;
+            && progress.sent_commit() < node.commit_index;
         if is_due {
-            let place = progress.match_index();
+            let index = progress.match_index();
             // Every later round also carries this commit index, so a reply to one confirms receipt.
-            progress.tell_commit(node.commit_index, self.round.next());
-            self.send_empty_append(node, to, Round::UNANSWERED, place);
+            progress.note_commit_sent(node.commit_index, self.round.next());
+            self.send_empty_append(node, to, Round::UNANSWERED, index);
         }
     }
 
@@ -254,15 +254,15 @@ impl Leading {
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let is_overdue = progress.is_overdue(node.now, node.config.heartbeat_interval * 3 / 4);
         let asked = is_overdue.then(|| progress.next_index().prev());
-        let place = asked.filter(|place| node.log.id_at(*place).is_some());
-        let place = place.unwrap_or(progress.match_index());
-        progress.tell_commit(node.commit_index, round);
-        self.send_empty_append(node, to, round, place);
+        let index = asked.filter(|index| node.log.id_at(*index).is_some());
+        let index = index.unwrap_or(progress.match_index());
+        progress.note_commit_sent(node.commit_index, round);
+        self.send_empty_append(node, to, round, index);
     }
 
-    fn send_empty_append(&self, node: &mut Node, to: NodeId, round: Round, place: Index) {
+    fn send_empty_append(&self, node: &mut Node, to: NodeId, round: Round, index: Index) {
         let Some(session) = self.progress.get(&to).map(|progress| progress.session) else { return };
-        let prev = node.log.id_at(place).unwrap_or(EntryId::ZERO);
+        let prev = node.log.id_at(index).unwrap_or(EntryId::ZERO);
         let envelope = self.append_envelope(node, to, session, round, prev, Vec::new());
         node.ready.push(Outbound::Send(envelope));
     }
@@ -315,21 +315,21 @@ impl Leading {
         }
         let Some(progress) = self.progress.get_mut(&from) else { return };
         let (arrived_before, newest) = (progress.arrived(), self.round);
-        progress.note_carried(node.now, received);
-        let mut is_stranded = false;
+        progress.note_delivered(node.now, received);
+        let mut needs_purged = false;
         match result {
             AppendResult::Match(matched) if last < matched => return,
             AppendResult::Match(matched) => {
                 progress.on_match((matched, received), start, newest);
             }
             AppendResult::Conflict { prev, hint } => {
-                progress.note_refusal(prev.index, hint.index, round);
+                progress.detect_data_loss(prev.index, hint.index, round);
                 let hint = node.log.last_not_after(hint).index;
-                is_stranded = progress.on_conflict(prev.index, hint.min(last))
+                needs_purged = progress.on_conflict(prev.index, hint.min(last))
                     && progress.next_index() <= start;
             }
         }
-        progress.on_answer(node.now, round);
+        progress.on_reply(node.now, round);
         // Less than a full interval, so that the first heartbeat after a loss detects it.
         let grace = node.config.heartbeat_interval * 3 / 4;
         progress.maybe_resend(received, round, (grace, start));
@@ -338,10 +338,10 @@ impl Leading {
         if progress.leaves_at.is_none() && arrived_before < next_to_commit.min(progress.arrived()) {
             self.progressed_at = node.now;
         }
-        if is_stranded {
-            self.strand(node, from); // it needs purged entries (pitfall M12)
+        if needs_purged {
+            self.require_snapshot(node, from); // it needs purged entries (pitfall M12)
         }
-        self.supply(node, from);
+        self.send_requested_snapshot(node, from);
         self.maybe_cancel_snapshot(node, from);
         self.confirm_reads(node);
         self.maybe_send_timeout_now(node);
@@ -429,11 +429,11 @@ impl Leading {
         }
         if self.heartbeat_due <= node.now {
             self.heartbeat_due = node.now + node.config.heartbeat_interval;
-            self.retry_stranded(node);
+            self.retry_snapshots(node);
             if !self.can_skip_heartbeat(node) {
                 self.broadcast_heartbeat(node);
             }
-            self.maybe_relieve(node);
+            self.transfer_if_unfit(node);
             self.maybe_yield(node);
         }
         Next::Same
@@ -443,9 +443,9 @@ impl Leading {
     /// flight.
     pub(crate) fn note_caught_up(&mut self, node: &Node) {
         let (now, last) = (node.now, node.log.last().index);
-        let patience = node.config.election_timeout;
+        let timeout = node.config.election_timeout;
         for progress in self.progress.values_mut() {
-            let is_alive = now < Timestamp(progress.acked_round.0) + patience;
+            let is_alive = now < Timestamp(progress.acked_round.0) + timeout;
             let is_caught_up = is_alive
                 && progress.state() == ProgressState::Replicate
                 && progress.next_index() == last.next()

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_bytes_are_found() {
+    fn before_newest_finds_a_suffix_of_the_given_size() {
         let sizes = log(10);
         assert_eq!(sizes.total(), 55);
         assert_eq!(sizes.before_newest(0, Index(10)), Index(10));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_may_go() {
+    fn truncation_and_purge_reduce_the_total() {
         let mut sizes = log(10);
         sizes.truncate(Index(9), Index(10));
         assert_eq!(sizes.total(), 36);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_is_shared_out_evenly() {
+    fn a_bucket_is_split_proportionally() {
         let mut sizes = Sizes::new(1 << 30, &[(Index(0), 100)], (Index(4), Index(14)));
         assert_eq!(sizes.total(), 100);
         sizes.purge(Index(9), Index(14));
@@ -200,7 +200,7 @@ mod tests {
 
     /// Recovered sizes are untrusted (pitfall D8).
     #[test]
-    fn nonsense_from_a_disk_does_no_harm() {
+    fn invalid_recovered_sizes_do_not_panic() {
         let nonsense =
             [(Index(u64::MAX), 7), (Index(5), u64::MAX), (Index(3), u64::MAX), (Index(0), 1)];
         let mut sizes = Sizes::new(0, &nonsense, (Index(2), Index(9)));
@@ -212,7 +212,7 @@ mod tests {
 
     /// The number of buckets must not grow with the number of tiny entries.
     #[test]
-    fn buckets_are_few() {
+    fn the_bucket_count_is_bounded() {
         let mut sizes = Sizes::new(1 << 20, &[], (Index::ZERO, Index::ZERO));
         for index in 1..=200_000 {
             sizes.push(Index(index), 10);
@@ -222,7 +222,7 @@ mod tests {
 
     /// The size of a multi-entry record is spread over its entries, so that a prefix can be purged.
     #[test]
-    fn what_was_written_at_once_need_not_be_kept_at_once() {
+    fn a_recovered_size_is_spread_over_its_entries() {
         let log = Sizes::new(0, &[(Index(1), 10), (Index(2), 100)], (Index::ZERO, Index(11)));
         assert_eq!(log.total(), 110);
         assert_eq!(log.before_newest(30, Index(11)), Index(8));

@@ -22,7 +22,7 @@ use crate::{
 pub(crate) struct Sending {
     /// The transfer in progress. Each attempt has its own ID, so that a late result from an earlier
     /// attempt is ignored.
-    under_way: Option<Session>,
+    in_flight: Option<Session>,
     /// The earliest start time of the next transfer.
     again_at: Timestamp,
     /// The number of attempts since the follower last replicated from the log.
@@ -32,17 +32,17 @@ pub(crate) struct Sending {
 /// The backoff between attempts starts at two heartbeat intervals and doubles up to this many
 /// times. The limit is an estimate: long enough to outlast a transient fault, and short enough for
 /// an operator to wait for.
-const PAUSE_DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 impl Sending {
     /// Returns whether a transfer is in progress.
-    pub(crate) fn is_under_way(self) -> bool {
-        self.under_way.is_some()
+    pub(crate) fn is_in_flight(self) -> bool {
+        self.in_flight.is_some()
     }
 
     /// Returns the effect that cancels the transfer in progress, if any.
     pub(crate) fn cancel(self, to: NodeId) -> Option<SnapshotEffect> {
-        self.under_way.map(|session| SnapshotEffect::Cancel { to, session })
+        self.in_flight.map(|session| SnapshotEffect::Cancel { to, session })
     }
 }
 
@@ -70,7 +70,7 @@ impl RaftCore {
         if node.log.id_at(last.index) == Some(last) {
             // The log contains the snapshot's last entry, so keep the later entries (pitfall M9).
             node.commit_index = node.commit_index.max(last.index);
-            if node.applying.is_bereft() {
+            if node.applying.is_awaiting_snapshot() {
                 node.applying.install(&meta);
             }
         } else if node.commit_index < last.index {
@@ -97,10 +97,10 @@ impl Leading {
     /// Starts sending a snapshot to a follower that needs purged entries. Transfers run one at a
     /// time, with backoff: a delivered snapshot may not be installed yet, and a failed transfer
     /// would probably fail again (pitfall M16).
-    pub(crate) fn strand(&mut self, node: &mut Node, to: NodeId) {
+    pub(crate) fn require_snapshot(&mut self, node: &mut Node, to: NodeId) {
         let at_least = node.log.start().index;
         let Some(progress) = self.progress.get_mut(&to) else { return };
-        progress.strand();
+        progress.require_snapshot();
         self.begin_snapshot(node, to, at_least);
     }
 
@@ -111,11 +111,11 @@ impl Leading {
         let sending = progress.sending;
         // A removed member gets a snapshot only if it is known to have missed its removal.
         let is_enough = progress.leaves_at.is_some() && !progress.is_unaware;
-        if is_enough || sending.under_way.is_some() || node.now < sending.again_at {
+        if is_enough || sending.in_flight.is_some() || node.now < sending.again_at {
             return;
         }
         let session = next_session.take_next();
-        progress.sending.under_way = Some(session);
+        progress.sending.in_flight = Some(session);
         node.snapshot_effects.push(SnapshotEffect::Send { to, session, at_least });
     }
 
@@ -132,11 +132,11 @@ impl Leading {
         let heartbeat = node.config.heartbeat_interval;
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let sending = &mut progress.sending;
-        if sending.under_way != Some(session) {
+        if sending.in_flight != Some(session) {
             return;
         }
-        sending.under_way = None;
-        sending.again_at = now + heartbeat * (2 << sending.attempts.min(PAUSE_DOUBLINGS_MAX));
+        sending.in_flight = None;
+        sending.again_at = now + heartbeat * (2 << sending.attempts.min(BACKOFF_DOUBLINGS_MAX));
         sending.attempts += 1;
         if let Some(leaves_at) = &mut progress.leaves_at {
             *leaves_at = now + node.config.election_timeout; // the removal entry may follow
@@ -148,12 +148,12 @@ impl Leading {
 
     /// Probes followers whose snapshot backoff has expired. A follower may no longer need a
     /// snapshot, and an unresponsive one should not be sent another.
-    pub(crate) fn retry_stranded(&mut self, node: &Node) {
+    pub(crate) fn retry_snapshots(&mut self, node: &Node) {
         let (now, start) = (node.now, node.log.start().index);
         for progress in self.progress.values_mut() {
             let sending = progress.sending;
-            let is_stranded = progress.state() == ProgressState::Snapshot;
-            if is_stranded && sending.under_way.is_none() && sending.again_at <= now {
+            let needs_purged = progress.state() == ProgressState::Snapshot;
+            if needs_purged && sending.in_flight.is_none() && sending.again_at <= now {
                 progress.probe_after(start);
             }
         }
@@ -185,7 +185,7 @@ impl Following {
         if self.leader == Some(from) && upto <= node.commit_index {
             self.note_received(upto);
         }
-        self.owe_reply();
+        self.schedule_reply();
     }
 }
 

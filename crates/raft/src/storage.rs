@@ -15,18 +15,19 @@ pub(crate) struct Storage {
     /// When space last became available. The time before that does not count as a write stall.
     pub(crate) space_since: Timestamp,
     /// When this node last started a leadership transfer because of its disk.
-    handed_over: Option<Timestamp>,
+    last_transfer: Option<Timestamp>,
 }
 
 /// The minimum interval between these transfers, in election timeouts. If no node is fit to lead,
 /// constant leader changes would make the cluster unavailable.
-const HAND_OVER_TIMEOUTS: u32 = 10;
+const TRANSFER_INTERVAL_TIMEOUTS: u32 = 10;
 
 impl RaftCore {
     /// Sets a predicate for commands that are accepted even when disks are full.
     ///
     /// Use it for commands that free space, such as deletions. This works because a disk is
     /// reported as full while the log still has some space in reserve.
+    #[doc(alias("accept_when_full", "nospace"))]
     pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.node.storage.needs_no_space = Some(needs_no_space);
     }
@@ -37,7 +38,7 @@ impl RaftCore {
             storage.space_since = *now;
         }
         storage.is_full = is_full;
-        self.lead(Leading::maybe_relieve);
+        self.lead(Leading::transfer_if_unfit);
     }
 }
 
@@ -58,23 +59,23 @@ impl Leading {
 
     /// Attempts a leadership transfer if this leader cannot accept proposals, because its disk is
     /// full or its state machine needs a snapshot.
-    pub(crate) fn maybe_relieve(&mut self, node: &mut Node) {
+    pub(crate) fn transfer_if_unfit(&mut self, node: &mut Node) {
         if !node.could_serve() {
-            self.hand_over(node);
+            self.try_transfer_leadership(node);
         }
     }
 
     /// Transfers leadership to a caught-up follower that is able to lead, subject to the rate
     /// limit.
-    pub(crate) fn hand_over(&mut self, node: &mut Node) {
-        let pause = node.config.election_timeout * HAND_OVER_TIMEOUTS;
-        let is_early = node.storage.handed_over.is_some_and(|last| node.now < last + pause);
+    pub(crate) fn try_transfer_leadership(&mut self, node: &mut Node) {
+        let interval = node.config.election_timeout * TRANSFER_INTERVAL_TIMEOUTS;
+        let is_early = node.storage.last_transfer.is_some_and(|last| node.now < last + interval);
         if is_early {
             return;
         }
         let successor = self.successor(node, |_, progress| progress.caught_up_since.is_some());
         if successor.is_some() {
-            node.storage.handed_over = Some(node.now);
+            node.storage.last_transfer = Some(node.now);
             self.on_transfer_leadership(node, successor);
         }
     }
@@ -83,6 +84,6 @@ impl Leading {
 impl Node {
     /// Returns whether this node could accept proposals as the leader.
     pub(crate) fn could_serve(&self) -> bool {
-        !self.storage.is_full && !self.applying.is_bereft()
+        !self.storage.is_full && !self.applying.is_awaiting_snapshot()
     }
 }

@@ -19,7 +19,7 @@ impl Leading {
         }
         match why {
             Unavailable::Retry => {}
-            Unavailable::Damaged => self.hand_over(node),
+            Unavailable::Damaged => self.try_transfer_leadership(node),
         }
     }
 }

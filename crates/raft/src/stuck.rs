@@ -22,16 +22,16 @@ use crate::{
 
 /// The number of election timeouts without progress after which a leader is stuck. If every node
 /// has the same fault, this also limits the rate of leader changes.
-const PATIENCE_TIMEOUTS: u32 = 10;
+const STUCK_TIMEOUTS: u32 = 10;
 
 /// The lower bound on that period, because a short election timeout does not make a slow link
 /// faster.
-const PATIENCE_MIN: Duration = Duration::from_secs(5);
+const STUCK_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// The number of election timeouts that a stuck leader gives its peers to elect a replacement. Its
 /// undelivered entries make its log the most up-to-date, so it would win any election that it
 /// entered.
-const DEFERENCE_TIMEOUTS: u32 = 3;
+const PENALTY_TIMEOUTS: u32 = 3;
 
 impl RaftCore {
     /// Returns the last term in which this node stepped down because a quorum acknowledged its
@@ -56,21 +56,21 @@ impl RaftCore {
 impl Leading {
     /// Returns the index that must reach a quorum before the commit index can advance (§5.4.2).
     pub(crate) fn next_to_commit(&self, node: &Node) -> Index {
-        node.commit_index.next().max(self.blank)
+        node.commit_index.next().max(self.noop_index)
     }
 
     /// See [`RaftCore::is_stuck`].
     pub(crate) fn is_stuck(&self, node: &Node) -> bool {
         let timeout = node.config.election_timeout;
-        let patience = (timeout * PATIENCE_TIMEOUTS).max(PATIENCE_MIN);
-        if !self.has_uncommitted() || node.now < self.progressed_at + patience {
+        let limit = (timeout * STUCK_TIMEOUTS).max(STUCK_TIME_MIN);
+        if !self.has_uncommitted() || node.now < self.progressed_at + limit {
             return false;
         }
         let (id, next) = (node.config.id, self.next_to_commit(node));
         let has_it = |progress: &Progress| next <= progress.arrived();
         // A full disk or a snapshot transfer also explains a lack of progress.
         let could_have_it = |progress: &Progress| {
-            node.answers(progress)
+            node.is_responsive(progress)
                 && !progress.report.is_full
                 && progress.state() != ProgressState::Snapshot
         };
@@ -86,20 +86,21 @@ impl Leading {
     /// Returns whether the responsive peers form a quorum without this node. It would not vote for
     /// any of them, because its log is more up-to-date.
     pub(crate) fn is_replaceable(&self, node: &Node) -> bool {
-        let answers = |voter| self.progress.get(&voter).is_some_and(|it| node.answers(it));
-        node.memberships.current().has_quorum(answers)
+        let is_responsive =
+            |voter| self.progress.get(&voter).is_some_and(|it| node.is_responsive(it));
+        node.memberships.current().has_quorum(is_responsive)
     }
 }
 
 impl Node {
     /// Returns the extra election delay after stepping down as stuck. It applies until the term
     /// changes.
-    pub(crate) fn stuck_deference(&self) -> Duration {
+    pub(crate) fn stuck_penalty(&self) -> Duration {
         let is_stuck = self.stuck_in == Some(self.term);
-        if is_stuck { self.config.election_timeout * DEFERENCE_TIMEOUTS } else { Duration::ZERO }
+        if is_stuck { self.config.election_timeout * PENALTY_TIMEOUTS } else { Duration::ZERO }
     }
 
-    fn answers(&self, progress: &Progress) -> bool {
+    fn is_responsive(&self, progress: &Progress) -> bool {
         self.now < Timestamp(progress.counted().1.get()) + self.config.election_timeout
     }
 }

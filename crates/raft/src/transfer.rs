@@ -18,7 +18,7 @@ pub(crate) struct Transfer {
     pub(crate) to: NodeId,
     pub(crate) deadline: Timestamp,
     /// The latest round when `TimeoutNow` was last sent.
-    asked_at: Option<Round>,
+    timeout_now_round: Option<Round>,
 }
 
 impl RaftCore {
@@ -63,7 +63,7 @@ impl Leading {
     pub(crate) fn on_transfer_leadership(&mut self, node: &mut Node, to: Option<NodeId>) {
         let Some(to) = self.successor(node, |id, _| to.is_none_or(|to| to == id)) else { return };
         let deadline = node.now + node.config.election_timeout;
-        self.transfer = Some(Transfer { to, deadline, asked_at: None });
+        self.transfer = Some(Transfer { to, deadline, timeout_now_round: None });
         self.maybe_send_timeout_now(node);
     }
 
@@ -74,11 +74,12 @@ impl Leading {
         let Some(transfer) = &mut self.transfer else { return };
         let to = transfer.to;
         let Some(progress) = self.progress.get(&to) else { return };
-        let is_asked = transfer.asked_at.is_some_and(|asked_at| progress.acked_round <= asked_at);
+        let is_asked =
+            transfer.timeout_now_round.is_some_and(|round| progress.acked_round <= round);
         if is_asked || progress.match_index() < last.index {
             return;
         }
-        transfer.asked_at = Some(self.round);
+        transfer.timeout_now_round = Some(self.round);
         node.send(to, Body::TimeoutNow { last });
     }
 
@@ -104,8 +105,8 @@ impl Leading {
         if let Some(target) = target {
             node.note_lost_leadership(target, Duration::ZERO);
         }
-        let blank = self.append(node, Payload::Blank);
-        self.lease_blocked_until = Some(blank.index);
+        let noop = self.append(node, Payload::Blank);
+        self.lease_blocked_until = Some(noop.index);
         Next::Same
     }
 }

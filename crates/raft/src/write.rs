@@ -42,7 +42,7 @@ struct InFlight {
     /// The lowest index that the write affects, or one past the end of the log if it has no
     /// entries.
     first: Index,
-    handed_out: Timestamp,
+    emitted: Timestamp,
 }
 
 impl Writes {
@@ -100,7 +100,7 @@ impl Writes {
 
     /// Starts a write of all pending changes up to `last`. Returns its sequence number, the
     /// snapshot that it resets the log to, if any, and whether it clears the corruption marker.
-    pub(crate) fn hand_out(
+    pub(crate) fn emit(
         &mut self,
         last: Index,
         now: Timestamp,
@@ -109,7 +109,7 @@ impl Writes {
         self.next_sequence += 1;
         let first = self.first_pending();
         let reset_to = self.reset.take().map(|(meta, _)| meta);
-        self.in_flight.push_back(InFlight { sequence, first, handed_out: now });
+        self.in_flight.push_back(InFlight { sequence, first, emitted: now });
         self.unwritten_from = last.next();
         if self.hard_state_pending {
             self.hard_state_pending = false;
@@ -163,6 +163,6 @@ impl Writes {
 
     /// Returns when the oldest write in flight was emitted.
     pub(crate) fn oldest(&self) -> Option<Timestamp> {
-        self.in_flight.front().map(|write| write.handed_out)
+        self.in_flight.front().map(|write| write.emitted)
     }
 }

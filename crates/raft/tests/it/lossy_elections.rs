@@ -15,7 +15,7 @@ struct World {
     random: u64,
     nodes: BTreeMap<NodeId, RaftCore>,
     /// Keyed by arrival time, with a sequence number to break ties.
-    on_their_way: BTreeMap<(Timestamp, u64), (NodeId, Envelope)>,
+    in_flight: BTreeMap<(Timestamp, u64), (NodeId, Envelope)>,
     sent: u64,
 }
 
@@ -33,7 +33,7 @@ impl World {
             (id, RaftCore::new(config, recovered, now).expect("a new node starts"))
         };
         let nodes = (1..=size).map(NodeId).map(start).collect();
-        Self { now, random: seed, nodes, on_their_way: BTreeMap::new(), sent: 0 }
+        Self { now, random: seed, nodes, in_flight: BTreeMap::new(), sent: 0 }
     }
 
     fn pick(&mut self, below: u64) -> u64 {
@@ -66,7 +66,7 @@ impl World {
             let delay = Duration::from_micros(500 + self.pick(2_000));
             if LOST_PERCENT <= self.pick(100) {
                 self.sent += 1;
-                self.on_their_way.insert((self.now + delay, self.sent), (id, envelope));
+                self.in_flight.insert((self.now + delay, self.sent), (id, envelope));
             }
         }
     }
@@ -75,10 +75,10 @@ impl World {
     fn advance(&mut self) {
         let timers = self.nodes.iter().filter_map(|(&id, core)| Some((core.next_deadline()?, id)));
         let timer = timers.min().expect("a timer is set");
-        if let Some((&(at, number), _)) = self.on_their_way.first_key_value()
+        if let Some((&(at, number), _)) = self.in_flight.first_key_value()
             && at <= timer.0
         {
-            let (from, envelope) = self.on_their_way.remove(&(at, number)).expect("it exists");
+            let (from, envelope) = self.in_flight.remove(&(at, number)).expect("it exists");
             self.now = at;
             let Envelope { to, message } = envelope;
             self.step(to, Input::Message { from, message });
@@ -100,7 +100,7 @@ impl World {
 }
 
 /// Returns the time to elect a new leader after the leader fails.
-fn interregnum(seed: u64, size: u64) -> Duration {
+fn failover_time(seed: u64, size: u64) -> Duration {
     let mut world = World::new(seed, size);
     let end = world.now + Duration::from_millis(3_000 + world.pick(1_000));
     while world.now < end {
@@ -117,7 +117,7 @@ fn interregnum(seed: u64, size: u64) -> Duration {
 #[test]
 fn lost_votes_do_not_cost_whole_elections() {
     for size in [3, 5] {
-        let mut times: Vec<Duration> = (0..2_000).map(|seed| interregnum(seed, size)).collect();
+        let mut times: Vec<Duration> = (0..2_000).map(|seed| failover_time(seed, size)).collect();
         times.sort_unstable();
         let [median, p99, longest] = [1_000, 1_980, 1_999].map(|at| times[at]);
         println!("{size} servers: median {median:?}, p99 {p99:?}, longest {longest:?}");

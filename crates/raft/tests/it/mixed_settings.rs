@@ -84,7 +84,7 @@ fn command(entry: Entry) -> Option<Bytes> {
 /// Pitfall B10. No setting changes the meaning of a message, so nodes can be reconfigured one at a
 /// time in any order, and any of them can lead.
 #[test]
-fn servers_with_different_settings_understand_each_other() {
+fn servers_with_different_settings_interoperate() {
     for leads in 0..3 {
         let mut nodes = cluster();
         let mut wire = VecDeque::new();

@@ -39,7 +39,7 @@ fn mean(priority: u8) -> Duration {
 
 /// Pitfall B12. At any priority, a node campaigns only after leader stickiness has ended.
 #[test]
-fn an_election_comes_after_the_loyalty_has_ended() {
+fn an_election_starts_after_leader_stickiness_ends() {
     let timeout = Config::new(NodeId(1), 0).election_timeout;
     for priority in [0, 1, 7, 8, 255] {
         for seed in 0..SEEDS {
@@ -51,7 +51,7 @@ fn an_election_comes_after_the_loyalty_has_ended() {
 }
 
 #[test]
-fn a_higher_priority_stands_sooner() {
+fn a_higher_priority_campaigns_sooner() {
     let means = [0, 1, 3, 7].map(mean);
     assert!(means.is_sorted_by(|lower, higher| higher < lower), "{means:?}");
     let timeout = Config::new(NodeId(1), 0).election_timeout;
@@ -62,7 +62,7 @@ fn a_higher_priority_stands_sooner() {
 
 /// Without jitter, nodes with the same high priority would split the vote forever.
 #[test]
-fn the_highest_priority_still_waits_at_random() {
+fn the_highest_priority_still_has_jitter() {
     let mut waits: Vec<Duration> = (0..SEEDS).map(|seed| wait(seed, 255)).collect();
     waits.sort_unstable();
     let spread = waits[waits.len() - 1] - waits[0];

@@ -120,7 +120,7 @@ impl World {
 }
 
 #[test]
-fn a_follower_gets_there_whatever_is_purged() {
+fn a_follower_catches_up_from_any_purged_log() {
     let logs: [&[u64]; 9] = [
         &[],
         &[1],

@@ -87,7 +87,7 @@ fn subsets() -> impl Iterator<Item = BTreeSet<u64>> {
 }
 
 #[test]
-fn a_quorum_is_more_than_half_of_each_half() {
+fn a_quorum_is_a_majority_of_each_voter_set() {
     let mut rng = Rng(1);
     for _ in 0..400 {
         let case = Case::draw(&mut rng);

@@ -42,8 +42,8 @@ fn safety_holds_under_any_order_of_events() {
     assert!(50 < seen.installed, "snapshots that were installed: {seen:?}");
     assert!(20 < seen.damaged, "logs that were corrupted: {seen:?}");
     assert!(20 < seen.repaired, "logs that were repaired: {seen:?}");
-    assert!(20 < seen.bereft, "states that were lost: {seen:?}");
-    assert!(3 < seen.bereft_leaders, "leaders that had lost their state: {seen:?}");
+    assert!(20 < seen.lost_state, "states that were lost: {seen:?}");
+    assert!(3 < seen.leaders_without_state, "leaders that had lost their state: {seen:?}");
 }
 
 #[derive(Debug, Default)]
@@ -62,8 +62,8 @@ struct Seen {
     installed: usize,
     damaged: usize,
     repaired: usize,
-    bereft: usize,
-    bereft_leaders: usize,
+    lost_state: usize,
+    leaders_without_state: usize,
 }
 
 /// The number of running non-members that can be added to the cluster.
@@ -383,9 +383,9 @@ impl World {
 
     fn install(&mut self, id: NodeId, meta: &SnapshotMeta, seen: &mut Seen) {
         seen.installed += 1;
-        let truth = self.committed.get(place(meta.last.index)).map(|entry| entry.id);
+        let expected = self.committed.get(place(meta.last.index)).map(|entry| entry.id);
         assert_eq!(
-            truth,
+            expected,
             Some(meta.last),
             "seed {}: {id} installs an uncommitted snapshot",
             self.seed
@@ -404,29 +404,29 @@ impl World {
     /// Crashes a node and corrupts its log. Only one node is affected at a time, so that a quorum
     /// remains to repair it.
     fn damage(&mut self, id: NodeId, seen: &mut Seen) {
-        if !self.has_damage || self.is_other_hurt(id) {
+        if !self.has_damage || self.has_other_lost_data(id) {
             return;
         }
         self.crash(id, seen);
-        let (whither, is_ballot_lost) = (self.pick(6), self.pick(2) == 0);
+        let (count, is_ballot_lost) = (self.pick(6), self.pick(2) == 0);
         let disk = &mut self.nodes.get_mut(&id).expect("known").disk;
         let (start, end) = (disk.start.index.get(), disk.log.len() as u64);
         if start < end {
             seen.damaged += 1;
-            let from = (start + 1).max((end + 1).saturating_sub(whither));
+            let from = (start + 1).max((end + 1).saturating_sub(count));
             disk.damage(Index(from.min(end)), is_ballot_lost);
         }
     }
 
     /// Crashes a node and deletes its state machine's state, leaving its log intact.
     fn lose_state(&mut self, id: NodeId, seen: &mut Seen) {
-        if !self.has_losses || self.is_other_hurt(id) {
+        if !self.has_losses || self.has_other_lost_data(id) {
             return;
         }
         self.crash(id, seen);
         let disk = &mut self.nodes.get_mut(&id).expect("known").disk;
         disk.lose_state();
-        seen.bereft += usize::from(Index::ZERO < disk.start.index);
+        seen.lost_state += usize::from(Index::ZERO < disk.start.index);
         // This node may be the only one with all committed entries.
         if self.pick(2) == 0 {
             self.start(id);
@@ -434,7 +434,7 @@ impl World {
     }
 
     /// Returns whether another node has lost data and not yet recovered it.
-    fn is_other_hurt(&self, id: NodeId) -> bool {
+    fn has_other_lost_data(&self, id: NodeId) -> bool {
         self.nodes.iter().filter(|&(&other, _)| other != id).any(|(_, node)| {
             let recovered = node.disk.recovered(&self.members);
             node.disk.damaged.is_some() || recovered.applied < recovered.log_start.index
@@ -493,8 +493,8 @@ impl World {
             assert_eq!(leader, id, "seed {}: two leaders in {}", self.seed, soft_state.term);
             seen.leaders += 1;
             let status = self.nodes[&id].core.as_ref().map(RaftCore::status);
-            let is_bereft = status.is_some_and(|status| status.needs_snapshot.is_some());
-            seen.bereft_leaders += usize::from(is_bereft);
+            let needs_snapshot = status.is_some_and(|status| status.needs_snapshot.is_some());
+            seen.leaders_without_state += usize::from(needs_snapshot);
             self.assert_leader_is_complete(id);
         }
         for outbound in effects.messages.drain(..) {
@@ -572,8 +572,8 @@ impl World {
             assert_eq!(entry.id.index, node.applied.next(), "in order, without holes");
             node.applied = entry.id.index;
             let at = usize::try_from(entry.id.index.get() - 1).expect("small");
-            if let Some(truth) = self.committed.get(at) {
-                assert_eq!(*truth, entry, "seed {}: {id} applies a different entry", self.seed);
+            if let Some(expected) = self.committed.get(at) {
+                assert_eq!(*expected, entry, "seed {}: {id} applies a different entry", self.seed);
                 continue;
             }
             self.assert_committed_on_quorum(&entry, seen);

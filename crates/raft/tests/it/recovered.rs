@@ -30,7 +30,7 @@ fn start(recovered: Recovered) -> Result<RaftCore, RestoreError> {
 }
 
 #[test]
-fn a_sound_disk_is_taken_as_it_is() {
+fn valid_recovered_state_is_restored() {
     let core = start(sound()).unwrap();
     let status = core.status();
     assert_eq!(status.term(), Term(2));
@@ -41,13 +41,13 @@ fn a_sound_disk_is_taken_as_it_is() {
 
 /// The commit index on disk is a hint that may lag behind what the state machine has applied.
 #[test]
-fn what_was_applied_was_committed() {
+fn the_commit_index_is_at_least_the_applied_index() {
     let core = start(Recovered { applied: Index(3), ..sound() }).unwrap();
     assert_eq!(core.status().commit_index, Index(3));
 }
 
 #[test]
-fn a_log_that_misses_acknowledged_entries_is_refused() {
+fn a_log_that_lacks_acknowledged_entries_is_rejected() {
     let error = start(Recovered { applied: Index(4), ..sound() }).unwrap_err();
     assert!(matches!(error, RestoreError::AppliedBeyondLog { .. }), "{error}");
 
@@ -83,7 +83,7 @@ fn a_log_that_starts_after_the_state_machine_needs_a_snapshot() {
 }
 
 #[test]
-fn terms_that_do_not_ascend_are_refused() {
+fn out_of_order_terms_are_rejected() {
     let runs = [
         vec![EntryId::new(1, 2), EntryId::new(3, 1)],
         vec![EntryId::new(1, 1), EntryId::new(1, 2)],
@@ -103,8 +103,8 @@ fn terms_that_do_not_ascend_are_refused() {
 
 /// A node that was removed, or has not yet learned that it was added, starts and waits.
 #[test]
-fn a_node_that_is_no_member_starts_and_is_passive() {
-    let mut core = start(Recovered { memberships: vec![born_of(2..=3)], ..sound() }).unwrap();
+fn a_non_member_starts_and_does_not_campaign() {
+    let mut core = start(Recovered { memberships: vec![bootstrap(2..=3)], ..sound() }).unwrap();
     let mut effects = Effects::default();
     for second in 1..60 {
         let now = NOW + Duration::from_secs(second);
@@ -116,30 +116,30 @@ fn a_node_that_is_no_member_starts_and_is_passive() {
     assert_eq!(core.status().term(), Term(2));
 }
 
-fn born_of(ids: impl IntoIterator<Item = u64>) -> (EntryId, Arc<Membership>) {
+fn bootstrap(ids: impl IntoIterator<Item = u64>) -> (EntryId, Arc<Membership>) {
     (EntryId::ZERO, Arc::new(Membership::of_voters(ids.into_iter().map(|id| (NodeId(id), "")))))
 }
 
 #[test]
-fn a_membership_that_could_decide_nothing_is_refused() {
+fn an_invalid_voter_count_is_rejected() {
     let error = start(Recovered { memberships: Vec::new(), ..sound() }).unwrap_err();
     assert_eq!(error, RestoreError::NoVoters);
-    let error = start(Recovered { memberships: vec![born_of([])], ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships: vec![bootstrap([])], ..sound() }).unwrap_err();
     assert_eq!(error, RestoreError::NoVoters);
-    let error = start(Recovered { memberships: vec![born_of(1..=8)], ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships: vec![bootstrap(1..=8)], ..sound() }).unwrap_err();
     assert_eq!(error, RestoreError::TooManyVoters { count: 8 });
 }
 
 #[test]
-fn a_membership_that_is_not_of_this_log_is_refused() {
-    let (_, membership) = born_of(1..=3);
+fn a_membership_inconsistent_with_the_log_is_rejected() {
+    let (_, membership) = bootstrap(1..=3);
     let mut no_ids_left = Membership::clone(&membership);
     no_ids_left.next_id = NodeId(3);
     let cases = [
         vec![(EntryId::ZERO, Arc::new(no_ids_left))],
         // Beyond the end of the log; duplicated; only an uncommitted membership.
-        vec![born_of(1..=3), (EntryId::new(4, 2), Arc::clone(&membership))],
-        vec![born_of(1..=3), born_of(1..=3)],
+        vec![bootstrap(1..=3), (EntryId::new(4, 2), Arc::clone(&membership))],
+        vec![bootstrap(1..=3), bootstrap(1..=3)],
         vec![(EntryId::new(3, 2), membership)],
     ];
     for memberships in cases {
@@ -151,7 +151,7 @@ fn a_membership_that_is_not_of_this_log_is_refused() {
 
 /// A corrupt log may end before the commit index and the applied index.
 #[test]
-fn a_damaged_log_may_end_before_what_was_applied() {
+fn a_corrupt_log_may_end_before_the_applied_index() {
     let damaged = Recovered {
         hard_state: HardState { commit: Index(9), ..sound().hard_state },
         applied: Index(8),
@@ -166,25 +166,25 @@ fn a_damaged_log_may_end_before_what_was_applied() {
 }
 
 #[test]
-fn a_lone_voter_cannot_be_helped() {
+fn a_corrupt_lone_voter_fails_to_start() {
     let damaged = Some(Index(4)..=Index(12));
-    let memberships = vec![born_of(1..=1)];
+    let memberships = vec![bootstrap(1..=1)];
     let error = start(Recovered { memberships, damaged, ..sound() }).unwrap_err();
     assert!(matches!(error, RestoreError::DamagedAlone { .. }), "{error}");
 }
 
 /// The entries that added the peers may be in the corrupt range.
 #[test]
-fn a_voter_that_seems_alone_waits_for_those_that_it_has_met() {
+fn a_corrupt_voter_that_has_had_peers_waits_for_them() {
     let damaged = Some(Index(4)..=Index(12));
     let recovered =
-        Recovered { memberships: vec![born_of(1..=1)], damaged: damaged.clone(), ..sound() };
+        Recovered { memberships: vec![bootstrap(1..=1)], damaged: damaged.clone(), ..sound() };
     let core = RaftCore::restore(Config::new(NodeId(1), 7), recovered, true, NOW).unwrap();
     assert_eq!(core.status().damaged, damaged);
 }
 
 #[test]
-fn the_size_of_the_log_is_told() {
+fn the_status_reports_the_recovered_log_size() {
     let log_sizes = vec![(Index(1), 1_000), (Index(3), 500)];
     let core = start(Recovered { log_sizes, ..sound() }).unwrap();
     assert_eq!(core.status().log_bytes, 1_500);
@@ -201,7 +201,7 @@ fn any(random: &mut u64) -> u64 {
 }
 
 #[test]
-fn whatever_a_disk_says_a_node_starts_or_says_why_not() {
+fn arbitrary_recovered_state_never_panics() {
     let mut random = 1;
     let mut started = 0;
     for _ in 0..100_000 {

@@ -38,7 +38,7 @@ fn persist(node: &mut RaftCore, now: Timestamp) {
 }
 
 /// Returns whether the node campaigns after a long time without a leader.
-fn stands(node: &mut RaftCore) -> bool {
+fn campaigns(node: &mut RaftCore) -> bool {
     let late = Timestamp(Duration::from_secs(1_000).as_nanos().try_into().expect("small"));
     node.step(late, Input::Timeout);
     node.status().soft_state.role == Role::PreCandidate
@@ -47,9 +47,9 @@ fn stands(node: &mut RaftCore) -> bool {
 /// Pitfall M20. Learner status is stored only in the membership, so a snapshot's membership takes
 /// effect as soon as the log is reset to it.
 #[test]
-fn a_snapshot_makes_a_voter_of_a_learner_and_a_learner_of_a_voter() {
+fn a_snapshot_promotes_or_demotes_the_node() {
     for (before, after) in [(Some(3), None), (None, Some(3))] {
-        assert_eq!(stands(&mut node(membership(before))), before.is_none());
+        assert_eq!(campaigns(&mut node(membership(before))), before.is_none());
 
         let mut node = node(membership(before));
         let last = EntryId::new(9, 1);
@@ -57,6 +57,6 @@ fn a_snapshot_makes_a_voter_of_a_learner_and_a_learner_of_a_voter() {
         node.step(Timestamp(2), Input::SnapshotReceived { from: NodeId(1), meta });
         persist(&mut node, Timestamp(2));
         assert_eq!(node.status().log_start, last);
-        assert_eq!(stands(&mut node), after.is_none());
+        assert_eq!(campaigns(&mut node), after.is_none());
     }
 }

@@ -34,23 +34,23 @@ impl Stage {
         self.now = self.now + time;
     }
 
-    fn hears(&mut self, body: Body) {
+    fn receive(&mut self, body: Body) {
         let message = Message { term: self.core.status().term(), body };
         self.core.step(self.now, Input::Message { from: PEER, message });
     }
 
     /// Returns all messages that the node sends, completing its writes immediately.
-    fn says(&mut self) -> Vec<Body> {
-        let (mut effects, mut said) = (Effects::default(), Vec::new());
+    fn drain_messages(&mut self) -> Vec<Body> {
+        let (mut effects, mut sent) = (Effects::default(), Vec::new());
         loop {
             self.core.poll(self.now, &mut effects);
-            said.extend(effects.messages.drain(..).filter_map(|outbound| match outbound {
+            sent.extend(effects.messages.drain(..).filter_map(|outbound| match outbound {
                 Outbound::Send(Envelope { message, .. }) => Some(message.body),
                 Outbound::SendStored { .. } => None,
             }));
             match effects.write.take() {
                 Some(write) => self.core.step(self.now, Input::Persisted(write.ticket)),
-                None => return said,
+                None => return sent,
             }
         }
     }
@@ -59,12 +59,12 @@ impl Stage {
         self.wait(Duration::from_secs(5));
         self.core.step(self.now, Input::Timeout);
         loop {
-            let said = self.says();
-            match said.into_iter().next() {
+            let sent = self.drain_messages();
+            match sent.into_iter().next() {
                 Some(Body::RequestVote(request)) => {
                     let (kind, for_term) = (request.kind, request.for_term);
                     let reply = RequestVoteReply { kind, for_term, granted: true };
-                    self.hears(Body::RequestVoteReply(reply));
+                    self.receive(Body::RequestVoteReply(reply));
                 }
                 Some(Body::AppendEntries(append)) => return append,
                 other => panic!("unexpected message in an election: {other:?}"),
@@ -77,14 +77,14 @@ impl Stage {
         let result = AppendResult::Match(last);
         let (session, round, report) = (append.session, append.round, Report::default());
         let reply = AppendEntriesReply { session, round, received: last, result, report };
-        self.hears(Body::AppendEntriesReply(reply));
+        self.receive(Body::AppendEntriesReply(reply));
     }
 
     /// Advances to the next heartbeat and returns it.
     fn heartbeat(&mut self) -> AppendEntries {
         self.wait(Duration::from_millis(100));
         self.core.step(self.now, Input::Timeout);
-        let append = self.says().into_iter().find_map(|body| match body {
+        let append = self.drain_messages().into_iter().find_map(|body| match body {
             Body::AppendEntries(append) => Some(append),
             _ => None,
         });
@@ -99,7 +99,7 @@ impl Stage {
 }
 
 #[test]
-fn a_round_trip_is_measured_by_the_first_answer_to_a_round_and_smoothed() {
+fn round_trip_time_is_sampled_once_per_round_and_smoothed() {
     let mut stage = Stage::new();
     let first = stage.is_elected();
     assert_eq!(stage.round_trip(), None);

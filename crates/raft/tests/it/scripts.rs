@@ -10,8 +10,7 @@ use std::{
 };
 
 const TOPICS: [&str; 14] = [
-    "bereft",
-    "damage",
+    "corruption",
     "election",
     "lease",
     "membership",
@@ -21,6 +20,7 @@ const TOPICS: [&str; 14] = [
     "reads",
     "replication",
     "snapshots",
+    "state_loss",
     "storage",
     "timing",
     "transfer",
@@ -40,7 +40,7 @@ fn sorted(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Runs all scripts of a topic and reports every failure.
-fn play(topic: &str) {
+fn run_topic(topic: &str) {
     let mut failures = Vec::new();
     for path in sorted(&scripts().join(topic)) {
         let name =
@@ -62,7 +62,7 @@ fn play(topic: &str) {
 }
 
 #[test]
-fn every_topic_is_played() {
+fn every_topic_has_a_test() {
     let dirs: Vec<String> = sorted(&scripts())
         .iter()
         .map(|dir| dir.file_name().expect("a name").to_string_lossy().into_owned())
@@ -71,71 +71,71 @@ fn every_topic_is_played() {
 }
 
 #[test]
-fn bereft() {
-    play("bereft");
+fn state_loss() {
+    run_topic("state_loss");
 }
 
 #[test]
-fn damage() {
-    play("damage");
+fn corruption() {
+    run_topic("corruption");
 }
 
 #[test]
 fn election() {
-    play("election");
+    run_topic("election");
 }
 
 #[test]
 fn lease() {
-    play("lease");
+    run_topic("lease");
 }
 
 #[test]
 fn membership() {
-    play("membership");
+    run_topic("membership");
 }
 
 #[test]
 fn priority() {
-    play("priority");
+    run_topic("priority");
 }
 
 #[test]
 fn proposals() {
-    play("proposals");
+    run_topic("proposals");
 }
 
 #[test]
 fn purge() {
-    play("purge");
+    run_topic("purge");
 }
 
 #[test]
 fn reads() {
-    play("reads");
+    run_topic("reads");
 }
 
 #[test]
 fn replication() {
-    play("replication");
+    run_topic("replication");
 }
 
 #[test]
 fn snapshots() {
-    play("snapshots");
+    run_topic("snapshots");
 }
 
 #[test]
 fn storage() {
-    play("storage");
+    run_topic("storage");
 }
 
 #[test]
 fn timing() {
-    play("timing");
+    run_topic("timing");
 }
 
 #[test]
 fn transfer() {
-    play("transfer");
+    run_topic("transfer");
 }

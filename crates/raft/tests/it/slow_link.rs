@@ -188,14 +188,14 @@ fn a_follower_behind_a_slow_link_is_sent_everything_once() {
 
 /// The first message exceeds the initial loss timeout, and the leader adapts.
 #[test]
-fn a_very_slow_link_does_not_drown_in_repetitions() {
+fn a_very_slow_link_causes_few_retransmissions() {
     let (_, sent_for_needed) = catch_up(1_500_000, 100_000, 100);
     assert!(sent_for_needed < 1.1, "{sent_for_needed} bytes sent for each byte needed");
 }
 
 /// The link is far below the assumed minimum bandwidth, so each message takes seconds.
 #[test]
-fn a_link_of_a_modem_is_sent_everything_once() {
+fn a_modem_speed_link_causes_few_retransmissions() {
     for rate in [30_000, 100_000, 400_000] {
         let (_, sent_for_needed) = catch_up(rate, 2_000, 2_000);
         assert!(sent_for_needed < 1.2, "{rate}: {sent_for_needed} bytes sent for each byte needed");

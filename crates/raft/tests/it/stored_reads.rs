@@ -66,7 +66,7 @@ fn ask_for_a_read(core: &mut RaftCore, now: Timestamp) -> Envelope {
 }
 
 #[test]
-fn entries_read_for_an_earlier_term_do_not_leave() {
+fn entries_read_for_an_earlier_term_are_not_sent() {
     let (mut core, now) = node();
     elect(&mut core, now);
     let Envelope { message, .. } = ask_for_a_read(&mut core, now);

@@ -97,9 +97,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "become_pre_candidate",
             "self.become_follower(self.node.term, None);
-             self.stand(VoteKind::PreVote, self.node.term.next());",
+             self.start_election(VoteKind::PreVote, self.node.term.next());",
             "self.become_follower(self.node.term.next(), None);
-             self.stand(VoteKind::PreVote, self.node.term.next());",
+             self.start_election(VoteKind::PreVote, self.node.term.next());",
         )],
     },
     Mutant {
@@ -107,8 +107,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "arm_election",
-            "self.now + timeout + self.deference() + self.random_delay(self.patience(timeout));",
-            "self.now + self.random_delay(self.patience(timeout));",
+            "self.now + timeout + self.election_penalty() + self.random_delay(self.jitter_max(timeout));",
+            "self.now + self.random_delay(self.jitter_max(timeout));",
         )],
     },
     Mutant {
@@ -116,8 +116,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_message",
-            "&& self.is_loyal() {",
-            "&& self.is_loyal() && self.node.now.0 == 0 {",
+            "&& self.is_sticky() {",
+            "&& self.is_sticky() && self.node.now.0 == 0 {",
         )],
     },
     Mutant {
@@ -125,15 +125,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "restore",
-            "let loyal_until = if owes_nobody { now } else { now + config.election_timeout };",
-            "let loyal_until = if owes_nobody { now } else { now.max(Timestamp(0)) };",
+            "let sticky_until = if can_skip_stickiness { now } else { now + config.election_timeout };",
+            "let sticky_until = if can_skip_stickiness { now } else { now.max(Timestamp(0)) };",
         )],
     },
     Mutant {
         name: "take whoever is alone for one that was alone before (pitfall R9)",
         krate: "raft",
         patches: &[(
-            "owes_nobody",
+            "can_skip_stickiness",
             "find(|(at, _)| at.term < hard_state.term);",
             "find(|(at, _)| at.term <= hard_state.term);",
         )],
@@ -142,7 +142,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "forget that another got the vote of a lone voter (pitfall R9)",
         krate: "raft",
         patches: &[(
-            "owes_nobody",
+            "can_skip_stickiness",
             "let is_vote_ours = hard_state.voted_for == Some(id);",
             "let is_vote_ours = hard_state.voted_for.is_some() && id.get() != 0;",
         )],
@@ -202,7 +202,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "forget_received",
             "self.received = self.received.min(from.prev());
-             self.told = self.told.min(from.prev());",
+             self.reported = self.reported.min(from.prev());",
             "self.received = self.received.max(from.prev());",
         )],
     },
@@ -219,7 +219,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "apply before the disk (pitfall D1)",
         krate: "raft",
         patches: &[(
-            "hand_out_apply",
+            "emit_apply",
             "let target = self.commit_index.min(self.writes.durable_index());",
             "let target = self.commit_index;",
         )],
@@ -292,9 +292,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_message",
-            "if term < self.node.term { self.node.answer_the_past(from, &body);",
+            "if term < self.node.term { self.node.reject_stale(from, &body);",
             "if term < self.node.term && !matches!(body, Body::AppendEntriesReply(_)) {
-             self.node.answer_the_past(from, &body);",
+             self.node.reject_stale(from, &body);",
         )],
     },
     Mutant {
@@ -303,13 +303,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "on_conflict",
-                "let is_stale = refused <= self.match_index",
-                "let is_stale = refused < Index::ZERO",
+                "let is_stale = rejected <= self.match_index",
+                "let is_stale = rejected < Index::ZERO",
             ),
             (
                 "on_conflict",
-                "self.next_index = hint.min(refused.prev()).max(self.match_index).next();",
-                "self.next_index = hint.min(refused.prev()).next();",
+                "self.next_index = hint.min(rejected.prev()).max(self.match_index).next();",
+                "self.next_index = hint.min(rejected.prev()).next();",
             ),
         ],
     },
@@ -327,7 +327,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "send_empty_append",
-            "let prev = node.log.id_at(place).unwrap_or(EntryId::ZERO);",
+            "let prev = node.log.id_at(index).unwrap_or(EntryId::ZERO);",
             "let prev = node.log.id_at(node.commit_index).unwrap_or(EntryId::ZERO);",
         )],
     },
@@ -383,12 +383,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "confirm_reads",
-                "if node.commit_index < self.blank { return;",
+                "if node.commit_index < self.noop_index { return;",
                 "if node.commit_index < Index::ZERO { return;",
             ),
             (
                 "enqueue_read",
-                "let index = node.commit_index.max(self.blank);",
+                "let index = node.commit_index.max(self.noop_index);",
                 "let index = node.commit_index;",
             ),
         ],
@@ -429,7 +429,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "change a membership that nobody has looked at",
         krate: "raft",
         patches: &[(
-            "is_in_force_since",
+            "is_unchanged_since",
             "(at.index < entry.index && self",
             "(at.index != entry.index && self",
         )],

@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "plan_change",
-            "if node.commit_index < self.blank { return Err(Rejection::NotReady);",
+            "if node.commit_index < self.noop_index { return Err(Rejection::NotReady);",
             "if node.commit_index < Index::ZERO { return Err(Rejection::NotReady);",
         )],
     },
@@ -47,7 +47,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "keep a membership whose entry was cut (thesis §4.1)",
         krate: "raft",
-        patches: &[("cut_log", "self.memberships.truncate(from);", "drop(from);")],
+        patches: &[("truncate_log", "self.memberships.truncate(from);", "drop(from);")],
     },
     Mutant {
         name: "go from old voters to new without a joint membership (§6)",
@@ -59,8 +59,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "is_membership_settled",
-            "self.blank.max(node.memberships.current_at().index) <= node.commit_index",
-            "self.blank <= node.commit_index",
+            "self.noop_index.max(node.memberships.current_at().index) <= node.commit_index",
+            "self.noop_index <= node.commit_index",
         )],
     },
     Mutant {
@@ -70,7 +70,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "next_membership",
             "if current.is_joint() { return Some(reconfigure::leave(current));",
             "if current.is_joint() {
-             if node.memberships.current_at().index < self.blank {
+             if node.memberships.current_at().index < self.noop_index {
              return None;
              }
              return Some(reconfigure::leave(current));",
@@ -82,7 +82,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "maybe_retire",
             "if is_voter || !self.is_membership_settled(node) || self.transfer.is_some() {",
-            "if is_voter || self.blank <= node.commit_index || self.transfer.is_some() {",
+            "if is_voter || self.noop_index <= node.commit_index || self.transfer.is_some() {",
         )],
     },
     Mutant {

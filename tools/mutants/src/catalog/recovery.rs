@@ -8,7 +8,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_request_vote",
-            "let is_up_to_date = is_up_to_date && self.node.damage.is_none();",
+            "let is_up_to_date = is_up_to_date && self.node.corruption.is_none();",
             "let is_up_to_date = is_up_to_date;",
         )],
     },
@@ -17,7 +17,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "can_campaign",
-            "self.is_electable() && !self.is_storage_stalled() && self.damage.is_none()",
+            "self.is_electable() && !self.is_storage_stalled() && self.corruption.is_none()",
             "self.is_electable() && !self.is_storage_stalled()",
         )],
     },
@@ -51,7 +51,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_skip_terms",
-            "Some(progress) if progress.ailing.is_none() => progress.acked_round,",
+            "Some(progress) if progress.corrupt.is_none() => progress.acked_round,",
             "Some(progress) if progress.acked_round != Round::default() => progress.acked_round,",
         )],
     },
@@ -60,8 +60,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "counted",
-            "if !self.has_lost && self.ailing.is_none_or(Ailing::is_proven) {",
-            "if self.ailing.is_none_or(|ailing| ailing.is_proven() || true) {",
+            "if !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven) {",
+            "if self.corrupt.is_none_or(|corrupt| corrupt.is_proven() || true) {",
         )],
     },
     Mutant {
@@ -69,8 +69,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "note_readmission",
-            "&& damage.life == life",
-            "&& (damage.life == life || life != 0)",
+            "&& corruption.incarnation == life",
+            "&& (corruption.incarnation == life || life != 0)",
         )],
     },
     Mutant {
@@ -78,7 +78,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_recover",
-            "if term != node.term || matched < upto.max(damage.applied) {",
+            "if term != node.term || matched < upto.max(corruption.applied) {",
             "if term != node.term || upto == Index::ZERO {",
         )],
     },
@@ -117,8 +117,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "apply entries before the snapshot that they follow (pitfall M10)",
         krate: "raft",
         patches: &[(
-            "hand_out_apply",
-            "if self.applying.install.is_some() || self.applying.is_bereft { return;",
+            "emit_apply",
+            "if self.applying.install.is_some() || self.applying.is_awaiting_snapshot { return;",
             "if self.applying.install.is_some() && target == Index::ZERO { return;",
         )],
     },
@@ -136,7 +136,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "begin_snapshot",
-            "if is_enough || sending.under_way.is_some() || node.now < sending.again_at {",
+            "if is_enough || sending.in_flight.is_some() || node.now < sending.again_at {",
             "if is_enough {",
         )],
     },
@@ -181,7 +181,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "let needed = self.blank.max(self.lease_blocked_until.unwrap_or_default());",
+            "let needed = self.noop_index.max(self.lease_blocked_until.unwrap_or_default());",
             "let needed = self.lease_blocked_until.unwrap_or_default();",
         )],
     },
@@ -190,8 +190,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "let needed = self.blank.max(self.lease_blocked_until.unwrap_or_default());",
-            "let needed = self.blank;",
+            "let needed = self.noop_index.max(self.lease_blocked_until.unwrap_or_default());",
+            "let needed = self.noop_index;",
         )],
     },
     Mutant {
@@ -207,9 +207,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "lead on with a full disk",
         krate: "raft",
         patches: &[(
-            "maybe_relieve",
-            "if !node.could_serve() { self.hand_over(node);",
-            "if !node.could_serve() && node.now < Timestamp(0) { self.hand_over(node);",
+            "transfer_if_unfit",
+            "if !node.could_serve() { self.try_transfer_leadership(node);",
+            "if !node.could_serve() && node.now < Timestamp(0) { self.try_transfer_leadership(node);",
         )],
     },
     Mutant {

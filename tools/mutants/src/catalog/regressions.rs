@@ -43,9 +43,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "do not ask silent voters again (regression)",
         krate: "raft",
         patches: &[(
-            "stand",
-            "let pause = node.config.heartbeat_interval / 2;",
-            "let pause = node.config.election_timeout * 1000;",
+            "start_election",
+            "let backoff = node.config.heartbeat_interval / 2;",
+            "let backoff = node.config.election_timeout * 1000;",
         )],
     },
     Mutant {
@@ -71,8 +71,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_send_timeout_now",
-            "transfer.asked_at.is_some_and(|asked_at| progress.acked_round <= asked_at);",
-            "transfer.asked_at.is_some();",
+            "transfer.timeout_now_round.is_some_and(|round| progress.acked_round <= round);",
+            "transfer.timeout_now_round.is_some();",
         )],
     },
     Mutant {
@@ -105,13 +105,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "progress.report = report;",
             "progress.report = report;
              let slowest = node.memberships.current().quorum_value(|voter| match self.progress.get(&voter) {
-             Some(progress) if progress.ailing.is_none() => progress.acked_round,
+             Some(progress) if progress.corrupt.is_none() => progress.acked_round,
              None if voter == node.config.id => Round(u64::MAX),
              Some(_) | None => Round::default(),
              });
-             for ailing in self.progress.values_mut().filter_map(|it| it.ailing.as_mut()) {
-             if ailing.heard_at < slowest {
-             ailing.upto = ailing.upto.or(Some(last));
+             for corrupt in self.progress.values_mut().filter_map(|it| it.corrupt.as_mut()) {
+             if corrupt.reported_at < slowest {
+             corrupt.upto = corrupt.upto.or(Some(last));
              }
              }
              let Some(progress) = self.progress.get_mut(&from) else { return false };",
@@ -121,7 +121,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "refuse to start a damaged server whose log has forgotten the others (regression)",
         krate: "raft",
         patches: &[(
-            "check_damage",
+            "check_corruption",
             "if is_alone && !has_had_peers {",
             "if is_alone {",
         )],
@@ -266,7 +266,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "trust a follower whose log was set back to an older copy (regression)",
         krate: "raft",
         patches: &[(
-            "note_refusal",
+            "detect_data_loss",
             "self.has_lost |= !is_held",
             "self.has_lost |= self.has_lost && !is_held",
         )],

@@ -38,11 +38,11 @@ pub(crate) struct Node {
     /// The last index that the state machine has applied.
     pub(crate) applied: Index,
     /// The soft state last printed.
-    told: SoftState,
+    printed: SoftState,
     /// The contradiction last printed.
     contradiction: Option<Contradiction>,
     /// Whether the initial membership, which is not printed, has been emitted.
-    is_membership_told: bool,
+    has_emitted_membership: bool,
 }
 
 /// The complete state of a script's cluster.
@@ -108,27 +108,27 @@ impl Cluster {
         Ok(self.core(id)?.status().soft_state.role)
     }
 
-    pub(crate) fn say(&mut self, line: &str) {
+    pub(crate) fn print_line(&mut self, line: &str) {
         self.out.push_str(line);
         self.out.push('\n');
     }
 
     /// Prints a message.
-    pub(crate) fn say_message(&mut self, link: Link, message: &Message) {
+    pub(crate) fn print_message(&mut self, link: Link, message: &Message) {
         let line = self.names.show(link, message);
-        self.say(&line);
+        self.print_line(&line);
     }
 
     /// Checks log matching, and returns the output since the last call.
-    pub(crate) fn hear(&mut self) -> String {
+    pub(crate) fn take_output(&mut self) -> String {
         self.checks.logs_match(self.nodes.values().map(|node| &node.disk.durable));
         std::mem::take(&mut self.out)
     }
 
     /// Prints a line prefixed with the node's ID and term.
-    pub(crate) fn say_as(&mut self, id: NodeId, what: &str) -> Result<()> {
+    pub(crate) fn print_as(&mut self, id: NodeId, what: &str) -> Result<()> {
         let term = self.core(id)?.status().term();
-        self.say(&format!("{id}/{term} {what}"));
+        self.print_line(&format!("{id}/{term} {what}"));
         Ok(())
     }
 
@@ -162,10 +162,10 @@ impl Cluster {
         let recovered = node.disk.recover(&genesis, node.applied);
         let mut core = RaftCore::new(node.config.clone(), recovered, now)?;
         core.take_without_space(|command| command.starts_with(b"delete"));
-        node.told = core.status().soft_state;
+        node.printed = core.status().soft_state;
         node.core = Some(core);
-        node.is_membership_told = false;
-        self.carry_out(id)
+        node.has_emitted_membership = false;
+        self.run_effects(id)
     }
 
     // ---------------------------------------------------------------- steps
@@ -177,7 +177,7 @@ impl Cluster {
         if let Some(core) = &mut self.node(id)?.core {
             core.step(now, input);
         }
-        self.carry_out(id)
+        self.run_effects(id)
     }
 
     /// Proposes commands in one batch.
@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     /// Polls a node and executes its effects until there are none.
-    fn carry_out(&mut self, id: NodeId) -> Result<()> {
+    fn run_effects(&mut self, id: NodeId) -> Result<()> {
         let mut effects = Effects::default();
         for _ in 0..1_000 {
             let now = self.now;
@@ -211,31 +211,34 @@ impl Cluster {
             core.poll(now, &mut effects);
             if let Some(lost) = core.take_lost() {
                 node.disk.note_damage(lost.clone());
-                self.say_as(id, &format!("has lost {}..={}", lost.start(), lost.end()))?;
+                self.print_as(id, &format!("has lost {}..={}", lost.start(), lost.end()))?;
             }
             let node = self.node(id)?;
             let contradiction = node.core.as_ref().and_then(RaftCore::contradiction);
             if let Some(found) = contradiction.filter(|_| node.contradiction != contradiction) {
                 node.contradiction = contradiction;
                 let Contradiction { leader, committed, theirs, .. } = found;
-                self.say_as(id, &format!("has committed {committed}, and {leader} has {theirs}"))?;
+                self.print_as(
+                    id,
+                    &format!("has committed {committed}, and {leader} has {theirs}"),
+                )?;
             }
             if effects.is_empty() && !self.finish(id)? {
                 return Ok(());
             }
-            self.carry_out_once(id, &mut effects)?;
+            self.run_effects_once(id, &mut effects)?;
         }
         Err(format!("{id} keeps emitting effects").into())
     }
 
-    fn carry_out_once(&mut self, id: NodeId, effects: &mut Effects) -> Result<()> {
+    fn run_effects_once(&mut self, id: NodeId, effects: &mut Effects) -> Result<()> {
         if let Some(soft_state) = effects.soft_state {
-            self.tell_soft_state(id, soft_state)?;
+            self.print_soft_state(id, soft_state)?;
         }
         if let Some((at, membership)) = effects.membership.take() {
-            let is_news = std::mem::replace(&mut self.node(id)?.is_membership_told, true);
+            let is_news = std::mem::replace(&mut self.node(id)?.has_emitted_membership, true);
             if is_news {
-                self.say_as(id, &format!("membership {at} {}", print::membership(&membership)))?;
+                self.print_as(id, &format!("membership {at} {}", print::membership(&membership)))?;
             }
         }
         if let Some(write) = effects.write.take() {
@@ -243,7 +246,7 @@ impl Cluster {
             let line = format!("write {}", node.describe(&write.batch));
             node.disk.submit(write);
             if node.disk_pace == Pace::Slow {
-                self.say_as(id, &line)?;
+                self.print_as(id, &line)?;
             }
         }
         for outbound in effects.messages.drain(..) {
@@ -253,20 +256,20 @@ impl Cluster {
             self.apply(id, apply)?;
         }
         for outcome in effects.proposals.drain(..) {
-            self.tell_proposal(id, &outcome)?;
+            self.print_proposal(id, &outcome)?;
         }
         for outcome in effects.reads.drain(..) {
             let line = match outcome {
                 ReadOutcome::Ready { id, index } => format!("read {id} ready index={index}"),
                 ReadOutcome::Rejected { id, why } => format!("read {id} rejected: {why}"),
             };
-            self.say_as(id, &line)?;
+            self.print_as(id, &line)?;
         }
         for effect in effects.snapshots.drain(..) {
             self.ship(id, &effect)?;
         }
         if let Some(upto) = effects.purge {
-            self.say_as(id, &format!("purge upto={upto}"))?;
+            self.print_as(id, &format!("purge upto={upto}"))?;
             self.node(id)?.disk.purge(upto);
             let now = self.now;
             if let Some(core) = &mut self.node(id)?.core {
@@ -299,7 +302,7 @@ impl Cluster {
                 None => ticket,
             });
             self.checks.persists(id, &self.nodes[&id].disk.durable);
-            self.say_as(id, &format!("persist {}", describe(&before, &batch)))?;
+            self.print_as(id, &format!("persist {}", describe(&before, &batch)))?;
         }
         let Some(ticket) = flushed else { return Ok(false) };
         let now = self.now;
@@ -327,29 +330,29 @@ impl Cluster {
 
     /// Polls a node again after its host has completed some work.
     pub(crate) fn settle(&mut self, id: NodeId) -> Result<()> {
-        self.carry_out(id)
+        self.run_effects(id)
     }
 
     // ---------------------------------------------------------------- effects
 
-    fn tell_soft_state(&mut self, id: NodeId, new: SoftState) -> Result<()> {
-        let old = std::mem::replace(&mut self.node(id)?.told, new);
+    fn print_soft_state(&mut self, id: NodeId, new: SoftState) -> Result<()> {
+        let old = std::mem::replace(&mut self.node(id)?.printed, new);
         if new.role == Role::Leader {
             self.checks.leads(id, new.term);
         }
         if new.role != old.role {
-            self.say(&format!("{id}/{} {} => {}", new.term, old.role, new.role));
+            self.print_line(&format!("{id}/{} {} => {}", new.term, old.role, new.role));
         } else if new.term != old.term {
-            self.say(&format!("{id}/{} term {} => {}", new.term, old.term, new.term));
+            self.print_line(&format!("{id}/{} term {} => {}", new.term, old.term, new.term));
         }
         if new.leader != old.leader && new.role != Role::Leader {
             let leader = new.leader.map_or("nobody".to_owned(), |leader| leader.to_string());
-            self.say(&format!("{id}/{} follows {leader}", new.term));
+            self.print_line(&format!("{id}/{} follows {leader}", new.term));
         }
         Ok(())
     }
 
-    fn tell_proposal(&mut self, id: NodeId, outcome: &ProposalOutcome) -> Result<()> {
+    fn print_proposal(&mut self, id: NodeId, outcome: &ProposalOutcome) -> Result<()> {
         let (proposal, what) = match outcome {
             ProposalOutcome::Appended { id, at } => (id, format!("appended {at}")),
             ProposalOutcome::Rejected { id, why } => (id, format!("rejected: {why}")),
@@ -357,7 +360,7 @@ impl Cluster {
         };
         let name = self.proposals.remove(proposal);
         let name = name.ok_or_else(|| format!("{proposal} has more than one outcome: {what}"))?;
-        self.say_as(id, &format!("{name} {what}"))
+        self.print_as(id, &format!("{name} {what}"))
     }
 
     /// Completes the pending reads of uncached entries.
@@ -371,7 +374,7 @@ impl Cluster {
             && self.node(from)?.read_back_pace == Pace::Slow
         {
             let (first, last, to) = (range.start(), range.end(), envelope.to);
-            self.say_as(from, &format!("reads back {first}..={last} for {to}"))?;
+            self.print_as(from, &format!("reads back {first}..={last} for {to}"))?;
             self.node(from)?.reads.push(outbound);
             return Ok(());
         }
@@ -383,7 +386,7 @@ impl Cluster {
                 let mut entries = node.disk.written.read(&range);
                 let why = node.cannot_read_back;
                 if why.is_some() || entries.is_empty() {
-                    self.say_as(from, &format!("cannot read back {}", range.start()))?;
+                    self.print_as(from, &format!("cannot read back {}", range.start()))?;
                     let now = self.now;
                     if let Some(core) = &mut self.node(from)?.core {
                         core.step(
@@ -402,21 +405,21 @@ impl Cluster {
                     bytes += entry.byte_len();
                     entry.id.index == *range.start() || bytes <= bytes_max
                 });
-                self.say_as(from, &format!("read back [{}]", print::ids(&entries)))?;
+                self.print_as(from, &format!("read back [{}]", print::ids(&entries)))?;
                 if let Body::AppendEntries(append) = &mut envelope.message.body {
                     append.entries = entries;
                 }
                 if !self.core(from)?.status().may_send_stored(&envelope.message) {
-                    return self.say_as(from, "does not send them");
+                    return self.print_as(from, "does not send them");
                 }
                 (to, envelope.message)
             }
         };
         self.checks.sends(from, &message, &self.nodes[&from].disk);
         let line = self.names.show(Link { from, to }, &message);
-        let parcel = Parcel { message, is_told: !self.is_silent };
+        let parcel = Parcel { message, is_printed: !self.is_silent };
         let is_sent = self.network.send(Link { from, to }, parcel);
-        self.say(&format!("{line}{}", if is_sent { "" } else { "  (lost)" }));
+        self.print_line(&format!("{line}{}", if is_sent { "" } else { "  (lost)" }));
         Ok(())
     }
 
@@ -435,7 +438,7 @@ impl Cluster {
             self.checks.applies(id, entry, &self.nodes[&id].disk.durable);
         }
         let texts: Vec<String> = entries.iter().map(print::entry).collect();
-        self.say_as(id, &format!("apply {}", texts.join(" ")))
+        self.print_as(id, &format!("apply {}", texts.join(" ")))
     }
 
     // ---------------------------------------------------------------- messages
@@ -452,8 +455,8 @@ impl Cluster {
 
     pub(crate) fn deliver_one(&mut self, link: Link, parcel: Parcel) -> Result<()> {
         self.node(link.to)?;
-        if !parcel.is_told {
-            self.say_message(link, &parcel.message);
+        if !parcel.is_printed {
+            self.print_message(link, &parcel.message);
         }
         if self.nodes[&link.to].core.is_none() {
             return Ok(());
@@ -523,8 +526,8 @@ impl Node {
             reads: Vec::new(),
             handed: Index::ZERO,
             applied: Index::ZERO,
-            is_membership_told: false,
-            told: SoftState { role: Role::Follower, term: Term::ZERO, leader: None },
+            has_emitted_membership: false,
+            printed: SoftState { role: Role::Follower, term: Term::ZERO, leader: None },
         }
     }
 

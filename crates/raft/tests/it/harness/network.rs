@@ -11,7 +11,7 @@ use super::command::Link;
 pub(crate) struct Parcel {
     pub(crate) message: Message,
     /// Whether the message was printed. One sent by a silent command is printed on delivery.
-    pub(crate) is_told: bool,
+    pub(crate) is_printed: bool,
 }
 
 /// All links, ordered by sender and then by receiver.

@@ -93,7 +93,7 @@ impl Runner for Stage {
             cluster.is_silent = context.silent;
             perform(cluster, &line.0)?;
         }
-        Ok(self.cluster.as_mut().map(Cluster::hear).unwrap_or_default())
+        Ok(self.cluster.as_mut().map(Cluster::take_output).unwrap_or_default())
     }
 }
 
@@ -234,7 +234,7 @@ fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Persist { name, hard_state_only: true, .. } => {
             let ticket = cluster.node(name.0)?.disk.persist_hard_state();
-            cluster.say_as(name.0, "persist term and vote")?;
+            cluster.print_as(name.0, "persist term and vote")?;
             cluster.step(name.0, Input::Persisted(ticket.ok_or("no write is waiting")?))
         }
         Command::Persist { name, count, .. } => {
@@ -357,7 +357,7 @@ fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
             for link in links {
                 let waiting: Vec<Message> =
                     cluster.network.waiting(*link).map(|p| p.message.clone()).collect();
-                waiting.iter().for_each(|message| cluster.say_message(*link, message));
+                waiting.iter().for_each(|message| cluster.print_message(*link, message));
             }
         }
         other => return Err(format!("{other:?} is not a network command").into()),
@@ -464,7 +464,7 @@ fn show_status(cluster: &mut Cluster, id: NodeId) -> Result<()> {
     let node = cluster.node(id)?;
     let log = node.show_log();
     let Some(core) = &node.core else {
-        cluster.say(&format!("{id} down  {log}"));
+        cluster.print_line(&format!("{id} down  {log}"));
         return Ok(());
     };
     let status = core.status();
@@ -491,7 +491,7 @@ fn show_status(cluster: &mut Cluster, id: NodeId) -> Result<()> {
     if let Some(needed) = status.needs_snapshot {
         line = format!("{line}  needs snapshot {needed}");
     }
-    cluster.say(&line);
+    cluster.print_line(&line);
     Ok(())
 }
 
@@ -504,7 +504,7 @@ fn show_members(cluster: &mut Cluster, id: NodeId) -> Result<()> {
         .iter()
         .filter_map(|member| member.store.map(|store| format!(" {}={store}", member.id)));
     let stores: String = stores.collect();
-    cluster.say(&if stores.is_empty() { line } else { format!("{line} stores:{stores}") });
+    cluster.print_line(&if stores.is_empty() { line } else { format!("{line} stores:{stores}") });
     Ok(())
 }
 
@@ -518,7 +518,7 @@ fn show_progress(cluster: &mut Cluster, id: NodeId) -> Result<()> {
             format!("{}: {state} match={} next={}", p.id, p.match_index, p.next_index)
         })
         .collect();
-    lines.iter().for_each(|line| cluster.say(line));
+    lines.iter().for_each(|line| cluster.print_line(line));
     Ok(())
 }
 
@@ -529,7 +529,7 @@ fn show_lease(cluster: &mut Cluster, id: NodeId) -> Result<()> {
         Some(until) => format!("{id} has a lease for {:?}", until - cluster.now),
         None => format!("{id} has no lease"),
     };
-    cluster.say(&line);
+    cluster.print_line(&line);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ impl Cluster {
     /// Snapshots the applied state.
     pub(crate) fn snapshot(&mut self, id: NodeId) -> Result<()> {
         let meta = self.make_snapshot(id)?;
-        self.say_as(id, &format!("snapshot {}", meta.last))?;
+        self.print_as(id, &format!("snapshot {}", meta.last))?;
         let is_durable = self.is_machine_durable;
         let node = self.node(id)?;
         let (upto, durable) = (node.applied, node.durable_applied(is_durable));
@@ -40,7 +40,7 @@ impl Cluster {
             SnapshotEffect::Send { to, session, at_least } => {
                 let known = self.shipments.insert(Link { from, to }, (session, at_least));
                 assert!(known.is_none(), "{from} is already sending a snapshot to {to}");
-                self.say_as(from, &format!("send snapshot to {to}, at least {at_least}"))
+                self.print_as(from, &format!("send snapshot to {to}, at least {at_least}"))
             }
             SnapshotEffect::Cancel { to, session } => {
                 let known = self.shipments.remove(&Link { from, to });
@@ -48,7 +48,7 @@ impl Cluster {
                     known.is_none_or(|(sent, _)| sent == session),
                     "{from} canceled the wrong transfer to {to}"
                 );
-                self.say_as(from, &format!("cancel snapshot to {to}"))
+                self.print_as(from, &format!("cancel snapshot to {to}"))
             }
         }
     }
@@ -63,7 +63,7 @@ impl Cluster {
             None => self.make_snapshot(from)?,
         };
         let last = meta.last;
-        self.say(&format!("{from} => {to} snapshot {last}"));
+        self.print_line(&format!("{from} => {to} snapshot {last}"));
         self.node(to)?.disk.snapshots.push(meta.clone());
         if self.nodes[&to].core.is_some() {
             self.step(to, Input::SnapshotReceived { from, meta })?;
@@ -80,7 +80,7 @@ impl Cluster {
         let Link { from, to } = link;
         let meta = self.node(from)?.disk.snapshots.last().cloned();
         let meta = meta.ok_or_else(|| format!("{from} has no snapshot"))?;
-        self.say(&format!("{from} => {to} snapshot {}", meta.last));
+        self.print_line(&format!("{from} => {to} snapshot {}", meta.last));
         self.node(to)?.disk.snapshots.push(meta.clone());
         self.step(to, Input::SnapshotReceived { from, meta })
     }
@@ -109,7 +109,7 @@ impl Cluster {
             "{id} installs a snapshot before its log has been reset to it"
         );
         node.handed = meta.last.index;
-        self.say_as(id, &format!("apply snapshot {}", meta.last))
+        self.print_as(id, &format!("apply snapshot {}", meta.last))
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn check_state(
 impl Leading {
     /// Sends a snapshot to a follower that has reported needing one. Log replication to that
     /// follower continues concurrently.
-    pub(crate) fn supply(&mut self, node: &mut Node, to: NodeId) {
+    pub(crate) fn send_requested_snapshot(&mut self, node: &mut Node, to: NodeId) {
         let needed = self.progress.get(&to).and_then(|progress| progress.report.needs_snapshot);
         if let Some(needed) = needed {
             self.begin_snapshot(node, to, needed.max(node.log.start().index));
@@ -50,6 +50,6 @@ impl Leading {
 impl Node {
     /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
     pub(crate) fn needs_snapshot(&self) -> Option<Index> {
-        self.applying.is_bereft().then(|| self.log.start().index)
+        self.applying.is_awaiting_snapshot().then(|| self.log.start().index)
     }
 }

@@ -44,7 +44,7 @@
 //! checks. Only a leader that received the lost acknowledgements can detect this:
 //!
 //! 1. The follower rejects an append in a way that contradicts its match index, in a round later
-//!    than the one in which the leader learned that index (`Progress::note_refusal`).
+//!    than the one in which the leader learned that index (`Progress::detect_data_loss`).
 //! 2. The leader excludes the follower from quorums, and sends [`Readmission::LOST`] with the match
 //!    index.
 //! 3. The follower confirms the loss against its own log, marks itself corrupt, and is repaired as
@@ -71,29 +71,29 @@ const TERMS_SKIPPED_MIN: u64 = 1 << 20;
 
 /// The corruption state of this node's log.
 #[derive(Clone, Debug)]
-pub(crate) struct Damage {
+pub(crate) struct Corruption {
     range: RangeInclusive<Index>,
     /// A random incarnation ID. A readmission addressed to an earlier incarnation is ignored.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// The state machine's applied index at startup, which may be beyond the end of the log.
     pub(crate) applied: Index,
     /// The term of the latest readmission, and the index that it requires.
-    asked: Option<(Term, Index)>,
+    readmission: Option<(Term, Index)>,
     /// Whether the host has yet to be notified, so that it can persist the corruption marker.
-    is_news: bool,
+    is_unreported: bool,
 }
 
 /// The leader's record of a follower with a corrupt log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ailing {
-    life: u64,
+pub(crate) struct CorruptFollower {
+    incarnation: u64,
     /// The latest round when this leader received the corruption report.
-    heard_at: Round,
+    reported_at: Round,
     /// The leader's last index at that time. Set only if terms were skipped since the first report.
     upto: Option<Index>,
 }
 
-impl Ailing {
+impl CorruptFollower {
     /// Returns whether the term skip is complete. The follower then counts towards quorums, and
     /// only needs to catch up to be readmitted.
     pub(crate) fn is_proven(self) -> bool {
@@ -101,14 +101,14 @@ impl Ailing {
     }
 
     pub(crate) fn readmission(self) -> Option<Readmission> {
-        self.upto.map(|upto| Readmission { life: self.life, upto })
+        self.upto.map(|upto| Readmission { life: self.incarnation, upto })
     }
 }
 
 /// Fails if the log is corrupt and no peer exists to repair it. The corrupt range may include the
 /// entries that added the peers, so a node that has ever had one waits for a leader, regardless of
 /// the recovered membership.
-pub(crate) fn check_damage(
+pub(crate) fn check_corruption(
     id: NodeId,
     recovered: &Recovered,
     has_had_peers: bool,
@@ -124,11 +124,11 @@ pub(crate) fn check_damage(
     Ok(())
 }
 
-impl Damage {
+impl Corruption {
     /// Creates the corruption state, deriving the incarnation ID from a random value.
-    pub(crate) fn new(range: RangeInclusive<Index>, chance: u64, applied: Index) -> Self {
-        let life = chance.max(Readmission::LOST + 1);
-        Self { range, life, applied, asked: None, is_news: false }
+    pub(crate) fn new(range: RangeInclusive<Index>, random: u64, applied: Index) -> Self {
+        let incarnation = random.max(Readmission::LOST + 1);
+        Self { range, incarnation, applied, readmission: None, is_unreported: false }
     }
 
     pub(crate) fn range(&self) -> RangeInclusive<Index> {
@@ -142,10 +142,12 @@ impl RaftCore {
     /// The leader can detect a loss that local checksums cannot, for example when the data
     /// directory was replaced with an older copy. The host must persist the range and pass it in
     /// [`Recovered::damaged`] at the next startup.
+    #[doc(alias("data loss", "rollback"))]
     pub fn take_lost(&mut self) -> Option<RangeInclusive<Index>> {
-        let damage = self.node.damage.as_mut().filter(|damage| damage.is_news)?;
-        damage.is_news = false;
-        Some(damage.range())
+        let corruption =
+            self.node.corruption.as_mut().filter(|corruption| corruption.is_unreported)?;
+        corruption.is_unreported = false;
+        Some(corruption.range())
     }
 }
 
@@ -156,25 +158,25 @@ impl Leading {
         let last = node.log.last().index;
         let Some(progress) = self.progress.get_mut(&from) else { return false };
         progress.report = report;
-        let known = progress.ailing.map(|ailing| ailing.life);
-        let Some(life) = report.damaged.filter(|&life| known != Some(life)) else {
-            progress.ailing = progress.ailing.filter(|_| report.damaged.is_some());
+        let known = progress.corrupt.map(|corrupt| corrupt.incarnation);
+        let Some(incarnation) = report.damaged.filter(|&id| known != Some(id)) else {
+            progress.corrupt = progress.corrupt.filter(|_| report.damaged.is_some());
             return true;
         };
-        let sending = progress.start_anew(self.next_session.take_next(), last);
+        let sending = progress.reset_progress(self.next_session.take_next(), last);
         let (_, since) = *node
-            .damaged_peers
+            .corrupt_peers
             .entry(from)
             .and_modify(|known| {
-                if known.0 != life {
-                    *known = (life, node.term);
+                if known.0 != incarnation {
+                    *known = (incarnation, node.term);
                 }
             })
-            .or_insert((life, node.term));
+            .or_insert((incarnation, node.term));
         let is_past = since.get() + TERMS_SKIPPED_MIN <= node.term.get();
         let upto = is_past.then_some(last);
-        progress.ailing = Some(Ailing { life, heard_at: self.round, upto });
-        node.damaged_peers.retain(|peer, _| self.progress.contains_key(peer));
+        progress.corrupt = Some(CorruptFollower { incarnation, reported_at: self.round, upto });
+        node.corrupt_peers.retain(|peer, _| self.progress.contains_key(peer));
         node.snapshot_effects.extend(sending.cancel(from));
         false
     }
@@ -182,13 +184,13 @@ impl Leading {
     /// Campaigns in a much higher term if a corrupt follower is waiting for that and a quorum of
     /// intact voters is responsive. Commits pause for the round trip of the election.
     pub(crate) fn maybe_skip_terms(&self, node: &mut Node) -> Next {
-        if self.progress.values().all(|progress| progress.ailing.is_none()) {
+        if self.progress.values().all(|progress| progress.corrupt.is_none()) {
             return Next::Same;
         }
         let id = node.config.id;
         let membership = node.memberships.current();
         let answered = membership.quorum_value(|voter| match self.progress.get(&voter) {
-            Some(progress) if progress.ailing.is_none() => progress.acked_round,
+            Some(progress) if progress.corrupt.is_none() => progress.acked_round,
             None if voter == id => Round(u64::MAX),
             Some(_) | None => Round::default(),
         });
@@ -196,9 +198,9 @@ impl Leading {
         // transfer.
         let is_waited_for = self.progress.values().any(|progress| {
             progress.state() == ProgressState::Replicate
-                && progress.ailing.is_some_and(|it| it.upto.is_none() && it.heard_at < answered)
+                && progress.corrupt.is_some_and(|it| it.upto.is_none() && it.reported_at < answered)
         });
-        let is_busy = self.transfer.is_some() || node.commit_index < self.blank;
+        let is_busy = self.transfer.is_some() || node.commit_index < self.noop_index;
         if !is_waited_for || is_busy || !node.can_campaign() {
             return Next::Same;
         }
@@ -215,15 +217,17 @@ impl Following {
     ///
     /// Deviation: thesis §3.8 requires a server that has lost its state to rejoin under a new ID.
     pub(crate) fn maybe_recover(&self, node: &mut Node) {
-        let Some(damage) = &node.damage else { return };
-        let (Some(leader), Some((term, upto))) = (self.leader, damage.asked) else { return };
+        let Some(corruption) = &node.corruption else { return };
+        let (Some(leader), Some((term, upto))) = (self.leader, corruption.readmission) else {
+            return;
+        };
         let matched = self.received().min(node.writes.durable_index());
         // Applied entries were committed, so a correct leader's `upto` already covers them.
-        if term != node.term || matched < upto.max(damage.applied) {
+        if term != node.term || matched < upto.max(corruption.applied) {
             return;
         }
-        node.commit_index = node.commit_index.max(damage.applied);
-        node.damage = None;
+        node.commit_index = node.commit_index.max(corruption.applied);
+        node.corruption = None;
         node.voted_for = node.voted_for.or(Some(leader));
         node.writes.note_hard_state();
         node.writes.note_repair();
@@ -234,10 +238,11 @@ impl Node {
     /// Records the index that the leader requires for readmission, if it is for this incarnation.
     pub(crate) fn note_readmission(&mut self, readmission: Option<Readmission>) {
         let term = self.term;
-        if let (Some(damage), Some(Readmission { life, upto })) = (&mut self.damage, readmission)
-            && damage.life == life
+        if let (Some(corruption), Some(Readmission { life, upto })) =
+            (&mut self.corruption, readmission)
+            && corruption.incarnation == life
         {
-            damage.asked = Some((term, upto));
+            corruption.readmission = Some((term, upto));
         }
     }
 
@@ -249,10 +254,10 @@ impl Node {
         let (last, committed) = (self.log.last().index, self.commit_index);
         let is_other = committed < prev.index && self.log.id_at(prev.index) != Some(prev);
         let first = if last < upto { last.next() } else { committed.next() };
-        if self.damage.is_none() && (last < upto || is_other) && first <= upto {
-            let chance = self.rng.next_u64() ^ self.now.0;
-            let damage = Damage::new(first..=upto, chance, Index::ZERO);
-            self.damage = Some(Damage { is_news: true, ..damage });
+        if self.corruption.is_none() && (last < upto || is_other) && first <= upto {
+            let random = self.rng.next_u64() ^ self.now.0;
+            let corruption = Corruption::new(first..=upto, random, Index::ZERO);
+            self.corruption = Some(Corruption { is_unreported: true, ..corruption });
         }
     }
 }
