@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use ::http::{HeaderMap, header::CONTENT_TYPE};
+use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
 use prost::Message;
 use tonic::Status;
 
@@ -79,15 +79,32 @@ async fn answer_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) 
     if gateway::is_for(call.uri().path()) {
         return gateway::answer(service, share, call).await;
     }
+    // A successful CORS preflight would let any web page send gRPC requests over TLS.
+    if call.method() == ::http::Method::OPTIONS && is_rpc(call.uri().path()) {
+        let mut response = Response::new(Body::Done);
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        return response;
+    }
     if let Some(answer) = page::answer(service, &call).await {
         return answer;
     }
     http::answer(service, call).await
 }
 
+/// Whether a request is gRPC, by the rules of grpc-go.
+///
+/// gRPC is exempt from `--host-whitelist` because browsers use HTTP/2 only with TLS, where DNS
+/// rebinding fails certificate verification. They can send any content type over HTTP/1.1.
 pub(crate) fn is_grpc(call: &Request) -> bool {
     let kind = call.headers().get(CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let subtype = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(subtype, Some([] | [b'+' | b';', ..]))
+        && call.version() == Version::HTTP_2
+        && call.method() == ::http::Method::POST
+}
+
+fn is_rpc(path: &str) -> bool {
+    UnaryRpc::from_path(path).is_some() || StreamingRpc::from_path(path).is_some()
 }
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit.
