@@ -9,6 +9,7 @@ use std::{
 use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
 use prost::Message;
 use tonic::Status;
+use tonic_health::pb::HealthCheckRequest;
 
 use crate::{
     api::{
@@ -21,11 +22,12 @@ use crate::{
     net::{
         budget::Share,
         grpc::{self, Body, Call, Received, Request, Requests, Response, ResponseSender},
+        request_body::RequestBody,
     },
     proto::{API, StreamingRpc, UnaryRpc},
     state::service::Service,
     status::{Failure, Refusal},
-    telemetry::{metrics::Method, trace},
+    telemetry::trace,
 };
 
 /// Serves one gRPC or HTTP request.
@@ -152,10 +154,15 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 async fn answer_other(
     service: &Arc<Service>,
     share: &Arc<Share>,
-    call: Box<Request>,
+    mut call: Box<Request>,
 ) -> Result<Response, Failure> {
     let path = call.uri().path().to_owned();
     if path.starts_with("/grpc.health.v1.Health/") {
+        // tonic would buffer the message without a memory budget or a timeout.
+        let received: Received<HealthCheckRequest> =
+            grpc::receive(&mut call, &service.settings.limits, share).await?;
+        call.headers_mut().remove("grpc-encoding");
+        *call.body_mut() = RequestBody::Complete(grpc::encode_answer(&received.message)?);
         return Ok(Health::new(service.shutdown.subscribe()).answer(*call).await);
     }
     let rpc = StreamingRpc::from_path(&path).ok_or_else(|| not_there(&path))?;
@@ -223,42 +230,31 @@ impl Client {
 
     async fn handle(self, rpc: StreamingRpc, path: String, call: Call, answers: ResponseSender) {
         let Self { service, caller, share, .. } = self;
-        let bytes_max = service.settings.limits.message_bytes_max();
-        let method = service.telemetry.meters.methods.get(&path);
+        let (limits, method) =
+            (service.settings.limits, service.telemetry.meters.methods.get(&path));
         match rpc {
             StreamingRpc::Watch => {
-                let requests = requests(call, bytes_max, method);
+                let requests = Requests::new(call, limits, Arc::clone(&share), method);
                 watch::watch(service, caller, share, requests, answers).await;
             }
             StreamingRpc::RangeStream => {
-                let requests = requests(call, bytes_max, method);
+                let requests = Requests::new(call, limits, Arc::clone(&share), method);
                 range_stream::range_stream(service, caller, share, requests, answers).await;
             }
             StreamingRpc::Snapshot => {
-                backup::snapshot(service, caller, requests(call, bytes_max, method), answers).await;
+                let requests = Requests::new(call, limits, share, method);
+                backup::snapshot(service, caller, requests, answers).await;
             }
             StreamingRpc::Observe => {
-                locks::observe(service, caller, requests(call, bytes_max, method), answers).await;
+                let requests = Requests::new(call, limits, share, method);
+                locks::observe(service, caller, requests, answers).await;
             }
             StreamingRpc::LeaseKeepAlive => {
-                let requests = requests(call, bytes_max, method);
+                let requests = Requests::new(call, limits, share, method);
                 leases::keep_alive(service, caller, requests, answers).await;
             }
         }
     }
-}
-
-fn requests<M: Message + Default>(
-    call: Call,
-    bytes_max: usize,
-    method: Option<Arc<Method>>,
-) -> Requests<M> {
-    let requests = match call {
-        Call::Http(call) => Requests::new(*call, bytes_max),
-        Call::Channel(channel) => Requests::from_channel(channel),
-        Call::Messages(messages) => Requests::all(&messages),
-    };
-    requests.counted(method)
 }
 
 /// Looks up the unary RPC at `path`.

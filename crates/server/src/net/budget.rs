@@ -4,6 +4,8 @@
 //! bytes are sent or the connection closes. Small requests have a separate pool, also within a
 //! user's limit, so they never wait for large ones.
 
+mod intake;
+
 use std::{
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
@@ -19,6 +21,9 @@ use tokio::{
 };
 
 use crate::{config::memory, status::Refusal};
+use intake::Intake;
+
+pub(crate) use intake::{Admission, Reservation};
 
 /// Charges up to this size use the small pool.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
@@ -53,6 +58,8 @@ pub(crate) struct Budget {
     bytes_max: usize,
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
+    /// Not part of `bytes_max`. See [`intake`].
+    backlog: Arc<Semaphore>,
     next_connection: AtomicUsize,
 }
 
@@ -65,6 +72,7 @@ pub(crate) struct Share {
     /// The authenticated user's budget.
     user: Option<Arc<Budget>>,
     responses: Arc<PendingResponses>,
+    intake: Arc<Intake>,
 }
 
 /// A user's budget over all connections, created on first use.
@@ -93,12 +101,13 @@ impl Budget {
         Self::with_bytes(memory::client_bytes_max())
     }
 
-    fn with_bytes(bytes_max: usize) -> Arc<Self> {
+    pub(crate) fn with_bytes(bytes_max: usize) -> Arc<Self> {
         let small = bytes_max / PARTS;
         Arc::new(Self {
             bytes_max,
             small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
             large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
+            backlog: intake::backlog_pool(bytes_max),
             next_connection: AtomicUsize::new(0),
         })
     }
@@ -126,6 +135,7 @@ impl Budget {
             own,
             user: None,
             responses: Arc::new(responses),
+            intake: Arc::new(Intake::new(self.bytes_max)),
         }
     }
 }

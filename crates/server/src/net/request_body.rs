@@ -2,18 +2,47 @@
 
 use std::{
     error::Error,
+    mem,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
+use crate::net::http2::Inbound;
+
 /// A request body. Trailers are ignored.
 #[derive(Debug)]
 pub(crate) enum RequestBody {
     Http1(hyper::body::Incoming),
-    Http2(h2::RecvStream),
+    Http2(Inbound),
+    /// A body that is already in memory.
+    Complete(Bytes),
+}
+
+/// A body from which messages are read.
+pub(crate) trait Source: Body<Data = Bytes, Error: std::fmt::Display> + Unpin {
+    /// Declares that memory is reserved for up to `bytes_max` unread bytes, which then do not
+    /// block other requests on the connection. Set it back to 0 before reading again.
+    fn park(&mut self, _bytes_max: usize) {}
+
+    /// Declares that the data read so far is consumed. Reading again implies this.
+    fn release(&mut self) {}
+}
+
+impl Source for RequestBody {
+    fn park(&mut self, bytes_max: usize) {
+        if let Self::Http2(inbound) = self {
+            inbound.park(bytes_max);
+        }
+    }
+
+    fn release(&mut self) {
+        if let Self::Http2(inbound) = self {
+            inbound.release();
+        }
+    }
 }
 
 impl Body for RequestBody {
@@ -24,28 +53,19 @@ impl Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let stream = match self.get_mut() {
-            Self::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Http2(stream) => stream,
-        };
-        Poll::Ready(match ready!(stream.poll_data(cx)) {
-            Some(Ok(data)) => {
-                // This fails only if the stream was reset, which releases its capacity too.
-                drop(stream.flow_control().release_capacity(data.len()));
-                Some(Ok(Frame::data(data)))
-            }
-            // NO_ERROR stops the request body without failing it (RFC 9113, 8.1).
-            Some(Err(error)) if error.reason() != Some(h2::Reason::NO_ERROR) => {
-                Some(Err(error.into()))
-            }
-            Some(Err(_)) | None => None,
-        })
+        match self.get_mut() {
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Http2(inbound) => inbound.poll_data(cx).map_ok(Frame::data).map_err(Into::into),
+            Self::Complete(data) if data.is_empty() => Poll::Ready(None),
+            Self::Complete(data) => Poll::Ready(Some(Ok(Frame::data(mem::take(data))))),
+        }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
-            Self::Http2(stream) => stream.is_end_stream(),
+            Self::Http2(inbound) => inbound.is_end_stream(),
+            Self::Complete(data) => data.is_empty(),
         }
     }
 }

@@ -11,6 +11,7 @@ mod auth;
 mod auto_tls;
 mod cluster;
 mod conformance;
+mod connections;
 mod damage;
 mod gateway;
 mod leases;

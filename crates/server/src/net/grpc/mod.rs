@@ -5,36 +5,39 @@
 //! in one DATA frame is decoded in place, and its keys and values are slices of that frame.
 
 mod limits;
+mod read;
+mod requests;
 mod stream;
 mod unpack;
 
 use std::{
-    future::{Future, poll_fn},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body::{Frame, SizeHint};
 use prost::Message;
-use tokio::time;
 use tonic::{Code, Status};
 
 use crate::{
     config::settings::Limits,
     net::{
         budget::{Charge, Share},
-        request_body::RequestBody,
+        http2::FRAME_BYTES,
+        request_body::{RequestBody, Source},
     },
     status::{Failure, Refusal},
 };
 use limits::Lists;
-use unpack::{Payload, check_encoding, decompress};
+use read::{next_data, read_message};
+use unpack::{Payload, check_encoding};
 
-pub(crate) use stream::{Requests, ResponseReceiver, ResponseSender, answers, stream};
+pub(crate) use read::read_all;
+pub(crate) use requests::Requests;
+pub(crate) use stream::{ResponseReceiver, ResponseSender, answers, stream};
 
 /// An incoming HTTP request.
 pub(crate) type Request = http::Request<RequestBody>;
@@ -43,7 +46,7 @@ pub(crate) enum Call {
     Http(Box<Request>),
     /// Encoded messages: exactly one for a unary RPC.
     Messages(Vec<Bytes>),
-    /// The messages of a simulated stream.
+    /// The messages of a WebSocket or of a simulated stream.
     Channel(tokio::sync::mpsc::UnboundedReceiver<Bytes>),
 }
 
@@ -60,9 +63,6 @@ const CHARGED_BYTES_MIN: usize = 4 << 10;
 
 /// The size of the pieces in which a response is passed to the connection.
 const PIECE_BYTES: usize = 64 << 10;
-
-/// The maximum pause within a request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
@@ -89,37 +89,30 @@ pub(crate) async fn receive<M, B>(
 ) -> Result<Received<M>, Failure>
 where
     M: Message + Default + 'static,
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: std::fmt::Display,
+    B: Source,
 {
     let body = call.body_mut();
-    let mut frame = next_data(body).await?.ok_or_else(cut_short)?;
-    let mut charge = None;
-    while !is_complete(&frame, limits.message_bytes_max())? {
-        let length = announced(&frame).unwrap_or_default();
-        if charge.is_none() && CHARGED_BYTES_MIN < length {
-            charge = Some(Box::pin(share.take(length)).await?);
-        }
-        let mut joined = frame.try_into_mut().unwrap_or_else(|shared| {
-            let mut joined = BytesMut::with_capacity(HEADER_LEN + length);
-            joined.put(shared);
-            joined
-        });
-        joined.put(next_data(body).await?.ok_or_else(cut_short)?);
-        frame = joined.freeze();
-    }
+    let mut data = next_data(body).await?.ok_or_else(cut_short)?;
+    let is_one_message = announced(&data).is_some_and(|length| length == data.len() - HEADER_LEN);
+    let payload = if is_one_message && data.len() <= FRAME_BYTES {
+        let is_compressed = data[0] != 0;
+        data.advance(HEADER_LEN);
+        Payload { bytes: std::mem::take(&mut data), is_compressed, charge: None }
+    } else {
+        Box::pin(read_message(body, &mut data, limits.message_bytes_max(), share)).await?
+    };
     // END_STREAM may arrive in a separate empty frame. Responding before reading it would reset the
     // stream.
-    if !body.is_end_stream() && next_data(body).await?.is_some_and(|data| !data.is_empty()) {
+    if !data.is_empty()
+        || (!body.is_end_stream() && next_data(body).await?.is_some_and(|data| !data.is_empty()))
+    {
         return Err(Status::internal("grpc: more than one message in a unary call").into());
     }
-
-    let is_compressed = frame[0] != 0;
-    frame.advance(HEADER_LEN);
-    if is_compressed {
+    body.release();
+    if payload.is_compressed {
         check_encoding(call.headers().get("grpc-encoding"))?;
     }
-    decode(Payload { bytes: frame, is_compressed, charge }, limits, share).await
+    decode(payload, limits, share).await
 }
 
 /// Like [`receive`], for a message that is already in memory.
@@ -129,8 +122,11 @@ pub(crate) async fn received<M: Message + Default + 'static>(
     share: &Arc<Share>,
 ) -> Result<Received<M>, Failure> {
     check_length(bytes.len(), limits.message_bytes_max())?;
-    let charge =
-        if is_charged(&bytes) { Some(Box::pin(share.take(bytes.len())).await?) } else { None };
+    let charge = if is_charged(&bytes) {
+        Some(Box::pin(share.take_holding(bytes.len(), bytes.len())).await?)
+    } else {
+        None
+    };
     decode(Payload { bytes, is_compressed: false, charge }, limits, share).await
 }
 
@@ -148,33 +144,6 @@ async fn decode<M: Message + Default + 'static>(
     let bytes = message.len();
     let message = M::decode(message).map_err(|error| not_decoded(&error))?;
     Ok(Received { message, bytes, share: Arc::clone(share), charge })
-}
-
-/// Reads a body that is not gRPC. A large one is charged `bytes_max` while it arrives.
-///
-/// # Errors
-///
-/// If it exceeds `bytes_max`, stalls, or finds no memory.
-pub(crate) async fn read_all(
-    call: Request,
-    bytes_max: usize,
-    share: &Share,
-) -> Result<Bytes, Failure> {
-    let (mut body, mut read, mut charge) = (call.into_body(), BytesMut::new(), None);
-    while let Some(data) = next_data(&mut body).await? {
-        let length = read.len() + data.len();
-        if bytes_max < length {
-            return Err(Status::resource_exhausted(format!(
-                "request body exceeds {bytes_max} bytes"
-            ))
-            .into());
-        }
-        if charge.is_none() && CHARGED_BYTES_MIN < length {
-            charge = Some(share.take(bytes_max).await?);
-        }
-        read.put(data);
-    }
-    Ok(read.freeze())
 }
 
 /// Maps a decoding error to a status.
@@ -199,46 +168,12 @@ pub(crate) fn split_frame(frames: &mut Bytes) -> Option<Bytes> {
     Some(frames.split_to(length.min(frames.len())))
 }
 
-/// Whether `frame` holds a whole message.
-fn is_complete(frame: &[u8], bytes_max: usize) -> Result<bool, Status> {
-    let Some(length) = announced(frame) else { return Ok(false) };
-    let message = &frame[HEADER_LEN..];
-    check_length(length, bytes_max)?;
-    if length < message.len() {
-        return Err(Status::internal("grpc: more than one message in a unary call"));
-    }
-    Ok(message.len() == length)
-}
-
 fn check_length(length: usize, bytes_max: usize) -> Result<(), Status> {
     if bytes_max < length {
         let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
         return Err(Status::resource_exhausted(text));
     }
     Ok(())
-}
-
-/// The next bytes of the body; `None` at its end.
-async fn next_data<B>(body: &mut B) -> Result<Option<Bytes>, Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: std::fmt::Display,
-{
-    let mut next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-    // The data is usually ready, so avoid creating a timer.
-    let frame = match poll_fn(|cx| Poll::Ready(Pin::new(&mut next).poll(cx))).await {
-        Poll::Ready(frame) => frame,
-        Poll::Pending => match Box::pin(time::timeout(BODY_TIMEOUT, next)).await {
-            Ok(frame) => frame,
-            Err(_) => {
-                return Err(Status::cancelled("timed out reading the request body"));
-            }
-        },
-    };
-    match frame.transpose() {
-        Ok(frame) => Ok(frame.and_then(|frame| frame.into_data().ok())),
-        Err(error) => Err(Status::cancelled(error.to_string())),
-    }
 }
 
 fn cut_short() -> Status {
@@ -438,6 +373,8 @@ mod tests {
         }
     }
 
+    impl Source for Pieces {}
+
     fn receive_pieces(pieces: impl IntoIterator<Item = Bytes>) -> Result<PutRequest, Status> {
         receive_encoded(pieces, "identity")
     }
@@ -513,6 +450,8 @@ mod tests {
             self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Some(Ok(Frame::data(piece)))))
         }
     }
+
+    impl Source for Endless {}
 
     #[tokio::test(start_paused = true)]
     async fn a_request_without_its_end_is_not_waited_for_for_ever() {

@@ -1,4 +1,4 @@
-//! Turns the payload of a unary request into a message that is safe to decode: decompressed, within the
+//! Turns the payload of a request into a message that is safe to decode: decompressed, within the
 //! limits, and charged to the memory budget at its decoded size.
 
 use std::io::Read as _;
@@ -51,7 +51,7 @@ impl Payload {
         let message = match expand(CHARGED_BYTES_MIN).await {
             Err(status) if status.code() == Code::ResourceExhausted => {
                 drop(charge.take());
-                let charge = charge.insert(share.take(bytes_max).await?);
+                let charge = charge.insert(share.take_holding(bytes_max, bytes.len()).await?);
                 let message = expand(bytes_max).await?;
                 charge.shrink(message.len());
                 message
@@ -64,7 +64,7 @@ impl Payload {
         }
         let needed = message.len() + overhead;
         drop((message, charge));
-        let charge = share.take(needed).await?;
+        let charge = share.take_holding(needed, bytes.len()).await?;
         Ok((expand(bytes_max).await?, Some(charge)))
     }
 }
@@ -84,24 +84,21 @@ pub(super) fn check_encoding(encoding: Option<&HeaderValue>) -> Result<(), Statu
     }
 }
 
-/// Decompresses one message of a stream without yielding.
-pub(super) fn decompress(
-    payload: &[u8],
-    encoding: Option<&HeaderValue>,
-    bytes_max: usize,
-) -> Result<Bytes, Status> {
-    check_encoding(encoding)?;
-    let (mut decoder, mut message) = (GzDecoder::new(payload), Vec::new());
-    while inflate_step(&mut decoder, &mut message, bytes_max)? {}
-    Ok(message.into())
-}
-
-async fn inflate(payload: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
-    let (mut decoder, mut message) = (GzDecoder::new(payload), Vec::new());
-    while inflate_step(&mut decoder, &mut message, bytes_max)? {
+/// Decompresses a gzip stream, which is a sequence of members (RFC 1952, 2.2). `MultiGzDecoder`
+/// would process any number of empty members without yielding.
+async fn inflate(mut payload: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
+    let mut message = Vec::new();
+    loop {
+        let mut member = GzDecoder::new(payload);
+        while inflate_step(&mut member, &mut message, bytes_max)? {
+            tokio::task::yield_now().await;
+        }
+        payload = member.into_inner();
+        if payload.is_empty() {
+            return Ok(message.into());
+        }
         tokio::task::yield_now().await;
     }
-    Ok(message.into())
 }
 
 /// Appends to `message`, and returns whether there may be more.

@@ -3,15 +3,20 @@
 //! All requests of a connection run in its task. A request thus needs no task of its own, and the
 //! responses that become ready together share one wakeup and one write.
 
+mod builder;
+mod inbound;
 mod keepalive;
+#[cfg(test)]
+mod load_tests;
 mod response;
 mod rounds;
 #[cfg(test)]
 mod tests;
+mod throttle;
 
 use std::{
     future::poll_fn,
-    io,
+    io, mem,
     sync::atomic::{AtomicBool, Ordering},
     task::{Context, Poll},
     time::Duration,
@@ -25,24 +30,15 @@ use tokio::{
     task,
 };
 
-use crate::net::{
-    grpc::Request,
-    http2_fields::{FIELDS_BYTES_MAX, PREFACE},
-    request_body::RequestBody,
-};
+use crate::net::{grpc::Request, http2_fields::PREFACE};
+use builder::{CONNECTION_WINDOW_BYTES, builder};
+use inbound::Parked;
 use keepalive::Keepalive;
 use rounds::Rounds;
+use throttle::Throttle;
 
-/// The flow control window of a stream fits the largest default request. An adaptive window would
-/// cost a ping per measurement.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-
-/// The flow control window of a connection.
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-
-/// The limit on requests that are canceled before they are accepted. Legitimate clients cancel
-/// hundreds at once. Exceeding it closes the connection.
-const PENDING_RESETS_MAX: usize = 10_000;
+pub(crate) use builder::{FRAME_BYTES, STREAM_WINDOW_BYTES};
+pub(crate) use inbound::Inbound;
 
 /// The connection settings that an operator can change.
 #[derive(Clone, Copy, Debug)]
@@ -77,17 +73,12 @@ where
     F: Future<Output = http::Response<B>>,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let mut connection = h2::server::Builder::new()
-        .initial_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(settings.streams_max)
-        .max_header_list_size(FIELDS_BYTES_MAX)
-        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        .handshake::<_, Bytes>(io)
-        .await?;
+    let mut connection =
+        builder(settings.streams_max).handshake::<_, Bytes>(Throttle::new(io)).await?;
     let mut keepalive = Keepalive::new(&settings, connection.ping_pong());
     let rounds = Rounds::new();
-    let mut requests = FuturesUnordered::new();
+    let (mut requests, mut pumps) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (parked, mut granted) = (Parked::default(), 0);
     let mut is_draining = false;
     rounds
         .run(|cx| {
@@ -104,19 +95,42 @@ where
             if keepalive.take_timeout(cx) {
                 connection.abrupt_shutdown(Reason::NO_ERROR);
             }
+            update_window(&mut connection, &parked, &mut granted);
             // This also sends the responses of the previous round.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some((request, responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
                 keepalive.on_request(rounds.turn_began());
-                let request = Box::new(request.map(RequestBody::Http2));
+                let request = Box::new(request.map(|stream| {
+                    let (body, pump) = inbound::open(stream, &parked);
+                    pumps.extend(pump.map(inbound::Pump::run));
+                    body
+                }));
                 requests.push(response::send(&handle, request, responder, &rounds));
             }
+            if !pumps.is_empty() {
+                poll_requests(&mut pumps, cx);
+            }
             poll_requests(&mut requests, cx);
+            update_window(&mut connection, &parked, &mut granted);
             Poll::Pending
         })
         .await
+}
+
+/// Keeps the connection window larger than its base by the parked bytes, of which `granted` is the
+/// previous count.
+fn update_window(
+    connection: &mut h2::server::Connection<impl AsyncRead + AsyncWrite + Unpin, Bytes>,
+    parked: &Parked,
+    granted: &mut usize,
+) {
+    let bytes = parked.bytes();
+    if mem::replace(granted, bytes) != bytes {
+        let bytes = u32::try_from(bytes).expect("the backlog pool bounds the parked bytes");
+        connection.set_target_window_size(CONNECTION_WINDOW_BYTES + bytes);
+    }
 }
 
 fn poll_requests(requests: &mut FuturesUnordered<impl Future>, cx: &mut Context<'_>) {

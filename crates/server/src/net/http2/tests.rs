@@ -197,7 +197,7 @@ async fn slow_requests_do_not_starve_other_tasks() {
         let mut seen = 0;
         while seen < 200 {
             task::yield_now().await;
-            let before = std::mem::replace(&mut seen, polled.load(Ordering::Relaxed));
+            let before = mem::replace(&mut seen, polled.load(Ordering::Relaxed));
             assert!(seen - before <= 3, "{} requests in a row", seen - before);
         }
     }

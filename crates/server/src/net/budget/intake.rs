@@ -1,0 +1,173 @@
+//! Admits incoming messages to the memory budget.
+//!
+//! Two limits apply in addition to the budget itself:
+//!
+//! - The incomplete messages of one connection take at most half of the small pool. A client that
+//!   stops sending then leaves the other half to other clients.
+//! - Request bytes that are in memory without a [`Charge`] need a [`Reservation`] from a separate
+//!   backlog pool. These are the bytes of requests that wait for a charge, and large messages that
+//!   a stream retains. Nothing waits for that pool: if it is full, the request is rejected.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time,
+};
+
+use super::{Charge, PARTS, Share, WAIT_TIMEOUT, units};
+use crate::status::Refusal;
+
+/// The backlog pool is half as large as the budget, and one connection can use half of the pool.
+const BACKLOG_DIVISOR: usize = 2;
+
+/// The limits of one connection.
+#[derive(Debug)]
+pub(super) struct Intake {
+    receiving: Arc<Semaphore>,
+    receiving_bytes_max: usize,
+    backlog: Arc<Semaphore>,
+    backlog_bytes_max: usize,
+    /// Counts the arrivals of data for admitted messages.
+    progress: AtomicUsize,
+}
+
+/// Memory from the backlog pool, which is released on drop.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    _all: OwnedSemaphorePermit,
+    _own: OwnedSemaphorePermit,
+}
+
+/// The memory for a message that is being received.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    charge: Charge,
+    _receiving: OwnedSemaphorePermit,
+}
+
+fn semaphore(bytes: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(units(bytes) as usize))
+}
+
+/// The backlog pool for a budget of this size.
+pub(super) fn backlog_pool(budget_bytes: usize) -> Arc<Semaphore> {
+    semaphore(budget_bytes / BACKLOG_DIVISOR)
+}
+
+impl Intake {
+    pub(super) fn new(budget_bytes: usize) -> Self {
+        let receiving_bytes_max = budget_bytes / PARTS / 2;
+        let backlog_bytes_max = budget_bytes / BACKLOG_DIVISOR / 2;
+        Self {
+            receiving: semaphore(receiving_bytes_max),
+            receiving_bytes_max,
+            backlog: semaphore(backlog_bytes_max),
+            backlog_bytes_max,
+            progress: AtomicUsize::new(0),
+        }
+    }
+
+    fn receiving_units(&self, bytes: usize) -> u32 {
+        units(bytes.min(self.receiving_bytes_max))
+    }
+}
+
+impl Admission {
+    /// Call this once the message is complete.
+    pub(crate) fn into_charge(self) -> Charge {
+        self.charge
+    }
+}
+
+impl Share {
+    /// Reserves memory from the backlog pool.
+    ///
+    /// # Errors
+    ///
+    /// If the pool or the connection's part of it is full.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, Refusal> {
+        let count = units(bytes.min(self.intake.backlog_bytes_max));
+        let take = |pool: &Arc<Semaphore>| {
+            Arc::clone(pool).try_acquire_many_owned(count).map_err(|_| Refusal::TooManyRequests)
+        };
+        Ok(Reservation { _own: take(&self.intake.backlog)?, _all: take(&self.budget.backlog)? })
+    }
+
+    /// Like [`take`](Self::take), for a caller that holds `held` uncharged bytes while it waits.
+    ///
+    /// # Errors
+    ///
+    /// On timeout, or if the backlog pool is full.
+    pub(crate) async fn take_holding(&self, bytes: usize, held: usize) -> Result<Charge, Refusal> {
+        if let Some(charge) = self.try_take(bytes) {
+            return Ok(charge);
+        }
+        let _held = self.reserve(held)?;
+        self.take(bytes).await
+    }
+
+    /// Like [`admit`](Self::admit), but returns `None` instead of waiting.
+    pub(crate) fn try_admit(&self, bytes: usize) -> Option<Admission> {
+        let count = self.intake.receiving_units(bytes);
+        let _receiving = Arc::clone(&self.intake.receiving).try_acquire_many_owned(count).ok()?;
+        Some(Admission { charge: self.try_take(bytes)?, _receiving })
+    }
+
+    /// Waits for the memory to receive a message.
+    ///
+    /// # Errors
+    ///
+    /// On timeout. The time that earlier messages of the connection take to arrive does not count.
+    pub(crate) async fn admit(&self, bytes: usize) -> Result<Admission, Refusal> {
+        let Intake { receiving, progress, .. } = &*self.intake;
+        let count = self.intake.receiving_units(bytes);
+        let mut acquire = pin!(Arc::clone(receiving).acquire_many_owned(count));
+        let _receiving = loop {
+            let before = progress.load(Relaxed);
+            match time::timeout(WAIT_TIMEOUT, &mut acquire).await {
+                Ok(Ok(permit)) => break permit,
+                Err(_) if progress.load(Relaxed) != before => {}
+                _ => return Err(Refusal::TooManyRequests),
+            }
+        };
+        Ok(Admission { charge: self.take(bytes).await?, _receiving })
+    }
+
+    /// Records that data of an admitted message has arrived.
+    pub(crate) fn on_received(&self) {
+        self.intake.progress.fetch_add(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use super::*;
+    use crate::net::budget::Budget;
+
+    const MIB: usize = 1 << 20;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_backlog_is_limited_per_connection_and_in_total() {
+        let budget = Budget::with_bytes(64 * MIB);
+        let held: Vec<Vec<_>> = iter::repeat_with(|| budget.share())
+            .map(|share| iter::from_fn(|| share.reserve(MIB).ok()).collect())
+            .take(3)
+            .collect();
+        assert!(held.iter().map(Vec::len).eq([16, 16, 0]));
+
+        let share = budget.share();
+        let _all = share.take_holding(16 * MIB, MIB).await.expect("it does not have to wait");
+        let began = time::Instant::now();
+        assert_eq!(share.take_holding(MIB, MIB).await.unwrap_err(), Refusal::TooManyRequests);
+        assert!(began.elapsed().is_zero());
+    }
+}
