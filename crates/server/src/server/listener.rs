@@ -1,64 +1,33 @@
-//! Accepts client connections and serves each in its own task. The first bytes select HTTP/2 or
-//! HTTP/1.1, with or without TLS. Only gRPC requires HTTP/2.
+//! Accepts client connections, with or without TLS, and starts a task for each.
 //!
 //! Settings that clients can observe follow etcd.
 
-use std::{
-    convert::Infallible,
-    error::Error,
-    future::poll_fn,
-    io,
-    net::SocketAddr,
-    pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+mod connection;
+mod handler;
 
-use bytes::Bytes;
-use futures_util::FutureExt as _;
-use http_body::{Frame, SizeHint};
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
 use kontiki_tls::{Stream, Tls};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     sync::watch,
     task::JoinSet,
     time,
 };
 
-use tonic::Status;
-
 use crate::{
     ServerOptions,
-    api::{
-        access::CommonName,
-        http::{
-            self,
-            gateway::{self, websocket::SessionSlot},
-        },
-        routes,
-    },
+    api::access::CommonName,
     net::{
-        budget::Share,
-        connections::{Connection, Connections, OpenCall},
-        grpc::{self, Body, Request, Response},
-        hang_up::HangUpReader,
+        connections::{Connection, Connections},
         http2,
-        http2_fields::Tolerant,
-        read_quota::ReadQuota,
-        request_body::RequestBody,
         sockets::Listener,
-        write_buffer::{Turns, WriteBuffer},
     },
     state::service::Service,
-    telemetry::trace::{self, Trace},
 };
+use connection::{CLOSE_TIMEOUT, SILENCE_TIMEOUT, drive, stopped};
+use handler::{Handler, Protocols};
 
 /// etcd's `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
@@ -69,16 +38,6 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Manner {
     protocols: Protocols,
     http2: http2::Settings,
-}
-
-/// The protocols that a listener serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Protocols {
-    All,
-    /// Plain HTTP has separate listeners.
-    Grpc,
-    /// Plain HTTP only.
-    Http,
 }
 
 impl Manner {
@@ -102,31 +61,8 @@ impl Manner {
     }
 }
 
-impl Protocols {
-    /// Rejects a request that belongs to another listener.
-    fn refuse(self, call: &Request) -> Option<Response> {
-        match (self, routes::is_grpc(call)) {
-            (Self::Grpc, false) => Some(http::elsewhere()),
-            (Self::Http, true) => {
-                let why = "this port serves only HTTP; send gRPC requests to --listen-client-urls";
-                Some(grpc::refuse(&Status::unimplemented(why)))
-            }
-            _ => None,
-        }
-    }
-}
-
-/// During shutdown, a connection is closed after making no progress for this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The time limit for draining. Supervisors usually wait at least 30 s.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(20);
-
-/// The time limit for the first byte, for the HTTP/2 preface, and for each HTTP/1 request head.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The time limit for closing an evicted or rejected connection gracefully.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps one blocking thread alive. tokio ends them after 10 s of idleness.
 const THREAD_INTERVAL: Duration = Duration::from_secs(4);
@@ -206,158 +142,6 @@ async fn serve_connection(
     drive(stream, &handler, manner.http2, is_stopping).await;
 }
 
-/// Runs HTTP on an accepted stream, and closes it when it stalls, is evicted or the server stops.
-async fn drive(
-    stream: Stream,
-    handler: &Handler,
-    settings: http2::Settings,
-    mut is_stopping: watch::Receiver<bool>,
-) {
-    let Handler { client, share, .. } = handler;
-    let (received, sent) = tokio::io::split(stream);
-    let sent = WriteBuffer::new(sent);
-    let buffer = sent.share();
-    let received = &HangUpReader::new(received);
-    let quota = Arc::<ReadQuota>::default();
-    let mut reader = Tolerant::new(quota.reader(received.share()));
-    let (session, is_closing) = (&SessionSlot::default(), &AtomicBool::new(false));
-    let connection = pin!(async move {
-        let detected = tokio::select! {
-            biased;
-            detected = http2::detect(&mut reader) => detected,
-            () = is_set(is_closing) => return Ok(()),
-        };
-        let (start, is_http2) = detected?;
-        let stream = tokio::io::join(io::Cursor::new(start).chain(reader), sent);
-        if is_http2 {
-            let handle = |request| handler.handle(request);
-            return Ok(http2::serve(stream, settings, is_closing, handle).await?);
-        }
-        serve_http1(stream, is_closing, |mut request| {
-            received.set_armed(ends_with_connection(request.uri().path()));
-            session.offer_to(&mut request);
-            handler.handle(Box::new(request))
-        })
-        .await
-        .map_err(Box::<dyn Error + Send + Sync>::from)
-    });
-    let mut turns = Turns::new(connection, buffer.share());
-    let ended = tokio::select! {
-        biased;
-        ended = quota.run(&mut turns) => ended,
-        () = never_established(&quota) => return,
-        () = received.hung_up() => return,
-        () = client.must_go() => {
-            is_closing.store(true, Ordering::Relaxed);
-            time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
-        }
-        () = share.stalled() => {
-            tracing::info!("closing stalled connection: the client is not reading responses");
-            return;
-        }
-        () = stopped(&mut is_stopping) => {
-            is_closing.store(true, Ordering::Relaxed);
-            tokio::select! {
-                ended = quota.run(&mut turns) => ended,
-                () = share.quiet(DRAIN_TIMEOUT) => return,
-            }
-        }
-    };
-    if let Err(error) = ended {
-        // A disconnect or protocol error needs no operator action.
-        tracing::debug!(%error, "client connection closed with an error");
-    } else if let Some(session) = session.take() {
-        let _open = client.begin_call();
-        serve_upgraded(Turns::new(pin!(session), buffer), client, share, is_stopping).await;
-    }
-}
-
-/// Handles the requests of one connection.
-struct Handler {
-    service: Arc<Service>,
-    share: Arc<Share>,
-    client: Connection,
-    address: SocketAddr,
-    common_name: Option<CommonName>,
-    protocols: Protocols,
-}
-
-impl Handler {
-    fn handle(
-        &self,
-        mut request: Box<Request>,
-    ) -> impl Future<Output = hyper::Response<TrackedBody>> {
-        if let Some(name) = &self.common_name {
-            request.extensions_mut().insert(name.clone());
-        }
-        let open = self.client.begin_call();
-        trace::follow(self.address, async move {
-            let response = if let Some(rejection) = self.protocols.refuse(&request) {
-                rejection
-            } else {
-                routes::answer(&self.service, &self.share, request).await
-            };
-            let (share, trace) = (Arc::clone(&self.share), trace::take());
-            response.map(|body| TrackedBody { body, share, trace, _open: open })
-        })
-    }
-}
-
-/// Like [`http2::serve`], for HTTP/1.
-async fn serve_http1<F: Future<Output = hyper::Response<TrackedBody>>>(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    is_closing: &AtomicBool,
-    handle: impl Fn(Request) -> F,
-) -> hyper::Result<()> {
-    let service = service_fn(|request: hyper::Request<_>| {
-        handle(request.map(RequestBody::Http1)).map(Ok::<_, Infallible>)
-    });
-    let mut http = http1::Builder::new();
-    // A client may half-close the connection and still read the response.
-    http.timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT).half_close(true);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    tokio::select! {
-        biased;
-        () = is_set(is_closing) => connection.as_mut().graceful_shutdown(),
-        ended = connection.as_mut() => return ended,
-    }
-    connection.await
-}
-
-/// Completes once `flag` is set. It needs no waker, because only the same task sets the flag.
-async fn is_set(flag: &AtomicBool) {
-    poll_fn(|_| if flag.load(Ordering::Relaxed) { Poll::Ready(()) } else { Poll::Pending }).await;
-}
-
-/// Whether an HTTP/1 request must be canceled when its client disconnects.
-fn ends_with_connection(path: &str) -> bool {
-    gateway::ends_with_connection(path) || http::page::is_stream(path)
-}
-
-/// Drives a WebSocket session until it ends, or its connection must be closed.
-async fn serve_upgraded(
-    session: impl Future<Output = ()>,
-    client: &Connection,
-    share: &Share,
-    mut is_stopping: watch::Receiver<bool>,
-) {
-    tokio::select! {
-        () = session => {}
-        () = client.must_go() => {}
-        () = share.stalled() => {}
-        () = stopped(&mut is_stopping) => {}
-    }
-}
-
-/// Completes if the client does not start HTTP in time. gRPC clients send their preface immediately, and
-/// may then stay idle indefinitely.
-async fn never_established(quota: &ReadQuota) {
-    time::sleep(SILENCE_TIMEOUT).await;
-    if quota.is_established() {
-        std::future::pending::<()>().await;
-    }
-}
-
 /// Waits for the first byte and performs the TLS handshake, if any. Returns `None` on failure or
 /// timeout.
 async fn handshake(service: &Service, stream: TcpStream, tls: Option<Tls>) -> Option<Stream> {
@@ -395,43 +179,4 @@ async fn reject_plaintext(mut stream: TcpStream) -> io::Result<()> {
     // Closing with unread input would reset the connection and discard the response.
     while stream.read(&mut request).await? != 0 {}
     Ok(())
-}
-
-/// A response body that keeps its connection marked as busy.
-struct TrackedBody {
-    body: Body,
-    share: Arc<Share>,
-    /// Ends when the body is dropped.
-    trace: Option<Box<Trace>>,
-    _open: OpenCall,
-}
-
-impl http_body::Body for TrackedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.share.moved();
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let (Some(trace), Some(Ok(frame))) = (&mut self.trace, &frame) {
-            trace.sending(frame);
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// Completes when the server stops or the sender is dropped.
-async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
-    drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
 }
