@@ -173,6 +173,8 @@ impl<S: StateMachine> ApplyWorker<S> {
             if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &one {
                 commands += entries.len();
             }
+            // Under load the queue never drains, and on a full disk the job may block.
+            self.space.set(SpaceSource::Machine, self.applier.is_storage_full());
             self.applier.step(one, &mut done);
             self.send_events(&mut done)?;
             job = next();
