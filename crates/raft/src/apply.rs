@@ -202,8 +202,8 @@ impl Node {
     ///
     /// A log that exceeds `log_bytes_max` is purged even if a follower still needs the entries.
     /// Otherwise, one unavailable node could fill the disks of all its peers. That follower
-    /// receives a snapshot instead.
-    pub(crate) fn maybe_purge(&mut self) -> Option<EntryId> {
+    /// receives a snapshot instead, and the entries after `catch_up_floor` are retained for it.
+    pub(crate) fn maybe_purge(&mut self, catch_up_floor: Option<Index>) -> Option<EntryId> {
         let (sizes, config, last) = (self.log.sizes(), &self.config, self.log.last().index);
         let durable = self.applying.durable;
         let from = self.applying.purge_emitted.max(self.log.start().index);
@@ -216,9 +216,13 @@ impl Node {
             upto = Index::ZERO;
         }
         if config.log_bytes_max < sizes.total() {
-            // Purge to below the limit, so that the next entry does not trigger another purge.
-            let bytes = config.log_keep_bytes.max(config.log_bytes_max / 8 * 7);
-            upto = upto.max(sizes.before_newest(bytes, last).min(durable));
+            let excess = self.size_limit_index().min(durable);
+            upto = upto.max(match catch_up_floor.filter(|&floor| floor < excess) {
+                Some(floor) if !self.can_retain_after(floor) => excess,
+                Some(floor) if floor < enough => Index::ZERO,
+                Some(floor) => floor,
+                None => excess,
+            });
         }
         let settled = self.commit_index.min(self.writes.durable_index());
         upto = upto.max(self.applying.purge_wanted.min(durable).min(settled));
@@ -227,6 +231,13 @@ impl Node {
         }
         self.applying.purge_emitted = upto;
         self.log.id_at(upto)
+    }
+
+    /// Returns the index up to which an oversized log is purged. That leaves less than the limit, so
+    /// that the next entry does not trigger another purge.
+    pub(crate) fn size_limit_index(&self) -> Index {
+        let bytes = self.config.log_keep_bytes.max(self.config.log_bytes_max / 8 * 7);
+        self.log.sizes().before_newest(bytes, self.log.last().index)
     }
 
     /// Evicts old entries from the cache. Entries that are uncommitted or not yet durable always

@@ -55,7 +55,8 @@ pub struct Config {
     /// briefly unavailable node can catch up without a snapshot. Default: 16 MiB.
     pub log_keep_bytes: u64,
     /// The log size above which entries are purged even if a follower still needs them. That
-    /// follower then receives a snapshot. Default: 1 GiB.
+    /// follower then receives a snapshot, for which the log may
+    /// [exceed this size](crate::RaftCore::set_snapshot_bytes). Default: 1 GiB.
     pub log_bytes_max: u64,
     /// The minimum number of entries that a purge must remove. Default: 1,024.
     pub purge_entries_min: u64,

@@ -148,6 +148,7 @@ impl RaftCore {
             evicts_eagerly: false,
             quiescent: None,
             held_by_all: log_start.index,
+            catch_up_bytes_max: 0,
             ready: Vec::new(),
             waiting: Vec::new(),
             proposal_outcomes: Vec::new(),
@@ -227,11 +228,13 @@ impl RaftCore {
         effects.clear();
         let Self { node, state, .. } = self;
         node.now = node.now.max(now);
+        let mut catch_up_floor = None;
         match state {
             State::Leader(leading) => {
                 leading.replicate(node);
                 leading.note_caught_up(node);
                 leading.update_held_by_all(node);
+                catch_up_floor = leading.catch_up_floor(node);
             }
             State::Follower(following) => {
                 if let Some(leader) = following.reachable_leader() {
@@ -249,7 +252,7 @@ impl RaftCore {
         node.emit_apply(&mut effects.apply);
         effects.proposals.append(&mut node.proposal_outcomes);
         effects.reads.append(&mut node.read_outcomes);
-        effects.purge = node.maybe_purge();
+        effects.purge = node.maybe_purge(catch_up_floor);
         effects.snapshots.append(&mut node.snapshot_effects);
         let soft_state = self.soft_state();
         let node = &mut self.node;

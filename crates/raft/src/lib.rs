@@ -57,6 +57,7 @@
 
 mod append;
 mod apply;
+mod catch_up;
 mod change;
 mod change_membership;
 mod config;

@@ -49,6 +49,8 @@ pub(crate) struct Node {
     pub(crate) quiescent: Option<Timestamp>,
     /// The highest committed index known to be durable on every member.
     pub(crate) held_by_all: Index,
+    /// How far the log may exceed `log_bytes_max` while a follower catches up through a snapshot.
+    pub(crate) catch_up_bytes_max: u64,
     /// Messages that are ready to send.
     pub(crate) ready: Vec<Outbound>,
     /// Messages withheld until their term or vote is durable, each with the sequence number of the

@@ -62,6 +62,8 @@ pub(crate) struct Progress {
     pub(crate) is_unaware: bool,
     /// The state of the snapshot transfer to the follower.
     pub(crate) sending: Sending,
+    /// While the follower catches up through a snapshot, it needs the entries after this index.
+    pub(crate) catch_up_after: Option<Index>,
     /// Set while the follower reports a corrupt log.
     pub(crate) corrupt: Option<CorruptFollower>,
 }
@@ -111,6 +113,7 @@ impl Progress {
             leaves_at: None,
             is_unaware: false,
             sending: Sending::default(),
+            catch_up_after: None,
             corrupt: None,
         }
     }

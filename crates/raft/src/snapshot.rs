@@ -116,6 +116,7 @@ impl Leading {
         }
         let session = next_session.take_next();
         progress.sending.in_flight = Some(session);
+        progress.catch_up_after = Some(at_least);
         node.snapshot_effects.push(SnapshotEffect::Send { to, session, at_least });
     }
 
@@ -142,6 +143,7 @@ impl Leading {
             *leaves_at = now + node.config.election_timeout; // the removal entry may follow
         }
         if let Some(sent) = sent {
+            progress.catch_up_after = Some(sent.index.min(last));
             progress.probe_after(sent.index.min(last));
         }
     }

@@ -176,6 +176,8 @@ pub struct World {
     /// Runs on the nodes instead of the built-in state machine.
     pub(crate) application: Option<Rc<dyn Application>>,
     pub(crate) setup: Setup,
+    /// See [`kontiki::Builder::strict_log_limit`].
+    pub(crate) has_strict_log_limit: bool,
     pub(crate) dice: Dice,
     /// Nanoseconds since the beginning.
     pub(crate) now: u64,
@@ -275,6 +277,7 @@ impl World {
         let dice = Dice::new(setup.seed);
         let mut world = Self {
             application: None,
+            has_strict_log_limit: false,
             dice,
             now: 0,
             heap: BinaryHeap::new(),

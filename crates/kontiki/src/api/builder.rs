@@ -35,6 +35,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) isolation: Option<Isolation>,
     pub(crate) clock: Option<Arc<dyn Clock>>,
     pub(crate) compaction: Compaction,
+    pub(crate) has_strict_log_limit: bool,
     pub(crate) sessions: Option<SessionCodec<S::Response>>,
     pub(crate) session_limits: SessionLimits,
     pub(crate) group: Option<Arc<str>>,
@@ -67,6 +68,7 @@ impl<S: StateMachine> Raft<S> {
             isolation: None,
             clock: None,
             compaction: Compaction::default(),
+            has_strict_log_limit: false,
             sessions: None,
             session_limits: SessionLimits::default(),
             group: None,
@@ -191,6 +193,14 @@ impl<S: StateMachine> Builder<S> {
         self.config.log_keep_bytes = compaction.keep_bytes;
         self.config.log_bytes_max = compaction.slow_follower_bytes_max;
         self.compaction = compaction;
+        self
+    }
+
+    /// Enforces [`Compaction::slow_follower_bytes_max`] even while a follower catches up through a
+    /// snapshot. This needs less disk space, but the follower never catches up if more than that
+    /// limit is written during each transfer.
+    pub fn strict_log_limit(mut self) -> Self {
+        self.has_strict_log_limit = true;
         self
     }
 

@@ -15,7 +15,8 @@ pub struct Compaction {
     /// needs no snapshot. Defaults to 16 MiB.
     pub keep_bytes: u64,
     /// Maximum bytes retained for a slow or unreachable follower. A follower that lags further
-    /// receives a snapshot. Defaults to 1 GiB.
+    /// receives a snapshot. Until it has caught up, the leader retains up to three times the
+    /// snapshot's size in addition. Defaults to 1 GiB.
     pub slow_follower_bytes_max: u64,
 }
 

@@ -45,6 +45,7 @@ pub(crate) struct Dedicated<S: StateMachine> {
     pub(crate) links: Box<dyn Links>,
     pub(crate) threads: Threads<S>,
     pub(crate) snapshots: Option<Snapshots>,
+    pub(crate) has_strict_log_limit: bool,
 }
 
 /// The only group of a standalone host.
@@ -157,7 +158,7 @@ impl<S: StateMachine> Standalone<S> {
     async fn stop(self) {
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
-        let Dedicated { links, threads, snapshots } = self.resources;
+        let Dedicated { links, threads, snapshots, .. } = self.resources;
         links.close().await;
         if let Some(stores_write) = self.stores_write {
             // A panic was printed, and nothing else depends on it.
@@ -209,6 +210,11 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
 
     fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
         self.links.send_snapshot(transfer);
+    }
+
+    fn snapshot_bytes(&self) -> Option<u64> {
+        let snapshots = self.snapshots.as_ref().filter(|_| !self.has_strict_log_limit)?;
+        Some(snapshots.newest()?.bytes)
     }
 
     fn cancel_snapshot(&mut self, to: NodeId, session: Session) {

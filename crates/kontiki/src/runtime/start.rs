@@ -123,6 +123,7 @@ impl<S: StateMachine> Builder<S> {
         let ready = Ready {
             config,
             settings,
+            has_strict_log_limit: self.has_strict_log_limit,
             clock,
             listen,
             opened,
@@ -281,6 +282,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 struct Ready<S: StateMachine> {
     config: Config,
     settings: NodeSettings,
+    has_strict_log_limit: bool,
     clock: Arc<dyn Clock>,
     listen: String,
     opened: Opened<S>,
@@ -333,7 +335,8 @@ impl<S: StateMachine> Ready<S> {
         let (driver, handle) =
             Driver::new(DriverParts { node, identity, clock: Arc::clone(&clock), room, meters });
         let sources = Sources { internal, outlet, _keep: (events, inbox) };
-        let resources = Dedicated { links, threads, snapshots };
+        let has_strict_log_limit = self.has_strict_log_limit;
+        let resources = Dedicated { links, threads, snapshots, has_strict_log_limit };
         let group = Standalone::new(driver, resources, sources, known_stores);
         tokio::spawn(group.run(clock).instrument(span));
         let Self { session_limits, extension, .. } = self;

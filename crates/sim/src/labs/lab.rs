@@ -80,6 +80,8 @@ impl Lab {
         let mut setup = draw_setup(seed, nodes);
         set_keeps(&mut setup, keeps);
         let mut world = World::new(setup);
+        // The course limits the log's size at all times.
+        world.has_strict_log_limit = true;
         world.set_time_limit(TIME_LIMIT);
         Ok(Self {
             draws: Draws::new(Dice::new(seed), Stream::Scenario, 0),

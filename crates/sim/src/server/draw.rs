@@ -100,10 +100,6 @@ fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {
     setup.config.uncommitted_bytes_max = defaults.uncommitted_bytes_max;
     setup.config.unapplied_bytes_max = defaults.unapplied_bytes_max;
     setup.config.pending_reads_max = defaults.pending_reads_max;
-    // A server writes periodically while it has leases. If the log cannot hold what is written
-    // during one snapshot transfer, a follower needs snapshots forever and never completes a repair.
-    setup.config.log_bytes_max = setup.config.log_bytes_max.max(8_000);
-    setup.chunk_bytes = setup.chunk_bytes.max(1_024);
     if rng.percent(50) {
         // Joining members then replay the whole log instead of installing a snapshot.
         setup.config.log_keep_bytes = defaults.log_keep_bytes;

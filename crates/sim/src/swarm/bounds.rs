@@ -6,7 +6,7 @@
 //! needs, and those that hang on luck are for a mean of many tries: a campaign of millions of
 //! virtual seconds must pass.
 
-use std::time::Duration;
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use kontiki_log::LogOptions;
 use kontiki_raft::{Change, ChangeSet, Config, NodeId};
@@ -31,7 +31,8 @@ pub enum Trial {
     None,
     /// Injects no faults. Bounds the number of leader changes.
     Calm,
-    /// A lagging follower catches up over slow links. Bounds the bytes sent to it.
+    /// A lagging follower catches up over slow links under load, from the log or through a
+    /// snapshot. Bounds the time and the bytes sent to it.
     SlowLink,
     /// Leaders crash while the network drops messages. Bounds the time without a leader.
     LossyElections,
@@ -78,11 +79,13 @@ impl Play {
             return Ok(());
         }
         let mut draws = Draws::new(Dice::new(self.scenario.setup.seed), Stream::Bounds, 0);
-        self.begin_anew(trial)?;
+        let needs_snapshot = trial == Trial::SlowLink && self.scenario.setup.seed % 2 == 1;
+        self.begin_anew(trial, needs_snapshot)?;
         self.seen.trials += 1;
         match trial {
             Trial::None | Trial::Server => Ok(()),
             Trial::Calm => self.try_calm(&mut draws),
+            Trial::SlowLink if needs_snapshot => self.try_slow_snapshot(&mut draws),
             Trial::SlowLink => self.try_slow_link(&mut draws),
             Trial::LossyElections => self.try_lossy_elections(&mut draws),
             Trial::LargePacketsLost => self.try_large_packets_lost(&mut draws),
@@ -103,7 +106,7 @@ impl Play {
             && membership.replicas().into_iter().all(is_there)
     }
 
-    fn begin_anew(&mut self, trial: Trial) -> Result<(), Failure> {
+    fn begin_anew(&mut self, trial: Trial, has_short_log: bool) -> Result<(), Failure> {
         let setup = &mut self.world.setup;
         setup.sync = (Duration::from_micros(50), Duration::from_micros(500));
         setup.stalls = 0;
@@ -128,6 +131,12 @@ impl Play {
             clock_drift_ppm_max: setup.config.clock_drift_ppm_max,
             ..Config::new(NodeId(1), 0)
         };
+        if has_short_log {
+            (setup.config.log_keep_bytes, setup.config.log_bytes_max) = (1_000, 4_000);
+            setup.config.purge_entries_min = 1;
+            (setup.snapshot_bytes, setup.chunk_bytes, setup.chunk_damage) = (4_000, 4_096, 0);
+            setup.log.segment_bytes = 5_120;
+        }
         self.world.network.queue_bytes_max = queue_bytes_max(&self.world.setup.config);
         self.world.set_network(NetworkSettings { has_lanes: true, ..NetworkSettings::reliable() });
         // Who was removed is none of those that the bounds are for.
@@ -259,6 +268,51 @@ impl Play {
             return Err(
                 self.broken(&format!("{follower} needed {needed} bytes but was sent {sent}"))
             );
+        }
+        Ok(())
+    }
+
+    /// A follower catches up through a snapshot, although much more than `log_bytes_max` is written
+    /// during the transfer.
+    fn try_slow_snapshot(&mut self, draws: &mut Draws) -> Result<(), Failure> {
+        /// Keys that no client uses.
+        const KEYS: Range<u64> = 10_000..10_040;
+        let follower = self.other_than(self.leader()?, draws);
+        self.world.stop(follower);
+        let leader = self.leader()?;
+        for key in KEYS {
+            self.world.write(leader, Some(key), key, 2_000)?;
+            self.world.run_for(Duration::from_millis(5))?;
+        }
+        self.world.run_for(Duration::from_secs(2))?;
+        let rate = draws.log_uniform(20_000..=100_000);
+        for other in self.voters() {
+            self.world.slow(other, follower, rate);
+            self.world.slow(follower, other, rate);
+        }
+        self.world.start(follower)?;
+        let start = self.world.now();
+        // The writes use a fifth to a half of the bandwidth.
+        let every = Duration::from_millis(1_000_000 / (rate / draws.within(2..=5)));
+        // The follower has caught up once it is never more than a second behind.
+        let mut committed = VecDeque::new();
+        let mut current_since = start;
+        while self.world.now() < current_since + Duration::from_secs(2) {
+            self.write_for(every, every, 1_000)?;
+            let now = self.world.now();
+            committed.push_back((now, self.world.committed_index()));
+            committed.retain(|&(at, _)| now < at + Duration::from_secs(1));
+            let applied = self.world.status(follower).map(|status| status.applied);
+            if applied < committed.front().map(|&(_, index)| index) {
+                current_since = now;
+            }
+            let bytes = self.world.snapshot_bytes(leader);
+            if start + Duration::from_secs(4 * bytes / rate + 10) < current_since {
+                return Err(self.broken(&format!(
+                    "{follower} did not catch up through a snapshot of {bytes} bytes at {rate} \
+                     bytes/s, with a write every {every:?}"
+                )));
+            }
         }
         Ok(())
     }

@@ -412,19 +412,7 @@ impl Play {
             }
         }
         let mut patience = Patience::new(&self.world);
-        let committed = self.world.committed_index();
-        while !self
-            .world
-            .run_until(WIDEN_INTERVAL, |world| is_caught_up(world, core, world.committed_index()))?
-        {
-            // A server keeps writing while it has leases. With a tiny log, a follower then follows
-            // by snapshots and is never exactly level.
-            if self.world.application.is_some()
-                && patience.is_over(&self.world, core)
-                && is_caught_up(&self.world, core, committed)
-            {
-                break;
-            }
+        while !self.world.run_until(WIDEN_INTERVAL, |world| is_caught_up(world, core))? {
             let count = core.len();
             self.widen(core)?;
             if count < core.len() {
@@ -557,14 +545,14 @@ impl Patience {
     }
 }
 
-fn is_caught_up(world: &World, core: &[NodeId], index: Index) -> bool {
+fn is_caught_up(world: &World, core: &[NodeId]) -> bool {
     let (_, membership) = world.committed_membership();
     let counts = |id| membership.member(id).is_some() && !world.is_dead(id);
     // Who has lost something is let in when every other voter was heard of.
     let can_repair = membership.voters().all(|id| core.contains(&id) && world.is_up(id));
     core.iter().all(|&id| !world.is_unaware_of_removal(id))
         && core.iter().filter(|&&id| counts(id)).all(|&id| {
-            world.status(id).is_some_and(|status| index <= status.applied)
+            world.status(id).is_some_and(|status| status.applied == world.committed_index())
                 && (!can_repair || !world.is_damaged(id))
         })
 }

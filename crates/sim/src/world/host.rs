@@ -168,9 +168,9 @@ impl World {
 
     /// Runs a turn of the driver, checks and schedules its outputs, and sets its timer.
     pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
-        let now = self.now;
-        let mut outputs = Outputs::default();
+        let (now, is_strict) = (self.now, self.has_strict_log_limit);
         let process = self.process(id)?;
+        let mut outputs = Outputs::new((!is_strict).then(|| process.snapshots.clone()));
         process.node.turn(process.clock.at(now), &mut outputs);
         // Record writes before running the checks, so that the trace shows the offending one.
         for output in &outputs.list {

@@ -58,6 +58,16 @@ fn a_kind_of_trouble_that_is_asked_for_is_there() {
     assert!(0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks, "{seen:?}");
 }
 
+/// Odd seeds catch up through a snapshot, and even seeds from the log.
+#[test]
+fn a_follower_on_a_slow_link_catches_up_under_load() {
+    let kinds = vec![Kind::SlowLink];
+    let options = Options { seeds: Some(16), jobs: Some(2), kinds, ..Options::default() };
+    let report = run_many(&options, &|_| ());
+    assert!(report.failures.is_empty(), "{:?}", report.failures);
+    assert!(4 <= report.seen.trials, "{:?}", report.seen);
+}
+
 #[cfg(not(feature = "store"))]
 #[test]
 fn a_store_scenario_fails_without_the_store_feature() {

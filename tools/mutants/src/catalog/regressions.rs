@@ -22,6 +22,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
+        name: "purge the entries that follow a snapshot in transit (regression)",
+        krate: "raft",
+        patches: &[("can_retain_after", "0 < self.catch_up_bytes_max", "false")],
+    },
+    Mutant {
         name: "send entries that were read for an earlier leadership (regression)",
         krate: "raft",
         patches: &[(

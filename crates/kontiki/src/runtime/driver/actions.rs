@@ -52,6 +52,9 @@ impl<S: StateMachine> Driver<S> {
                     target: targets::NODE_ACTIONS,
                     id = %self.identity.id, %to, %at, "sending snapshot",
                 );
+                if let Some(bytes) = resources.snapshot_bytes() {
+                    self.node.core_mut().set_snapshot_bytes(bytes);
+                }
                 resources.send_snapshot(transfer);
             }
             NodeAction::CancelSnapshot { to, session } => resources.cancel_snapshot(to, session),

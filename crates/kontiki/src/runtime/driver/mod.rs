@@ -83,6 +83,12 @@ pub trait Resources<S: StateMachine> {
     /// Starts a snapshot transfer.
     fn send_snapshot(&mut self, transfer: SnapshotTransfer);
 
+    /// Returns the size of the latest snapshot, if the log may exceed its size limit while a
+    /// follower catches up through that snapshot.
+    fn snapshot_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Cancels a snapshot transfer.
     fn cancel_snapshot(&mut self, to: NodeId, session: Session);
 

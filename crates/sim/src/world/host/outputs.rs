@@ -8,6 +8,7 @@ use kontiki::{
     host::{ApplyJob, LogJob, NodeAction, StoredRead},
     host_parts::Resources,
 };
+use kontiki_log::Snapshots;
 use kontiki_raft::{EntryId, Envelope, Index, Membership, NodeId, Session, SoftState};
 
 use crate::world::machine::SimMachine;
@@ -30,11 +31,18 @@ pub(super) enum Output {
     Stop(Fault),
 }
 
-#[derive(Default)]
 pub(super) struct Outputs {
     pub(super) list: Vec<Output>,
     /// The entry of the membership that the driver is about to announce.
     membership_at: Option<EntryId>,
+    /// `None` if the log's size limit is strict.
+    snapshots: Option<Snapshots>,
+}
+
+impl Outputs {
+    pub(super) fn new(snapshots: Option<Snapshots>) -> Self {
+        Self { list: Vec::new(), membership_at: None, snapshots }
+    }
 }
 
 impl Resources<SimMachine> for Outputs {
@@ -57,6 +65,10 @@ impl Resources<SimMachine> for Outputs {
 
     fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
         self.list.push(Output::SendSnapshot(transfer));
+    }
+
+    fn snapshot_bytes(&self) -> Option<u64> {
+        Some(self.snapshots.as_ref()?.newest()?.bytes)
     }
 
     fn cancel_snapshot(&mut self, to: NodeId, session: Session) {
