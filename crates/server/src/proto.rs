@@ -72,6 +72,11 @@ pub mod kontikipb {
         /// `AdoptRoot`: the password hash that the root user is imported with.
         #[prost(bytes = "bytes", tag = "10")]
         pub root_hash: bytes::Bytes,
+        /// `Write`: for each event, whether its revision has already deleted its key. If this is
+        /// empty, such events are skipped. Set it only after
+        /// [`ImportResponse::accepts_follows_deletion`].
+        #[prost(bool, repeated, tag = "11")]
+        pub follows_deletion: Vec<bool>,
     }
 
     /// The kind of an [`ImportRequest`].
@@ -126,6 +131,9 @@ pub mod kontikipb {
         /// `Get`: the importer's bookkeeping.
         #[prost(bytes = "bytes", tag = "3")]
         pub notes: bytes::Bytes,
+        /// Whether all members support [`ImportRequest::follows_deletion`].
+        #[prost(bool, tag = "4")]
+        pub accepts_follows_deletion: bool,
     }
 
     /// Requests the largest sources of load on a server. The response is a [`TopResponse`].

@@ -12,7 +12,7 @@ use crate::{
     error::{Fatal, StoreError},
     export::SnapshotBuilder,
     frame::Position,
-    index::KeyEntry,
+    index::{KeyEntry, Older},
     read::key_value,
     record::{Event, Revision, Version},
     response::KeyValue,
@@ -43,6 +43,10 @@ pub struct ImportCommand {
     /// The events, ordered by `mod_revision`. Version 0 denotes a deletion. The first may continue
     /// the last imported revision; events that this revision already contains are skipped.
     pub events: Vec<KeyValue>,
+    /// For each event, whether its revision has already deleted its key. A transaction can delete
+    /// all keys, put one, and delete it again, and only this tells the second deletion from a
+    /// repetition of the first. If it is empty, every event after a deletion counts as a repetition.
+    pub follows_deletion: Vec<bool>,
     /// Raises the store's revision to at least this value, after the events.
     pub revision: i64,
     /// Whether to compact all history before the resulting revision.
@@ -96,11 +100,11 @@ impl State {
             .filter_map(|(key, value)| Some(metadata_entry_bytes(key, value.as_ref()?) as u64));
         self.reserve(records.chain(entries).sum())?;
 
-        for event in &command.events {
+        for (at, event) in command.events.iter().enumerate() {
             if self.position.revision < event.mod_revision {
                 (self.position.revision, next_sub) = (event.mod_revision, Some(0));
             }
-            if let Some(sub) = next_sub.filter(|_| !self.contains(event)) {
+            if let Some(sub) = next_sub.filter(|_| !self.contains(command, at)) {
                 self.append(event, sub)?;
                 next_sub = Some(sub + 1);
             }
@@ -132,14 +136,18 @@ impl State {
         // Compaction assumes that nothing is added at or below its revision.
         let next_sub = cursor.filter(|_| compact_revision < revision);
         let mut last = revision;
-        for event in &command.events {
+        if ![0, command.events.len()].contains(&command.follows_deletion.len()) {
+            return Err(StoreError::InvalidImport);
+        }
+        for (at, event) in command.events.iter().enumerate() {
             let KeyValue { create_revision, mod_revision, version, lease, .. } = *event;
             let is_sound = if version == 0 {
                 create_revision == 0 && lease == 0 && event.value.is_empty()
             } else {
                 [create_revision, version].iter().all(|it| (1..=mod_revision).contains(it))
             };
-            let has_room = revision < mod_revision || next_sub.is_some() || self.contains(event);
+            let has_room =
+                revision < mod_revision || next_sub.is_some() || self.contains(command, at);
             if !is_sound || !has_room || event.key.is_empty() || mod_revision < last {
                 return Err(StoreError::InvalidImport);
             }
@@ -155,13 +163,29 @@ impl State {
         Ok(next_sub)
     }
 
-    /// Whether `event` was already imported. One revision can put a key and then delete it, but not
-    /// the reverse.
-    fn contains(&self, event: &KeyValue) -> bool {
-        let newest = self.index.get(&event.key).map(|entry| entry.newest().0);
-        newest.is_some_and(|it| {
-            it.at.main == event.mod_revision && [0, event.version].contains(&it.version)
-        })
+    /// Whether the event at position `at` of `command` was already imported.
+    fn contains(&self, command: &ImportCommand, at: usize) -> bool {
+        let event = &command.events[at];
+        let Some(entry) = self.index.get(&event.key) else { return false };
+        let newest = entry.newest().0;
+        if newest.at.main != event.mod_revision {
+            return false;
+        }
+        let Some(&follows_deletion) = command.follows_deletion.get(at) else {
+            // Log entries without the field must keep their results when they are replayed.
+            return [0, event.version].contains(&newest.version);
+        };
+        // A compacted revision is complete. Each replica drops its older versions at its own pace,
+        // so the result must not depend on them.
+        if event.mod_revision <= self.position.compact_revision {
+            return true;
+        }
+        // One revision puts a key at most once, and deletes it at most twice.
+        let is_deletion = event.version == 0;
+        let older = entry.older().iter().rev().take_while(|it| it.at().main == event.mod_revision);
+        let stored = older.map(Older::is_tombstone).chain([newest.is_tombstone()]);
+        let count = stored.filter(|is_tombstone| *is_tombstone == is_deletion).count();
+        usize::from(is_deletion && follows_deletion) < count
     }
 
     fn append(&mut self, event: &KeyValue, sub: u32) -> Result<(), Fatal> {

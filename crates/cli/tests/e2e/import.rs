@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use etcd_client::{Client, PutOptions, Txn, TxnOp, WatchOptions};
+use etcd_client::{Client, DeleteOptions, PutOptions, Txn, TxnOp, WatchOptions};
 use http::{Request, Response};
 use http_body_util::{Either, Empty};
 use hyper::{
@@ -495,6 +495,69 @@ fn a_watcher_resumes_at_the_destination() {
         };
         assert!(events(&to, start).await.unwrap() == events(&from, start).await.unwrap());
         assert_eq!(events(&to, start - 1).await, Err(start));
+    });
+}
+
+/// Deletes all keys and puts `config` in one revision, which it returns.
+async fn replace_all(client: &mut Client, value: &str, deletes_again: bool) -> i64 {
+    let delete = TxnOp::delete("", Some(DeleteOptions::new().with_all_keys()));
+    let mut ops = vec![delete.clone(), TxnOp::put("config", value, None)];
+    ops.extend(deletes_again.then_some(delete));
+    client.txn(Txn::new().and_then(ops)).await.unwrap().header().unwrap().revision()
+}
+
+/// The events from revision `first` through `last`.
+async fn history(server: &Server, first: i64, last: i64) -> Vec<String> {
+    let options = WatchOptions::new().with_all_keys().with_start_revision(first);
+    let mut watch = server.client().await.watch("", Some(options)).await.unwrap();
+    let (mut events, mut revision) = (Vec::new(), 0);
+    while revision < last {
+        let response = watch.message().await.unwrap().unwrap();
+        assert!(!response.canceled(), "{response:?}");
+        for event in response.events() {
+            revision = event.kv().unwrap().mod_revision();
+            events.push(format!("{event:?}"));
+        }
+    }
+    events
+}
+
+#[test]
+fn a_put_after_a_deletion_in_the_same_revision_is_imported() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let mut client = from.client().await;
+        client.put("config", "1", None).await.unwrap();
+        // The initial copy ends at such a revision, and the resumed import receives it again.
+        replace_all(&mut client, "2", false).await;
+        Running::import(&from, &to, &["--require-revisions"]).until_it_follows().await;
+        let import = Running::import(&from, &to, &["--require-revisions"]);
+        import.until_it_follows().await;
+        let first = replace_all(&mut client, "3", false).await;
+        replace_all(&mut client, "4", true).await;
+        let last = client.put("config", "5", None).await.unwrap().header().unwrap().revision();
+        import.change_over().await;
+        assert_eq!(history(&to, first, last).await, history(&from, first, last).await);
+    });
+}
+
+#[test]
+fn a_destination_that_would_drop_a_put_fails_the_import() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &["--feature-level-max=4"]).await;
+        let mut client = from.client().await;
+        client.put("config", "1", None).await.unwrap();
+        let mut import = Running::import(&from, &to, &["--require-revisions"]);
+        import.until_it_follows().await;
+        replace_all(&mut client, "2", false).await;
+        assert!(!end_of(&mut import.child, "the end of the import").await.success());
+        assert!(import.read("err").contains("requires feature level 5"), "{}", import.read("err"));
     });
 }
 

@@ -17,6 +17,9 @@ pub(crate) async fn import(
 ) -> Result<ImportResponse, Failure> {
     service.wait_for_level(features::IMPORT).await?;
     let (request, mut response) = (call.message, ImportResponse::default());
+    if !request.follows_deletion.is_empty() {
+        service.wait_for_level(features::IMPORT_AFTER_DELETION).await?;
+    }
     let quota = service.settings.limits.quota_bytes.unwrap_or(u64::MAX);
     match request.action() {
         ImportAction::Get => {
@@ -38,6 +41,7 @@ pub(crate) async fn import(
         },
     }
     response.state = Some(service.restrictions.borrow().import);
+    response.accepts_follows_deletion = service.registry.has_level(features::IMPORT_AFTER_DELETION);
     response.header = Some(service.header(service.store.revision()));
     Ok(response)
 }

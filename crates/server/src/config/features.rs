@@ -11,16 +11,17 @@
 //! | 2 | the log has the client URLs of each member, so that they are listed while it is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
+//! | 5 | import of a key that one revision deletes and then puts |
 
 /// What this version knows.
-pub(crate) const LEVEL: u64 = 4;
+pub(crate) const LEVEL: u64 = 5;
 
 /// The highest level that the previous release supports.
-pub(crate) const PREVIOUS_LEVEL: u64 = 3;
+pub(crate) const PREVIOUS_LEVEL: u64 = 4;
 
 /// The level that a quorum may give a new cluster while a founder has not reported. All services
-/// work at this level, and the missing founder may still run the previous release.
-pub(crate) const FOUNDING_LEVEL: u64 = PREVIOUS_LEVEL;
+/// work at this level, and the missing founder may still run an earlier release.
+pub(crate) const FOUNDING_LEVEL: u64 = 3;
 
 /// The records of the members have their client URLs.
 pub(crate) const CLIENT_URLS: u64 = 2;
@@ -54,6 +55,9 @@ pub(crate) const MANUAL_ALARMS: u64 = 4;
 
 /// Events can be imported with their revisions.
 pub(crate) const IMPORT: u64 = 4;
+
+/// An imported revision can put a key that it has deleted.
+pub(crate) const IMPORT_AFTER_DELETION: u64 = 5;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

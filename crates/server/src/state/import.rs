@@ -55,6 +55,7 @@ pub(super) fn plan(
         }
         ImportAction::Write if is_active && request.importer == current.importer => {
             command.events = request.events.into_iter().map(from_wire).collect();
+            command.follows_deletion = request.follows_deletion;
             (command.revision, command.compacts) = (request.revision, request.compact);
             next.is_contiguous |= request.compact;
             notes = request.notes.map(Some);

@@ -60,6 +60,46 @@ fn a_revision_continues_after_a_restart_and_a_snapshot() {
     assert_eq!(copy.hash_kv(0).unwrap(), whole.hash_kv(0).unwrap());
 }
 
+/// Every sequence that one transaction can produce for a key, interrupted at every position and
+/// then repeated from its start.
+#[test]
+fn a_key_is_deleted_and_put_in_one_revision() {
+    let (delete, put) = (event("a", 0, 9, 0), event("a", 9, 9, 1));
+    let import = |store: &Store, events: &[(&KeyValue, bool)], compacts| {
+        let mut command = ImportCommand::default();
+        (command.events, command.follows_deletion) =
+            events.iter().map(|(event, follows)| ((*event).clone(), *follows)).unzip();
+        command.compacts = compacts;
+        apply(store, StoreCommand::Import(command)).unwrap();
+    };
+    for events in [
+        &[(&delete, false), (&put, true)][..],
+        &[(&delete, false), (&put, true), (&delete, true)],
+        &[(&put, false), (&delete, false)],
+    ] {
+        for (interrupted_at, batch) in (0..=events.len()).flat_map(|at| [(at, 1), (at, 3)]) {
+            let store = Store::in_memory(options()).unwrap();
+            import(&store, &events[..interrupted_at], false);
+            events.chunks(batch).for_each(|events| import(&store, events, false));
+            let versions = history(&store).into_iter().map(|it| it.3);
+            assert!(versions.eq(events.iter().map(|it| it.0.version)), "{:?}", history(&store));
+
+            import(&store, &[], true);
+            let keys = store.key_count();
+            import(&store, events, false);
+            assert_eq!(store.key_count(), keys);
+        }
+    }
+}
+
+/// A log entry of the previous release must have the same result when it is replayed.
+#[test]
+fn a_command_without_follows_deletion_skips_a_put_after_a_deletion() {
+    let store = Store::in_memory(options()).unwrap();
+    import(&store, &[event("a", 0, 9, 0), event("a", 9, 9, 1)], false).unwrap();
+    assert_eq!(history(&store), [(b"a".to_vec(), 0, 9, 0)]);
+}
+
 #[test]
 fn an_invalid_event_rejects_the_whole_command() {
     let store = Store::in_memory(options()).unwrap();

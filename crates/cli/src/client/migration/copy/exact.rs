@@ -45,6 +45,8 @@ pub(in crate::client) struct Importer {
     /// The ID of the source cluster.
     source: u64,
     version: Cell<u64>,
+    /// Whether the destination has reported that it supports `follows_deletion`.
+    accepts_follows_deletion: Cell<bool>,
 }
 
 impl Importer {
@@ -54,7 +56,8 @@ impl Importer {
         (id, source): (i64, u64),
         state: ImportState,
     ) -> Self {
-        Self { to, leases, id, source, version: Cell::new(state.version) }
+        let (version, accepts_follows_deletion) = (Cell::new(state.version), Cell::new(false));
+        Self { to, leases, id, source, version, accepts_follows_deletion }
     }
 
     /// Starts or takes over the import. With `reset`, discards what has been imported. Returns the
@@ -69,8 +72,19 @@ impl Importer {
             .map(|(header, _)| header.revision))
     }
 
-    /// Appends events, which are ordered by revision.
-    pub(super) async fn write(&self, events: Vec<KeyValue>) -> Result<(), Failure> {
+    /// Appends events, which are ordered by revision. `follows_deletion` is empty, or has
+    /// [`ImportRequest::follows_deletion`] for each event.
+    pub(super) async fn write(
+        &self,
+        events: Vec<KeyValue>,
+        mut follows_deletion: &[bool],
+    ) -> Result<(), Failure> {
+        if !self.accepts_follows_deletion.get() {
+            match events.iter().zip(follows_deletion).find(|(_, follows)| **follows) {
+                Some((event, _)) => self.require_follows_deletion(event).await?,
+                None => follows_deletion = &[],
+            }
+        }
         let leases = || events.iter().map(|event| event.lease);
         self.leases.ensure(leases()).await?;
         let (mut rest, mut bytes_max) = (&events[..], BATCH_BYTES);
@@ -83,6 +97,8 @@ impl Importer {
             let (batch, after) = rest.split_at(count.count().max(1));
             let mut write = request(ImportAction::Write);
             write.events = batch.to_vec();
+            let flags = follows_deletion.iter().skip(events.len() - rest.len());
+            write.follows_deletion = flags.take(batch.len()).copied().collect();
             match self.step(write).await {
                 Ok(_) => rest = after,
                 // A lease without keys can expire while this process is suspended.
@@ -98,6 +114,21 @@ impl Importer {
             }
         }
         Ok(())
+    }
+
+    /// Fails if the destination would skip `event`, which follows a deletion of its key.
+    async fn require_follows_deletion(&self, event: &KeyValue) -> Result<(), Failure> {
+        // The feature level may have risen since the last response.
+        let response = send(&self.to, &request(ImportAction::Get)).await;
+        if response.map_err(|status| self.to.failure(&status))?.accepts_follows_deletion {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "cannot import revision {}: it deletes and then puts the key {}, which requires \
+             feature level 5 at the destination; upgrade all of its members and rerun the import",
+            event.mod_revision,
+            event.key.escape_ascii()
+        )))
     }
 
     /// Raises the destination's revision to one that may have no events. With `compact`, also
@@ -145,6 +176,9 @@ impl Importer {
             response => response?,
         };
         self.version.set(step.version + 1);
+        if response.accepts_follows_deletion {
+            self.accepts_follows_deletion.set(true);
+        }
         Ok(response)
     }
 }
@@ -174,13 +208,13 @@ impl Copy {
             let pair = spool.read(position)?;
             bytes += size(&pair);
             if BATCH_BYTES < bytes {
-                importer.write(std::mem::take(&mut batch)).await?;
+                importer.write(std::mem::take(&mut batch), &[]).await?;
                 bytes = size(&pair);
             }
             batch.push(pair);
             self.progress.add(1);
         }
-        importer.write(batch).await?;
+        importer.write(batch, &[]).await?;
         self.progress.end();
         Ok((pages.revision, pages.count))
     }

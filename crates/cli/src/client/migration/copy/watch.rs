@@ -1,7 +1,8 @@
 //! Replicates the source's writes to the destination in order.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use bytes::Bytes;
 use kontiki_server::proto::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::event::EventType,
@@ -45,6 +46,8 @@ pub(in crate::client) struct Follower<'a> {
     last: i64,
     /// Whether the last revision was received only in part.
     is_partial: bool,
+    /// The keys that the last revision has deleted, as far as the current watch has delivered it.
+    deleted: BTreeSet<Bytes>,
     /// The number of changes.
     changes: u64,
     /// When the source became unreachable.
@@ -68,6 +71,7 @@ impl<'a> Follower<'a> {
             next,
             last: 0,
             is_partial: false,
+            deleted: BTreeSet::new(),
             changes: 0,
             missed: None,
             looked: Instant::now(),
@@ -169,6 +173,7 @@ impl<'a> Follower<'a> {
 
     async fn ensure_open(&mut self) -> Result<(), Stop> {
         while self.open.is_none() {
+            self.deleted.clear();
             let prefix = &self.copy.scope.from;
             let first = if prefix.is_empty() { vec![0] } else { prefix.clone() };
             let create = pb::WatchCreateRequest {
@@ -239,8 +244,16 @@ impl<'a> Follower<'a> {
         answer: pb::WatchResponse,
     ) -> Result<(), Stop> {
         let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(answer));
+        let mut follows_deletion = Vec::new();
         while let Some(answer) = next.take().filter(|answer| !answer.events.is_empty()) {
             for event in answer.events.into_iter().filter_map(|event| event.kv) {
+                if self.last != event.mod_revision {
+                    self.deleted.clear();
+                }
+                follows_deletion.push(self.deleted.contains(&event.key));
+                if event.version == 0 {
+                    self.deleted.insert(event.key.clone());
+                }
                 (self.changes, self.last) = (self.changes + 1, event.mod_revision);
                 bytes += exact::size(&event);
                 events.push(event);
@@ -253,7 +266,7 @@ impl<'a> Follower<'a> {
                 next = self.answer(Duration::ZERO).await?;
             }
         }
-        Ok(importer.write(events).await?)
+        Ok(importer.write(events, &follows_deletion).await?)
     }
 
     async fn look_at_leases(&mut self) -> Result<(), Stop> {
