@@ -63,7 +63,8 @@ pub(super) async fn translate(
         _ => (usize::MAX, Refusal::RequestTooLarge),
     };
     let elements = count_elements(&text, list_max, limits.elements_max()).ok_or(refusal)?;
-    let charge = share.take(JSON_FACTOR * text.len() + elements * ELEMENT_BYTES).await?;
+    let needed = JSON_FACTOR * text.len() + elements * ELEMENT_BYTES;
+    let charge = share.take_holding(needed, text.len()).await?;
     let method = method.clone();
     let translated = service.run_on(Lane::Bulk, share.connection_id(), move |_, _| {
         let _charge = charge;
