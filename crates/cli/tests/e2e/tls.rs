@@ -92,9 +92,10 @@ fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
         })
         .await;
         let another = "; pass a different certificate with --cert and --key\n";
+        let unlisted = ": its name may not be on the allowlist, or one of its CAs may be invalid";
         for (port, shown, why) in [
             (ports[0], Some(&theirs), [": it is not signed by a trusted CA", another]),
-            (ports[1], Some(&ours), [": its name may not be on the allowlist", another]),
+            (ports[1], Some(&ours), [unlisted, another]),
             (ports[0], None, ["requires a client certificate", "; pass --cert and --key\n"]),
         ] {
             let (_, told) = get(port, shown);
