@@ -30,6 +30,7 @@ pub(crate) async fn handshake(client: &Tls, server: &Tls, host: &str) -> [io::Re
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address");
     let stream = TcpStream::connect(at).await.expect("a connection");
+    stream.set_nodelay(true).expect("an open socket");
     let hosts = [host.to_owned()];
     let connects = async {
         let mut stream = client.connect(stream, &hosts).await?;
@@ -42,7 +43,9 @@ pub(crate) async fn handshake(client: &Tls, server: &Tls, host: &str) -> [io::Re
     };
     let accepts = async {
         loop {
-            let accepted = server.accept(listener.accept().await?.0).await;
+            let socket = listener.accept().await?.0;
+            socket.set_nodelay(true)?;
+            let accepted = server.accept(socket).await;
             if server.allows_plain_text() && accepted.is_err() {
                 continue; // the client reconnects in plaintext
             }

@@ -7,11 +7,11 @@ use kontiki_tls::{Stream, Tls, TlsOptions, TlsVersion, common_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose as Purpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    NameConstraints, date_time_ymd,
+    NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use tempfile::TempDir;
 
-use crate::common::{error_text, generate, handshake, member, tls};
+use crate::common::{error_text, handshake, tls};
 use Position::{Intermediate, Leaf, Listed, Root};
 use Role::{Client, DialedPeer, InboundPeer};
 
@@ -111,6 +111,11 @@ fn permit(params: &mut CertificateParams, name: &str) {
         Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
 }
 
+/// rcgen's default curve, P-384, is several times slower in a debug build.
+fn key() -> KeyPair {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key")
+}
+
 fn params(name: &str, is_ca: IsCa) -> CertificateParams {
     let mut params =
         CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned)).expect("valid names");
@@ -131,7 +136,7 @@ impl Chain {
     fn of(certificates: Vec<CertificateParams>) -> Self {
         let (mut pems, mut issuer) = (Vec::new(), None::<Issuer<'_, KeyPair>>);
         for params in certificates {
-            let key = KeyPair::generate().expect("a key");
+            let key = key();
             let certificate = match &issuer {
                 Some(issuer) => params.signed_by(&key, issuer),
                 None => params.self_signed(&key),
@@ -160,14 +165,16 @@ impl Chain {
 
     /// Returns the endpoint that presents the chain, and the options of the one that verifies it.
     fn endpoints(&self, dir: &Path) -> (Tls, TlsOptions) {
-        let (chain, trusted) = (dir.join("chain"), dir.join("trusted"));
-        fs::write(&chain, &self.presented).expect("a file");
-        fs::write(&trusted, &self.trusted).expect("a file");
-        let mut presenter = TlsOptions::default();
-        presenter.cert_file = Some(chain);
+        let write = |name, contents: &str| {
+            fs::write(dir.join(name), contents).expect("a file");
+            Some(dir.join(name))
+        };
+        let (mut presenter, mut verifier) = (TlsOptions::default(), TlsOptions::default());
+        presenter.cert_file = write("presenter", &self.presented);
         presenter.skips_verification = true;
-        let mut verifier = member(&generate(dir));
-        verifier.trusted_ca_file = Some(trusted);
+        verifier.cert_file =
+            write("verifier", &Self::of(vec![params("own", IsCa::NoCa)]).presented);
+        verifier.trusted_ca_file = write("trusted", &self.trusted);
         (tls(&presenter), verifier)
     }
 }
@@ -232,7 +239,7 @@ async fn a_listed_leaf_cannot_issue_certificates() {
 #[tokio::test]
 async fn a_renewed_root_is_used_although_the_expired_one_is_still_listed() {
     let dir = TempDir::new().unwrap();
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let (root_key, key) = (key(), key());
     let mut root = params("root", CA);
     let renewed = root.self_signed(&root_key).unwrap().pem();
     root.not_after = date_time_ymd(2001, 1, 1);
