@@ -31,25 +31,26 @@ pub struct AppliedHash {
     pub history: Option<u64>,
 }
 
-/// A window that is being applied.
+/// The hash state of the current window.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HashWindow {
-    /// Windows end at multiples of this.
+    /// Windows end at multiples of this length.
     length: u64,
-    /// Whether all of the window was applied here so far.
+    /// Whether this node has applied the window from its start.
     is_whole: bool,
-    /// Of the entries, or 0 if there are none yet.
+    /// The hash of the window's entries, or 0 if there are none yet.
     entries: u64,
-    /// [`StateHash::changes`] when it began.
+    /// The value of [`StateHash::changes`] at the start of the window.
     changes: u64,
 }
 
 impl HashWindow {
-    /// The entries of a window. A batch of the state machine ends with each, so there should be
-    /// many; an hour of an idle cluster should not be fewer than a few. A guess.
+    /// The number of entries in a window. It should be large, because a batch ends at each window
+    /// boundary, but small enough that a mostly idle cluster completes a few windows per hour. The
+    /// value is an estimate.
     pub(super) const LENGTH: u64 = 1024;
 
-    /// Goes on after `applied`, with a state machine that says `state`.
+    /// Resumes hashing after `applied`. `state` is the state machine's hash at that index.
     pub(super) fn after(applied: Index, length: u64, state: Option<StateHash>) -> Self {
         let is_whole = applied.get().is_multiple_of(length);
         Self { length, is_whole, entries: 0, changes: state.map_or(0, |state| state.changes) }
@@ -59,13 +60,13 @@ impl HashWindow {
         self.length
     }
 
-    /// How many entries from `first` on belong to this window.
+    /// Returns how many entries from `first` on belong to this window.
     pub(super) fn room(&self, first: Index) -> usize {
         let before = first.get().saturating_sub(1) % self.length;
         usize::try_from(self.length - before).unwrap_or(usize::MAX)
     }
 
-    /// These entries were applied.
+    /// Adds applied entries to the hash.
     pub(super) fn add(&mut self, entries: &[Entry]) {
         for Entry { id, payload, checksum } in entries {
             let kind: u64 = match payload {
@@ -74,7 +75,7 @@ impl HashWindow {
                 Payload::Session(_) => 2,
                 Payload::Membership(_) => 3,
             };
-            // The checksum was compared with the command just before.
+            // The checksum has just been verified against the command.
             let content = u64::from(*checksum) << 2 | kind;
             self.entries = mix(self.entries ^ id.index.get());
             self.entries = mix(self.entries ^ id.term.get());
@@ -82,17 +83,17 @@ impl HashWindow {
         }
     }
 
-    /// What there is to say at `at`, where the state machine says `state`.
+    /// Returns the hashes at index `at`, given the state machine's hash there.
     pub(super) fn hash(&self, at: Index, state: Option<StateHash>) -> AppliedHash {
         let StateHash { scheme, state, changes } = state.unwrap_or_default();
         let history = mix(self.entries ^ mix(changes.wrapping_sub(self.changes)));
-        // Of the window that ends at `at`, never of an empty one after it.
+        // Report the history of the window that ends at `at`, never of the empty window after it.
         let has_history = self.is_whole && self.entries != 0;
         AppliedHash { at, scheme, state, history: has_history.then_some(history) }
     }
 }
 
-/// The finalizer of splitmix64. What it makes is compared with other versions of this code.
+/// The splitmix64 finalizer. Its output is compared across releases, so it must not change.
 fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -132,36 +132,37 @@ pub struct ApplierParts<S: StateMachine> {
     pub snapshots: Option<Snapshots>,
 }
 
-/// A batch ends when its entries pass this many bytes, so that responses do not wait for long.
+/// The size at which a batch ends, which bounds the latency of responses.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// After so long a snapshot that found the disk full is tried again, and after twice as long each
-/// time it is full still …
+/// The initial delay before retrying a snapshot restore on a full disk. It doubles with each
+/// failure.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
 
-/// … up to this.
+/// The maximum delay between retries of a snapshot restore.
 const SPACE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Owns the state machine and executes its jobs.
 pub struct Applier<S: StateMachine> {
     parts: ApplierParts<S>,
-    /// Collected, not yet applied.
+    /// Buffered entries that are not applied yet.
     entries: Vec<Entry>,
     bytes: usize,
-    /// Which of them answer a request of this host, ascending.
+    /// The local requests that wait for buffered entries, in index order.
     waiters: VecDeque<(Index, RequestId)>,
-    /// What they are told.
+    /// The responses to those requests.
     responses: Vec<(RequestId, EntryId, Reply<S::Response>)>,
     window: HashWindow,
     frozen: Option<Frozen<S::Snapshot>>,
     stalled: Option<Stalled>,
-    /// What comes after the snapshot that is stalled.
+    /// Jobs deferred until the stalled snapshot is restored.
     put_off: VecDeque<ApplyJob<S>>,
     watches: Vec<WatchFn<S>>,
     has_failed: bool,
 }
 
-/// A snapshot that waits for space. It is held open, for newer ones may come and take its name.
+/// A snapshot restore that is waiting for disk space. The file stays open, because a newer snapshot
+/// may replace it.
 struct Stalled {
     meta: SnapshotMeta,
     source: SnapshotSource,
@@ -400,7 +401,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Applies entries of one window.
     fn apply_window(&mut self, entries: &[Entry]) -> Result<(), Fault> {
-        // Commands go to the machine in one batch, up to an entry that is more than that.
+        // Apply commands in one batch, up to the next entry that needs separate handling.
         let is_batched = self.has_persistent_sessions();
         let mut rest = entries;
         while let Some(at) = rest.iter().position(|entry| match entry.payload {
@@ -438,7 +439,7 @@ impl<S: StateMachine> Applier<S> {
         self.window = HashWindow::after(applied, length, machine.state_hash());
     }
 
-    /// Has the machine carry out the commands of these entries as one batch.
+    /// Applies the commands in these entries as one batch.
     fn apply(&mut self, entries: &[Entry]) -> Result<(), Fault> {
         let Some(last) = entries.last() else { return Ok(()) };
         if self.has_persistent_sessions() {
@@ -496,7 +497,7 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// The machine carries out one batch, and `answer` hears what it says to each command.
+    /// Applies one batch and passes each command's response to `answer`.
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -520,8 +521,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// A command of a session is a batch of its own: what the table holds after it must not
-    /// depend on how entries are batched, which differs from node to node.
+    /// Applies a session command as a batch of its own. Batch boundaries differ between nodes, so
+    /// the session table must not depend on them.
     fn apply_session(&mut self, at: EntryId, content: &Bytes) -> Result<(), Fault> {
         let Some(sessions) = &mut self.parts.sessions else {
             return Err(Fault::SessionsOff { at });
@@ -547,7 +548,7 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Replaces the whole state by that of a snapshot which the leader has sent.
+    /// Replaces the entire state with a snapshot received from the leader.
     fn restore(&mut self, meta: SnapshotMeta, events: &mut Events<S>) -> Result<(), Fault> {
         self.apply_collected(events)?;
         let at = meta.last;
@@ -559,7 +560,7 @@ impl<S: StateMachine> Applier<S> {
         self.take_over(Stalled { meta, source, pause: SPACE_PAUSE }, events)
     }
 
-    /// Without space for the new state the old one is kept until there is some.
+    /// Installs the snapshot. If the disk is full, the old state is kept until space is available.
     fn take_over(&mut self, stalled: Stalled, events: &mut Events<S>) -> Result<(), Fault> {
         let Stalled { meta, source, pause } = stalled;
         let (at, parts) = (meta.last, &mut self.parts);
@@ -585,7 +586,7 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// The state as it is between two batches.
+    /// Captures the state between two batches.
     fn freeze(&mut self) -> io::Result<Frozen<S::Snapshot>> {
         let parts = &mut self.parts;
         let Position { applied, membership, .. } = &parts.position;

@@ -16,19 +16,19 @@ use kontiki_raft::{Index, Membership, NodeId};
 
 use super::AppliedHash;
 
-/// Hashes that are kept of each member, for those who come there later.
+/// The number of hashes retained per member, for comparison with members that lag behind.
 const KEPT: usize = 1024;
 
-/// Hashes that are told at once, the newest: of a quarter of a million entries. Who applies more in
-/// a second is compared by these.
+/// The maximum number of hashes per broadcast, covering about 250,000 entries. A node that applies
+/// more per second sends only the latest ones.
 const TOLD_MAX: usize = 256;
 
-/// After so many calls the newest hash is told again: a message may be lost, and who was down has
-/// heard nothing.
+/// The number of turns after which the latest hash is broadcast again, in case the message was lost
+/// or a member was down.
 const REPEAT_CALLS: u32 = 10;
 
-/// A conflict is one when it was seen in so many calls: until then those who have not spoken may
-/// decide it.
+/// The number of turns that a conflict must persist before it is reported. Until then, hashes from
+/// other members may resolve it.
 const CONFLICT_CALLS: u32 = 5;
 
 /// An action or result of a hash comparison.
@@ -48,44 +48,44 @@ pub enum Finding {
 #[derive(Clone, Debug)]
 pub struct Comparison {
     id: NodeId,
-    /// By member, this one among them, and by index.
+    /// The reported hashes, by member (including this node) and index.
     said: BTreeMap<NodeId, BTreeMap<Index, AppliedHash>>,
-    /// Where something was said since the last call.
+    /// The indexes with new reports since the last turn.
     news: BTreeSet<Index>,
-    /// Told up to here.
+    /// The last index whose hash was broadcast.
     told: Index,
     calls_since_told: u32,
-    /// Applied up to here at the last call.
+    /// The applied index at the last turn.
     applied: Index,
     /// The applied index at the last call of `rest_at`.
     rested_at: Index,
-    /// The newest index at which a quorum agrees, and this node with it.
+    /// The latest index at which this node matched a quorum.
     agreed: Index,
     conflict: Option<Conflict>,
 }
 
-/// Members differ, and no quorum agrees.
+/// A disagreement between members in which no hash has a quorum.
 #[derive(Clone, Copy, Debug)]
 struct Conflict {
-    /// Where that was seen last.
+    /// The latest index at which the conflict was observed.
     at: Index,
-    /// How often it was seen.
+    /// The number of turns in which it was observed.
     calls: u32,
-    /// The hashes of the state were the same: what differs may never show in them, so that later
-    /// ones prove nothing.
+    /// Only the history hashes differed. The difference may never affect the state hash, so a later
+    /// match does not resolve the conflict.
     is_hidden: bool,
 }
 
-/// What the members say at one index.
+/// The result of comparing the members' hashes at one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// A quorum agrees about the state, and this node with it.
+    /// This node's state matches that of a quorum.
     Agreed,
-    /// A quorum agrees, and this node does not.
+    /// A quorum agrees on a hash that differs from this node's.
     Diverged,
-    /// They differ, and there is no quorum.
+    /// The hashes differ, and none has a quorum.
     Conflict { is_hidden: bool },
-    /// Not enough is known.
+    /// There are too few reports to decide.
     Open,
 }
 
@@ -166,7 +166,8 @@ impl Comparison {
         findings
     }
 
-    /// Judges where something was said. Returns where this node has diverged.
+    /// Compares the hashes at each index with new reports. Returns the index at which this node has
+    /// diverged, if any.
     fn judge_news(&mut self, membership: &Membership) -> Option<Index> {
         let mut news = std::mem::take(&mut self.news);
         news.extend(self.conflict.map(|conflict| conflict.at));
@@ -176,7 +177,7 @@ impl Comparison {
                 Verdict::Diverged => return Some(at),
                 Verdict::Agreed => {
                     self.agreed = self.agreed.max(at);
-                    // Who has the same state later has been repaired.
+                    // Matching state at a later index means that the diverged node was repaired.
                     self.conflict =
                         self.conflict.filter(|old| at < old.at || (old.at != at && old.is_hidden));
                 }
@@ -184,7 +185,7 @@ impl Comparison {
                     let is_hidden = is_hidden || self.conflict.is_some_and(|old| old.is_hidden);
                     self.conflict = Some(Conflict { at, calls, is_hidden });
                 }
-                // Who has said something else is a member no more.
+                // The node that disagreed is no longer a member.
                 Verdict::Open => self.conflict = self.conflict.filter(|old| at != old.at),
             }
         }
@@ -204,7 +205,7 @@ impl Comparison {
         }
     }
 
-    /// Judges by one value, which comes with the scheme that made it.
+    /// Compares the members by one hash, which `value` returns together with its scheme.
     fn judge_by(
         &self,
         value: impl Fn(NodeId) -> Option<(u32, u64)>,
@@ -218,7 +219,7 @@ impl Comparison {
             (Some(agreed), Some(own)) if *agreed == own => Verdict::Agreed,
             (Some(agreed), Some(own)) if agreed.0 == own.0 => Verdict::Diverged,
             (Some(_), _) => Verdict::Open,
-            // Sorted by scheme: those that can be compared are neighbours.
+            // The values are sorted by scheme, so comparable ones are adjacent.
             (None, _) if values.iter().zip(values.iter().skip(1)).any(|(a, b)| a.0 == b.0) => {
                 Verdict::Conflict { is_hidden: false }
             }
@@ -226,7 +227,7 @@ impl Comparison {
         }
     }
 
-    /// What the others have not heard yet, or the newest again.
+    /// Returns the hashes that were not broadcast yet, or periodically the latest one again.
     fn tell(&mut self) -> Option<Finding> {
         self.calls_since_told = self.calls_since_told.saturating_add(1);
         let own = self.said.get(&self.id)?;

@@ -71,8 +71,8 @@ pub enum LogNext {
 /// The retry interval for writes to a full disk.
 pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// Entries that are written at once, in bytes: more waits for the next write, so that no sync takes
-/// longer than a few milliseconds on a disk that is worth the name.
+/// The maximum size of the entries in one write. The rest waits for the next write, which keeps
+/// each sync to a few milliseconds on a typical disk.
 pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
 
 /// Writes, syncs and purges a log, one step at a time.
@@ -80,11 +80,11 @@ pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
 pub struct LogWorker<L> {
     log: L,
     waiting: Waiting,
-    /// Written, and durable after the next sync.
+    /// Data that is written but not synced yet.
     unsynced: Option<Unsynced>,
     is_full: bool,
     has_failed: bool,
-    /// Written since the caller was last told to look after the log.
+    /// The bytes written since log maintenance was last requested.
     unkept_bytes: usize,
 }
 
@@ -93,7 +93,7 @@ pub struct LogWorker<L> {
 pub(crate) struct Waiting {
     pub(crate) batches: Vec<WriteBatch>,
     pub(crate) bytes: usize,
-    /// The latest ticket stands for all.
+    /// The latest ticket, which covers all earlier writes.
     pub(crate) ticket: Option<WriteTicket>,
     pub(crate) lost: Option<RangeInclusive<Index>>,
     pub(crate) purge: Option<EntryId>,
@@ -135,7 +135,7 @@ struct Unsynced {
     last: Option<Index>,
 }
 
-/// Why there is not one step more.
+/// A fatal log error, with the ticket of the failed write, if any.
 struct Failed(Option<WriteTicket>, LogFailure);
 
 impl<L: LogWriter> LogWorker<L> {
@@ -199,7 +199,7 @@ impl<L: LogWriter> LogWorker<L> {
         if let Some(Unsynced { ticket, last }) = self.unsynced.take() {
             match self.log.sync() {
                 Ok(()) => events.push(LogEvent::Persisted { ticket, last }),
-                // Some file systems find it out only now. What is written is synced again.
+                // Some file systems report a full disk only at sync time. Retry the sync later.
                 Err(error) if is_no_space(&*error) => {
                     self.unsynced = Some(Unsynced { ticket, last });
                     return self.hold_up(events);
@@ -207,7 +207,7 @@ impl<L: LogWriter> LogWorker<L> {
                 Err(error) => return Err(Failed(Some(ticket), error)),
             }
         }
-        // On a full disk a purge comes first: it makes space.
+        // On a full disk, purge first to free space.
         let is_its_turn = has_synced || self.is_full || self.waiting.batches.is_empty();
         if is_its_turn && let Some(upto) = self.waiting.purge.take() {
             self.purge(upto, events)?;
@@ -243,8 +243,8 @@ impl<L: LogWriter> LogWorker<L> {
         Ok(LogNext::Sync)
     }
 
-    /// There is no room for what waits: it is tried again, and more with it. Its term and vote
-    /// are made durable alone.
+    /// Handles a full disk. The queued writes are retried later, together with any new ones. Their
+    /// term and vote are persisted separately.
     fn hold_up(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
         self.set_full(true, events);
         if let Some(ticket) = self.waiting.ticket.take() {
@@ -282,7 +282,7 @@ impl<L: LogWriter> LogWorker<L> {
     fn purge(&mut self, upto: EntryId, events: &mut Vec<LogEvent>) -> Result<(), Failed> {
         match self.log.purge(upto) {
             Ok(upto) => events.push(LogEvent::Purged { upto }),
-            // There will be another purge, further on.
+            // A later purge will cover these entries.
             Err(error) if is_no_space(&*error) => {
                 let error = crate::with_causes(&*error);
                 tracing::warn!(error, "cannot purge the log; will retry");
@@ -322,7 +322,7 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
     }
 }
 
-/// Whether there was no space, so that it may go well another time.
+/// Whether the error was caused by a full disk, so that a retry may succeed.
 fn is_no_space(error: &(dyn Error + Send + Sync + 'static)) -> bool {
     matches!(error.downcast_ref(), Some(LogError::NoSpace { .. }))
 }

@@ -1,11 +1,12 @@
-//! Changes of members that are answered when nothing is left to be done for them.
+//! Tracks membership changes that complete only when their new members are voters.
 //!
-//! A change is committed long before the servers that it adds have caught up. The leader promotes
-//! them later, by itself, and removes whom they replace. Here is who waits for that:
+//! A change commits long before the added members have caught up. The leader later promotes them
+//! automatically and removes the members that they replace. This module tracks the requests that
+//! wait for that:
 //!
 //! ```text
-//!   asked ──► committed: the new servers are learners ──► all vote: answered
-//!                               └──► out of time: unfinished
+//!   requested ──► committed: new members are learners ──► all are voters: done
+//!                                   └──► deadline passed: unfinished
 //! ```
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -16,30 +17,30 @@ use kontiki_raft::{
 
 use crate::RequestId;
 
-/// Every change that is answered when its new servers vote.
+/// The requests that are waiting for their new members to become voters.
 #[derive(Debug, Default)]
 pub(super) struct Promotions(BTreeMap<RequestId, Awaited>);
 
 #[derive(Debug)]
 struct Awaited {
     deadline: Timestamp,
-    /// Where the new servers are reached.
+    /// The addresses of the new members.
     addresses: Vec<Arc<str>>,
-    /// Where the change is committed, and the ids that it has given to them.
+    /// The entry that committed the change, and the IDs assigned to the new members.
     committed: Option<(EntryId, Vec<NodeId>)>,
 }
 
-/// What became of a change.
+/// The outcome of a change.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Promoted {
-    /// Nothing is left to be done: this is the membership, and its entry.
+    /// The change is complete. Contains the resulting membership and its entry.
     Done(EntryId, Arc<Membership>),
-    /// It is committed there, and goes on. Nobody waits any longer.
+    /// The change committed at this entry and is still in progress, but the request has timed out.
     Unfinished(EntryId),
 }
 
 impl Promotions {
-    /// Somebody waits until the servers that `change` adds vote.
+    /// Registers a request that waits for the members added by `change` to become voters.
     pub(super) fn open(&mut self, id: RequestId, change: &ChangeSet, deadline: Timestamp) {
         let address = |change: &Change| match change {
             Change::AddLearner { address, .. } | Change::Replace { address, .. } => {
@@ -53,7 +54,8 @@ impl Promotions {
         self.0.insert(id, Awaited { deadline, addresses, committed: None });
     }
 
-    /// The change is committed, with this membership. Whether somebody waits for more.
+    /// Records that the change committed with this membership. Returns whether the request keeps
+    /// waiting.
     pub(super) fn on_committed(
         &mut self,
         id: RequestId,
@@ -61,7 +63,7 @@ impl Promotions {
         membership: &Membership,
     ) -> bool {
         let Some(awaited) = self.0.get_mut(&id) else { return false };
-        // Whom it replaces may have the same address, and a lower id.
+        // The replaced member may have the same address, but it has a lower ID.
         let newest = |address: &Arc<str>| {
             let mut members = membership.members.iter().rev();
             members.find(|member| member.address == *address).map(|member| member.id)
@@ -70,12 +72,13 @@ impl Promotions {
         true
     }
 
-    /// The change has had another answer.
+    /// Stops tracking a request that has completed in another way.
     pub(super) fn close(&mut self, id: RequestId) {
         self.0.remove(&id);
     }
 
-    /// Those that end now. `newest` is the newest membership that is committed, if it is known.
+    /// Returns the requests that have completed or timed out. `newest` is the latest committed
+    /// membership, if known.
     pub(super) fn settle(
         &mut self,
         now: Timestamp,
@@ -100,13 +103,13 @@ impl Promotions {
         self.0.is_empty()
     }
 
-    /// When the next one runs out of time.
+    /// Returns the earliest deadline.
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         self.0.values().map(|awaited| awaited.deadline).min()
     }
 }
 
-/// Whether the leader has nothing left to do for these servers: it promotes none of them later.
+/// Whether none of these members is still waiting for automatic promotion.
 fn is_done(membership: &Membership, new: &[NodeId]) -> bool {
     let waits = |id: &NodeId| {
         matches!(

@@ -71,15 +71,15 @@ pub fn recover<S: StateMachine>(
                     tracing::info!(%at, "restored from a snapshot");
                     applied = at;
                 }
-                // A leader sends it again, and then it waits for space. Meanwhile the log counts,
-                // and so does the vote.
+                // The leader will send the snapshot again, and the restore then waits for space.
+                // Meanwhile this node's log and vote still count toward a quorum.
                 Err(error) if is_no_space(&error) && !is_in_memory && !is_alone(id, recovered) => {
                     tracing::error!(%at, %error, "cannot restore snapshot: disk full");
                 }
                 Err(source) => return Err(StartError::Snapshot { at, source }),
             }
         }
-        // Nobody could send one, or it could not be kept.
+        // No peer can send a snapshot, or this node cannot store one.
         _ if applied.index < log_start.index
             && (is_alone(id, recovered) || snapshots.is_none()) =>
         {
@@ -111,7 +111,7 @@ pub fn remove_snapshots(snapshots: &Snapshots) {
     }
 }
 
-/// The newest snapshot that is intact and that the log goes on from. The others are removed.
+/// Returns the latest intact snapshot that the log continues from, and removes unusable ones.
 fn newest_usable(
     recovered: &Recovered,
     snapshots: &Snapshots,
@@ -122,7 +122,7 @@ fn newest_usable(
         tracing::error!(%path, what = damaged.what, "quarantined a corrupt snapshot");
     }
     for SnapshotInfo { meta, .. } in snapshots.list() {
-        // It was received, and the log was not reset to it before the crash.
+        // The snapshot was received, but the node crashed before resetting the log to it.
         if !is_covered(recovered, &meta) {
             tracing::info!(at = %meta.last, "removing a snapshot that was never installed");
             snapshots.remove(meta.last)?;
@@ -131,11 +131,12 @@ fn newest_usable(
     Ok(found.map(|info| info.meta))
 }
 
-/// The membership in force where the state machine is, and the entry that it is from. A log that
-/// was damaged before that place may have lost a later one: then only a snapshot of that very
-/// place tells, or nothing does until the log is repaired. To take what is left of the log for it
-/// would put members into the next snapshot that were replaced long ago, and whoever gets that
-/// snapshot could win an election with a quorum of them.
+/// Returns the membership at the applied index, and its entry.
+///
+/// A log that is corrupted before that index may have lost a later membership. In that case, the
+/// membership is unknown until the log is repaired, unless a snapshot exists at exactly that index.
+/// Using the rest of the log instead could put long-removed members into the next snapshot. A node
+/// that installed this snapshot could then win an election with a quorum of those members.
 fn membership_at(
     recovered: &Recovered,
     applied: Index,
@@ -149,17 +150,19 @@ fn membership_at(
     here.map(|SnapshotMeta { last, membership }| (*last, Arc::clone(membership)))
 }
 
-/// Whether there is nobody to send a snapshot. What is left of a damaged log does not tell: there
-/// may be others since.
+/// Whether this node has no peer that could send a snapshot. Returns `false` for a corrupted log,
+/// because the lost entries may have added members.
 fn is_alone(id: NodeId, recovered: &Recovered) -> bool {
     let newest = recovered.memberships.last().filter(|_| recovered.damaged.is_none());
     newest
         .is_some_and(|(_, membership)| membership.is_voter(id) && membership.replicas().len() == 1)
 }
 
-/// Whether the log goes on from this snapshot. One that it does not reach was received, and the
-/// process died before the log was reset to it: then nothing counts on it. A damaged log was
-/// longer once, and what a snapshot stands for is committed.
+/// Whether the log continues from this snapshot.
+///
+/// If an intact log does not reach the snapshot, the process crashed after receiving it and before
+/// resetting the log, so nothing depends on it. A corrupted log may have reached it before, and the
+/// snapshot's contents are committed.
 fn is_covered(recovered: &Recovered, meta: &SnapshotMeta) -> bool {
     let SnapshotMeta { last, .. } = meta;
     if recovered.last.index < last.index {
@@ -168,7 +171,7 @@ fn is_covered(recovered: &Recovered, meta: &SnapshotMeta) -> bool {
     recovered.log_start.index <= last.index && id_at(recovered, last.index) == *last
 }
 
-/// The entry at `index`. Its term is 0 where the log does not tell.
+/// Returns the ID of the entry at `index`. Its term is 0 if unknown.
 fn id_at(recovered: &Recovered, index: Index) -> EntryId {
     let Recovered { log_start, last, term_runs, .. } = recovered;
     let runs = term_runs.partition_point(|run| run.index <= index);

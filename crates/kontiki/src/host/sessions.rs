@@ -7,8 +7,8 @@
 //! ```text
 //!   sequence    1 2 3 │ 4 5 6 7 8
 //!               ──────┼──────────
-//!                     │ answers are kept, of those that were applied
-//!                     lowest_unanswered: the client has the answers of all below
+//!                     │ responses to applied commands are cached
+//!                     lowest_unanswered: the client has received all earlier responses
 //! ```
 //!
 //! The table is bounded, and eviction depends only on the log. When the session count or the cache
@@ -226,7 +226,7 @@ pub struct SessionTable {
     /// Whether an entry set the limits, which makes them part of the replicated state.
     has_named_limits: bool,
     sessions: BTreeMap<SessionId, Session>,
-    /// By the entry that used them last. Each entry uses one session at most.
+    /// Sessions by the index of their last use. Each entry uses at most one session.
     by_use: BTreeMap<Index, SessionId>,
     answer_bytes: usize,
     changed: ChangedRows,
@@ -236,7 +236,7 @@ pub struct SessionTable {
 struct Session {
     last_used: Index,
     lowest_unanswered: u64,
-    /// By sequence, none below `lowest_unanswered`.
+    /// Cached responses by sequence number, none below `lowest_unanswered`.
     answers: BTreeMap<u64, Bytes>,
 }
 

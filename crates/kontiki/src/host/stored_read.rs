@@ -41,13 +41,13 @@ impl StoredRead {
         }
     }
 
-    /// Puts the entries into the message.
+    /// Reads the entries into the message.
     fn load(&mut self, log: &dyn LogReader) -> Result<(), LogFailure> {
         let entries = log.read(self.range.clone(), self.bytes_max)?;
         let Body::AppendEntries(append) = &mut self.envelope.message.body else {
             return Err("stored entries require an AppendEntries message".into());
         };
-        // A hole in the log is never sent (pitfall M14). The log is somebody else's code.
+        // Never send entries with a gap (pitfall M14). The log may be a third-party implementation.
         let follow = (*self.range.start()).get()..;
         let is_next = |(entry, index): (&Entry, u64)| entry.id.index.0 == index;
         if entries.is_empty() || !entries.iter().zip(follow).all(is_next) {
@@ -58,7 +58,7 @@ impl StoredRead {
     }
 }
 
-/// Whether to ask again may help.
+/// Classifies a read error by whether a retry may succeed.
 fn unavailable(error: &(dyn Error + Send + Sync + 'static)) -> Unavailable {
     match error.downcast_ref() {
         Some(LogError::Damaged { .. } | LogError::Io { .. }) => Unavailable::Damaged,

@@ -12,20 +12,20 @@ use crate::{Bytes, codec::frame::FrameError};
 /// An incoming snapshot transfer on one connection.
 #[derive(Debug)]
 pub struct IncomingTransfer {
-    /// Received and not written yet: at most [`WINDOW`].
+    /// Chunks that are received but not written yet, at most [`WINDOW`].
     queue: VecDeque<Bytes>,
     chunk_count: u64,
-    /// All before this is written.
+    /// All chunks before this one are written.
     next: u64,
-    /// All before this is received.
+    /// All chunks before this one are received.
     expected: u64,
-    /// What the sender may send: all before this.
+    /// The sender may send all chunks before this one.
     upto: u64,
-    /// A chunk is with the disk, or the end of the file is.
+    /// A chunk write or the final sync is in flight.
     is_writing: bool,
-    /// A chunk was asked for again, and until it comes what comes is of no use.
+    /// A retransmission was requested. Other chunks are discarded until it arrives.
     is_skipping: bool,
-    /// How often the chunk that is next was damaged.
+    /// The number of times the next chunk has arrived corrupted.
     damaged_count: u32,
 }
 
@@ -119,7 +119,7 @@ impl IncomingTransfer {
     ) -> Result<Option<Vec<u8>>, TransferError> {
         let message = match message {
             Ok(message) => message,
-            // Its length was right, or else the next frame is no frame either.
+            // If the length was corrupted too, the next frame will be invalid as well.
             Err(FrameError::Checksum) => return self.ask_again().map(Some),
             Err(error) => return Err(error.into()),
         };
@@ -140,7 +140,7 @@ impl IncomingTransfer {
         Ok(None)
     }
 
-    /// Has the sender go back to the first chunk that is not received whole.
+    /// Asks the sender to resume from the first chunk that was not received intact.
     fn ask_again(&mut self) -> Result<Vec<u8>, TransferError> {
         self.damaged_count += 1;
         if DAMAGED_MAX < self.damaged_count {

@@ -10,27 +10,26 @@ use crate::{
     transport::SnapshotOffer,
 };
 
-/// From the sender.
+/// A message from the sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SenderMessage {
-    /// First of all: this is what I have. `session` is for the log of events alone.
+    /// The first message, which describes the snapshot. `session` is used only for logging.
     Offer { session: Session, term: Term, offer: SnapshotOffer },
-    /// A chunk that was asked for. The checksum of its frame is the checksum of the chunk.
+    /// A requested chunk. It is protected by its frame's checksum.
     Chunk { number: u64, bytes: Bytes },
 }
 
-/// From the receiver.
+/// A message from the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiverMessage {
-    /// All chunks before `next` are written; send those from the last that was sent up to, but
-    /// not including, `upto`. The first of these says where to begin. Repeated while the
-    /// receiver is busy, so that it is not taken for dead.
+    /// All chunks before `next` are written, and the sender may continue up to `upto` (exclusive).
+    /// The first such message sets the starting chunk. A busy receiver repeats it as a keepalive.
     Want { next: u64, upto: u64 },
-    /// This chunk was damaged: go back to it.
+    /// This chunk was corrupted. The sender must resume from it.
     Again { number: u64 },
-    /// The whole is here, verified and durable: received just now, or before.
+    /// The entire snapshot is verified and durable, from this transfer or an earlier one.
     Done,
-    /// It is not taken.
+    /// The receiver rejects the snapshot.
     Refused(Refusal),
 }
 
@@ -65,7 +64,7 @@ impl fmt::Display for Refusal {
 const OFFER: u8 = 0;
 const CHUNK: u8 = 1;
 
-/// The frame of a chunk, made without another copy of it.
+/// Encodes a chunk's frame without an extra copy of the data.
 pub(super) fn chunk_frame(number: u64, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 64);
     put_frame(&mut out, |buf| {
@@ -77,7 +76,7 @@ pub(super) fn chunk_frame(number: u64, bytes: &[u8]) -> Vec<u8> {
 }
 
 impl SenderMessage {
-    /// The frame of an offer.
+    /// Encodes an offer's frame.
     pub(super) fn offer_frame(session: Session, term: Term, offer: &SnapshotOffer) -> Vec<u8> {
         let mut out = Vec::new();
         put_frame(&mut out, |buf| {
@@ -208,7 +207,7 @@ mod tests {
         }
     }
 
-    /// Pitfall D15: whatever arrives, it is an error or a message, and never a panic.
+    /// Pitfall D15: any input decodes to a message or an error, and never panics.
     #[test]
     fn damaged_messages_do_no_harm() {
         for (frame, _) in sender_messages() {

@@ -33,11 +33,11 @@ use crate::{
     transport::CHUNK_BYTES_MAX,
 };
 
-/// Chunks that may be under way beyond those that are written.
+/// The maximum number of chunks that are in flight or not written yet.
 const WINDOW: u64 = 4;
-/// How often one chunk is fetched again because it was damaged.
+/// The maximum number of retransmissions of one corrupted chunk.
 const DAMAGED_MAX: u32 = 3;
-/// No message of a transfer is larger than this: a chunk, or an offer with its membership.
+/// The maximum size of a message, which is either a chunk or an offer with its membership.
 const MESSAGE_BYTES_MAX: usize = CHUNK_BYTES_MAX + 64;
 
 /// The reason a snapshot transfer failed.

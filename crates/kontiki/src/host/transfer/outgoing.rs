@@ -17,25 +17,26 @@ use crate::{Backlog, Bytes, SnapshotOffer};
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     offer: SnapshotOffer,
-    /// The next chunk to be sent.
+    /// The next chunk to send.
     cursor: u64,
-    /// All before this is written there, as far as is known on this connection.
+    /// The receiver has written all chunks before this one, as reported on this connection.
     next: u64,
-    /// Not to be sent yet.
+    /// The first chunk that may not be sent yet.
     upto: u64,
-    /// The receiver has said where to begin.
+    /// Whether the receiver has specified the starting chunk.
     is_wanted: bool,
-    /// This one is being read.
+    /// The chunk that is being read.
     reading: Option<u64>,
-    /// The most chunks that the receiver had ever written …
+    /// The highest number of written chunks that the receiver has reported.
     written: u64,
-    /// … and before this connection.
+    /// The value of `written` before this connection.
     written_before: u64,
-    /// Connections in a row on which the receiver has not told of a chunk that was new.
+    /// The number of consecutive connections on which the receiver reported no progress.
     futile_count: u32,
 }
 
-/// A connection may carry a chunk and break before the receiver has told of it: the next one shows.
+/// The limit on consecutive connections without progress. A connection may deliver a chunk and
+/// break before the acknowledgment, so the progress only shows on the next one.
 const FUTILE_MAX: u32 = 2;
 
 impl OutgoingTransfer {
@@ -160,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// A network may break every connection before a chunk is across, for as long as it likes.
+    /// A network may indefinitely break every connection before it delivers a chunk.
     #[test]
     fn connections_that_carry_nothing_end_the_transfer() {
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "n1")]));
