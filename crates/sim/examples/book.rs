@@ -35,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Writes a page, also of a run that breaks a rule: it shows which.
+/// Writes a chapter's page. A failed run is written too, so that the page shows the violation.
 fn draw(chapter: &Chapter, runs: &Path) -> Result<(), Box<dyn Error>> {
     let path = runs.join(chapter.name).with_extension("html");
     let picture = Rc::new(RefCell::new(Picture::new(BufWriter::new(fs::File::create(&path)?))));

@@ -5,7 +5,7 @@
 
 use kontiki_sim::swarm::{Kind, Options, fails_here, run_many, shrink};
 
-/// How many scenarios are tried to make a failing one smaller.
+/// The maximum number of attempts to shrink a failing scenario.
 const TRIES: u64 = 600;
 
 fn main() {
@@ -21,7 +21,7 @@ fn main() {
     for failed in &report.failures {
         println!("seed {}: {}", failed.seed, failed.what);
     }
-    // To make a world smaller takes a while: only one that was asked for by itself.
+    // Shrinking is slow, so only do it when a single seed was requested.
     if let (1, Some(failed)) = (runs, report.failures.first()) {
         println!("\nseed {}:\n{}\n", failed.seed, failed.text);
         if let Some(shrunk) = shrink(&failed.scenario, TRIES, &mut fails_here) {

@@ -25,7 +25,7 @@ pub use search::{Call, Model, Stuck, Verdict, search};
 /// with unknown outcomes make the search intractable.
 const STEPS_MAX: u64 = 50_000_000;
 
-/// How many operations before the one that cannot follow are shown.
+/// The number of preceding operations to include in a report.
 const SHOWN: usize = 6;
 
 /// One operation on one register.
@@ -133,7 +133,7 @@ where
         Action::Write(value) => operation.end.is_some() || seen.contains(value),
     });
 
-    // Values become numbers; zero is the register without a value.
+    // Map each value to an integer. Zero means that the register is empty.
     let mut numbers: BTreeMap<&V, usize> = BTreeMap::new();
     let calls: Vec<Call<Step>> = operations
         .iter()
@@ -164,7 +164,7 @@ where
     }))
 }
 
-/// An operation with a number for its value.
+/// An operation whose value is mapped to an integer.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     is_write: bool,
@@ -244,7 +244,7 @@ mod tests {
         check(&[write(1, 0, 1), other]).unwrap();
     }
 
-    /// All orders, tried one after the other.
+    /// Tries every order.
     fn brute_force(history: &[Op]) -> bool {
         fn go(left: &[&Op], value: Option<u64>) -> bool {
             if left.iter().all(|op| op.end.is_none()) {
@@ -292,14 +292,14 @@ mod tests {
         assert!(verdicts.iter().all(|&count| 3_000 < count), "one-sided: {verdicts:?}");
     }
 
-    /// A history made by a real register is accepted, and is not once a read is falsified.
+    /// A history produced by a real register is accepted. It is rejected after one read is altered.
     #[test]
     fn long_histories_are_judged_in_time() {
         let mut draws = Draws::new(Dice::new(12), Stream::Client, 0);
         let mut register = None;
         let mut history = Vec::new();
         for at in 0..1_000 {
-            // Operations take effect at `at * 10`, and overlap with some sixteen others.
+            // Operations take effect at `at * 10`, and each overlaps about sixteen others.
             let (start, end) =
                 ((at * 10_u64).saturating_sub(draws.below(80)), at * 10 + draws.below(80));
             if draws.percent(50) {

@@ -13,7 +13,7 @@ pub(crate) struct LogView {
     terms: Vec<Term>,
 }
 
-/// Entries that a write puts into a log, replacing what was there.
+/// The entries that a write adds to a log, replacing any at the same indexes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Delta {
     /// If set, the log is first reset to start after this entry.
@@ -68,7 +68,7 @@ impl LogView {
     ///
     /// # Errors
     ///
-    /// When they leave a hole, or reach below the start.
+    /// Returns an error if the entries leave a gap or precede the start of the log.
     pub(crate) fn write(&mut self, delta: &Delta) -> Result<(), String> {
         if let Some(last) = delta.reset_to {
             self.reset(last);
@@ -106,7 +106,7 @@ impl LogView {
         }
     }
 
-    /// Where the entry at `index` stands or would stand.
+    /// The position of `index` in `terms`, which may be past the end.
     fn position(&self, index: Index) -> Option<usize> {
         let offset = index.get().checked_sub(self.start.index.get())?.checked_sub(1)?;
         usize::try_from(offset).ok()

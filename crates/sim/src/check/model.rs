@@ -26,7 +26,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ReferenceModel {
     machine: Machine,
-    /// The sessions of the clients, as the state machines have them.
+    /// The client sessions, as replicated in the state machines.
     sessions: SessionTable,
     /// By index, from 1: the digests of the machine and of the sessions after that entry.
     digests: Vec<(u64, u64)>,
@@ -39,7 +39,7 @@ pub(crate) struct ReferenceModel {
     refused: BTreeSet<Index>,
     revoked_leases: u64,
     locks: u64,
-    /// What a store holds.
+    /// The expected history of a store.
     #[cfg(feature = "store")]
     history: store::History,
 }
@@ -63,7 +63,7 @@ impl Default for ReferenceModel {
 }
 
 impl ReferenceModel {
-    /// The next entry is committed.
+    /// Applies the next committed entry.
     pub(crate) fn commit(&mut self, entry: &Entry) -> Result<(), Violation> {
         let index = entry.id.index;
         let effect = match &entry.payload {
@@ -173,7 +173,7 @@ impl ReferenceModel {
         }
     }
 
-    /// The sessions of a node that has applied the log up to `at`.
+    /// Checks the session table of a node that has applied the log up to `at`.
     pub(crate) fn assert_sessions(
         &self,
         id: NodeId,
@@ -230,7 +230,7 @@ fn sessions_digest(sessions: &SessionTable) -> u64 {
     bytes_digest(&sessions.encode())
 }
 
-/// The command that an entry carries, be it one of a session or not.
+/// Returns the command in an entry, with or without a session.
 pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
     match &entry.payload {
         Payload::Command(data) => Command::decode(data),

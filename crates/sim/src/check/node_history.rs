@@ -28,10 +28,11 @@ pub(crate) struct NodeHistory {
     pub(crate) waiting: VecDeque<Pending>,
     /// Written as one record, but not synced yet.
     pub(crate) record: Vec<Pending>,
-    /// Terms and votes whose write has failed for want of space. They may be on the disk.
+    /// Terms and votes whose write failed because the disk was full. They may have reached the
+    /// disk.
     pub(crate) tried: Vec<Pending>,
     pub(crate) votes: BTreeMap<Term, NodeId>,
-    /// Entries up to here may be gone.
+    /// Entries up to this index may have been purged.
     pub(crate) purged: Index,
     /// The acknowledged log before each corruption, including one during a repair. A leader may
     /// still count these acknowledgments, because a quorum without this node decides before it
@@ -62,9 +63,9 @@ pub(crate) struct Incarnation {
     pub(crate) leads: Option<Term>,
     pub(crate) commit: Index,
     pub(crate) applied: Index,
-    /// Handed to the state machine.
+    /// The last index submitted to the state machine.
     pub(crate) handed: Index,
-    /// The snapshot that its log was dropped for, until it is applied.
+    /// The snapshot that replaced the log, until it is applied.
     pub(crate) installs: Option<EntryId>,
     pub(crate) is_stopped: bool,
     /// Its log starts after its applied index, so it must install a snapshot first.
@@ -116,7 +117,7 @@ impl NodeHistory {
         Ok(())
     }
 
-    /// Terms and votes of the first `count` writes that wait, without their entries.
+    /// Returns the terms and votes of the first `count` waiting writes, without their entries.
     pub(crate) fn hard_states_of(&self, count: usize) -> Vec<Pending> {
         let commit = self.hard_state.commit; // what is committed may be what waits
         let alone = |write: &Pending| {
@@ -285,8 +286,9 @@ impl NodeHistory {
         Ok(())
     }
 
-    /// Whether this is what the disk has acknowledged. A purge is not durable at once, so the
-    /// log may start earlier, and one that failed has done something, so it may start later.
+    /// Whether this state matches what the disk acknowledged. The log may start earlier, because a
+    /// purge is not immediately durable. It may also start later, because a failed purge can take
+    /// partial effect.
     fn is_durable(&self, found: &LogView, state: HardState) -> bool {
         let start = self.durable.start().index.max(found.start().index);
         let last = self.durable.last();
@@ -297,7 +299,7 @@ impl NodeHistory {
                 .all(|index| found.term_at(Index(index)) == self.durable.term_at(Index(index)))
     }
 
-    /// Whether its disk has acknowledged this entry, and has not gone back on it.
+    /// Whether the disk has acknowledged this entry and has not overwritten it since.
     pub(crate) fn holds(&self, id: EntryId) -> bool {
         let lost = || self.is_damaged && self.lost.iter().any(|lost| lost.holds(id));
         self.durable.holds(id) || lost()

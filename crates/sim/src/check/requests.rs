@@ -1,12 +1,12 @@
 //! Checks that every request gets exactly one outcome, and that the outcome is correct.
 //!
-//! - A command that was rejected or superseded is never committed; one that is answered is
-//!   applied once. A proposal may not be committed twice.
-//! - What was answered before a request was asked is before it in the log: a read sees every
-//!   such write, and a write comes after all of them. With the values, which `model.rs` knows,
-//!   that is linearizability, checked answer by answer.
-//! - Whatever its tries, an operation of a session takes effect once, after it was asked for.
-//! - A request is answered, once, soon after its deadline at the latest.
+//! - A rejected or superseded command is never committed. An acknowledged command is applied once.
+//!   No proposal is committed twice.
+//! - A request is ordered after every request that completed before it was sent: a read sees all
+//!   such writes, and a write follows them in the log. Together with the value checks in
+//!   `model.rs`, this verifies linearizability one response at a time.
+//! - A session's operation takes effect once, after it was first sent, however often it is retried.
+//! - Every request gets exactly one response, at most a grace period after its deadline.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -150,7 +150,7 @@ pub(crate) struct Requests {
     sessions: BTreeMap<u64, SessionId>,
 }
 
-/// A request may be answered this late after its deadline: timers are late, nodes are paused.
+/// How long after its deadline a response may arrive, to allow for late timers and paused nodes.
 const GRACE: Duration = Duration::from_secs(3);
 
 impl Requests {
@@ -249,7 +249,7 @@ impl Requests {
         self.sessions.get(&client).copied()
     }
 
-    /// A command of a session was refused. Sessions are few, so none expires.
+    /// Checks the rejection of a session command. There are too few sessions for any to expire.
     pub(crate) fn on_refused(
         &mut self,
         node: NodeId,
@@ -268,7 +268,7 @@ impl Requests {
         Ok(How::Applied(at))
     }
 
-    /// A read is answered from a state machine that has applied `applied`.
+    /// Checks a read served by a state machine at index `applied`.
     pub(crate) fn on_read(
         &mut self,
         node: NodeId,
@@ -357,7 +357,7 @@ impl Requests {
         }
     }
 
-    /// A command was committed somewhere.
+    /// Records that a command was committed.
     pub(crate) fn on_committed(&mut self, number: u64, at: EntryId) -> Result<(), Violation> {
         let request = self.get_mut(number)?;
         if let Some(earlier) = request.committed.replace(at) {

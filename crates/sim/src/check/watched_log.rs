@@ -42,7 +42,7 @@ impl WatchedLog {
         self.waiting += 1;
     }
 
-    /// What was done since the last call, in order.
+    /// Returns the operations since the last call, in order.
     pub(crate) fn take_done(&mut self) -> Vec<Done> {
         mem::take(&mut self.done)
     }

@@ -1,10 +1,9 @@
-//! The clients of parts 3A and 3B, and what they say to each other about right answers.
+//! The clients of parts 3A and 3B, and checks on the results that they observe.
 //!
-//! A clerk has a session: each of its operations has a number, which stays the same over all
-//! tries, so that an append happens once however often it is asked for (thesis §6.3). It asks
-//! one server, waits, and goes to the next. On the way to a server and back its words travel
-//! like those of servers among each other: they take their time, and on an unreliable network a
-//! tenth of them is lost.
+//! Each clerk has a session. An operation keeps its sequence number across retries, so an append
+//! takes effect exactly once (thesis §6.3). A clerk sends a request to one server, waits, and then
+//! tries the next. Its requests and responses are delayed like peer messages, and an unreliable
+//! network drops 10% of them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +16,10 @@ use crate::{
     world::rng::{Dice, Draws, Stream},
 };
 
-/// A clerk asks elsewhere when it has heard nothing for so long.
+/// How long a clerk waits for a response before it tries another server.
 const PATIENCE: Duration = Duration::from_millis(600);
 
-/// What a clerk wants.
+/// An operation that a clerk requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Put { key: u64, value: String },
@@ -28,14 +27,14 @@ pub(crate) enum Call {
     Get { key: u64 },
 }
 
-/// An operation that was carried out, or that nobody knows of.
+/// An operation that has completed or whose outcome is unknown.
 #[derive(Clone, Debug)]
 pub(crate) struct Finished {
     pub(crate) call: Call,
     pub(crate) start: Duration,
-    /// `None` if its outcome was never heard of.
+    /// `None` if the outcome is unknown.
     pub(crate) end: Option<Duration>,
-    /// What a get has found.
+    /// The value that a get returned.
     pub(crate) found: Option<String>,
 }
 
@@ -43,9 +42,9 @@ pub(crate) struct Finished {
 #[derive(Debug)]
 pub(crate) struct Clerk {
     session: u64,
-    /// Whom it can reach.
+    /// The servers that the clerk can reach.
     servers: Vec<NodeId>,
-    /// Whom it asks next: a place in `servers`.
+    /// The index in `servers` of the server to try next.
     favourite: usize,
     sequence: u64,
     draws: Draws,
@@ -53,7 +52,7 @@ pub(crate) struct Clerk {
     pub(crate) history: Vec<Finished>,
 }
 
-/// The operation that it is at.
+/// An operation in progress.
 #[derive(Debug)]
 struct Open {
     call: Call,
@@ -63,18 +62,18 @@ struct Open {
 
 #[derive(Debug)]
 enum Stage {
-    /// The request reaches this server at this time.
+    /// The request arrives at `server` at time `at`.
     Asks { at: Duration, server: NodeId },
-    /// The server has it; if nothing is heard until then, it goes on to another one.
+    /// The server has the request. Without a response by `until`, the clerk tries another server.
     Waits { request: u64, until: Duration },
-    /// The answer is on its way.
+    /// The response is in flight.
     Returns { at: Duration, found: Option<String> },
-    /// Nothing will come of this try.
+    /// This attempt has failed. The clerk retries at `until`.
     Idles { until: Duration },
 }
 
 impl Clerk {
-    /// A client that can reach these servers. No two clerks of a lab share a number.
+    /// Creates a client that can reach `servers`. `number` must be unique within the lab.
     pub(crate) fn new(lab: &Lab, number: u64, servers: Vec<NodeId>) -> Self {
         let mut draws = Draws::new(Dice::new(lab.world.setup.seed), Stream::Client, number);
         let favourite = usize::try_from(draws.below(64)).unwrap_or_default();
@@ -93,7 +92,7 @@ impl Clerk {
         self.session
     }
 
-    /// Gives it other servers.
+    /// Replaces the set of reachable servers.
     pub(crate) fn connect(&mut self, servers: Vec<NodeId>) {
         self.servers = servers;
     }
@@ -102,7 +101,7 @@ impl Clerk {
         self.open.is_none()
     }
 
-    /// The last operation that has ended.
+    /// Returns the most recently finished operation.
     pub(crate) fn last(&self) -> Option<&Finished> {
         self.history.last()
     }
@@ -111,7 +110,7 @@ impl Clerk {
         &mut self.draws
     }
 
-    /// Begins an operation. There is none under way.
+    /// Starts an operation. The clerk must be idle.
     pub(crate) fn begin(&mut self, lab: &Lab, call: Call) {
         if !matches!(call, Call::Get { .. }) {
             self.sequence += 1;
@@ -138,7 +137,7 @@ impl Clerk {
         (Duration::from_micros(delay), self.draws.below(1_000_000) < network.loss)
     }
 
-    /// Takes the operation further, as far as it can go now. When to look again.
+    /// Advances the current operation as far as possible. Returns when to call this again.
     pub(crate) fn step(&mut self, lab: &mut Lab) -> Done<Option<Duration>> {
         let now = lab.world.now();
         while let Some(mut open) = self.open.take() {
@@ -188,28 +187,28 @@ impl Clerk {
         }
     }
 
-    /// Looks whether the server has answered.
+    /// Polls for the server's response.
     fn look(&mut self, lab: &Lab, request: u64, until: Duration) -> (Stage, Option<Duration>) {
         let now = lab.world.now();
         let found = match lab.world.request(request).and_then(|r| r.outcome.as_ref()) {
             None if now < until => {
-                // Any event of the world may bring the answer.
+                // The response may arrive with any event, so poll frequently.
                 return (Stage::Waits { request, until }, Some(until.min(now + LOOK)));
             }
             Some((_, Outcome::Applied(_))) => None,
-            // The operation itself can be asked for now.
+            // The session is open, so the operation itself can be sent.
             Some((_, Outcome::Opened(_))) => return (self.ask(lab), None),
             Some((_, Outcome::Read(found))) => {
                 found.as_ref().map(|bytes| String::from_utf8_lossy(bytes).into_owned())
             }
-            // No answer, or none that helps: the next server may know better.
+            // The request timed out or failed. Try the next server.
             None | Some(_) => return (Stage::Idles { until: now + RETRY_PAUSE }, None),
         };
         let (delay, is_lost) = self.travel(lab);
         if is_lost {
             return (Stage::Idles { until: now + PATIENCE }, None);
         }
-        // The answer says who leads: asking there saves a hop.
+        // Send the next request directly to the leader that this server knows.
         if let Some(leader) = self.leader_hint(lab)
             && let Some(place) = self.servers.iter().position(|&server| server == leader)
         {
@@ -224,14 +223,14 @@ impl Clerk {
     }
 }
 
-/// How often a clerk looks for its answer.
+/// The interval at which a clerk polls for its response.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Before a clerk asks another server.
+/// The delay before a clerk tries another server.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Runs the world and the clerks until this time. `idle` gives a clerk that has nothing to do
-/// its next operation, if there is one.
+/// Runs the simulation and the clerks until `end`. `idle` supplies the next operation, if any, for
+/// an idle clerk.
 pub(crate) fn run_until(
     lab: &mut Lab,
     clerks: &mut [Clerk],
@@ -257,8 +256,7 @@ pub(crate) fn run_until(
     Ok(())
 }
 
-/// Runs the world until all clerks have ended what they are at, at most for this time. Whether
-/// they have.
+/// Runs the simulation for at most `time`, until all clerks are idle. Returns whether they are.
 pub(crate) fn finish(lab: &mut Lab, clerks: &mut [Clerk], time: Duration) -> Done<bool> {
     let end = lab.world.now() + time;
     while lab.world.now() < end && clerks.iter().any(|clerk| !clerk.is_idle()) {
@@ -268,7 +266,7 @@ pub(crate) fn finish(lab: &mut Lab, clerks: &mut [Clerk], time: Duration) -> Don
     Ok(clerks.iter().all(Clerk::is_idle))
 }
 
-/// One operation from beginning to end.
+/// Runs one operation to completion.
 pub(crate) fn call(lab: &mut Lab, clerk: &mut Clerk, what: &Call) -> Done<Option<String>> {
     const LONGEST: Duration = Duration::from_secs(60);
     clerk.begin(lab, what.clone());
@@ -290,7 +288,7 @@ pub(crate) fn get(lab: &mut Lab, clerk: &mut Clerk, key: u64) -> Done<String> {
     Ok(call(lab, clerk, &Call::Get { key })?.unwrap_or_default())
 }
 
-/// A get must find this.
+/// Checks that a get returns `expected`.
 pub(crate) fn check(lab: &mut Lab, clerk: &mut Clerk, key: u64, expected: &str) -> Done {
     let found = get(lab, clerk, key)?;
     if found == expected {
@@ -299,7 +297,7 @@ pub(crate) fn check(lab: &mut Lab, clerk: &mut Clerk, key: u64, expected: &str) 
     Err(lab.failure(format!("key {key} has value {found:?}; expected {expected:?}")))
 }
 
-/// All that a client has appended is there, once, in its order.
+/// Checks that `value` contains each of a client's appends exactly once, in order.
 pub(crate) fn check_appends(lab: &Lab, client: u64, value: &str, count: u64) -> Done {
     let mut last = None;
     for number in 0..count {
@@ -319,17 +317,17 @@ pub(crate) fn check_appends(lab: &Lab, client: u64, value: &str, count: u64) -> 
     Ok(())
 }
 
-/// What a client appends: as in the course.
+/// Returns the token that a client appends, in the course's format.
 pub(crate) fn token(client: u64, number: u64) -> String {
     format!("x {client} {number} y")
 }
 
-/// Whether all that the clerks have seen is linearizable, key by key.
+/// Checks that the clerks' history is linearizable for each key.
 ///
-/// Appended tokens are unique, so a value tells which appends came before it, and in which
-/// order: an append becomes a write of the value that ends with its token, as some get has seen
-/// it. One whose value nobody has seen cannot be judged from outside; the world has judged it
-/// from inside, as all others.
+/// Appended tokens are unique, so a value identifies the preceding appends and their order. Each
+/// append is therefore modeled as a write of the observed value that ends with its token. An append
+/// that no get observed cannot be checked here, but the simulator's reference model has checked it
+/// like all others.
 pub(crate) fn check_linearizable(lab: &Lab, clerks: &[Clerk]) -> Done {
     use crate::check::linear::{self, Action as Step, Operation};
     let all = || clerks.iter().flat_map(|clerk| &clerk.history);

@@ -1,9 +1,9 @@
-//! The language of the scenarios: `cut`, `heal`, `crash`, `start`, `submit`, `one`,
-//! `check_one_leader` and a few more, with the meanings they have in the Raft course.
+//! The test harness for the scenarios. `cut`, `heal`, `crash`, `start`, `submit`, `one`,
+//! `check_one_leader` and others have the same meaning as in the Raft course.
 //!
-//! A node that is *cut* hears nobody and is heard by nobody; two nodes talk if neither is cut.
-//! Indexes count *commands*: blank entries of new leaders are left out, as the course's tests
-//! know none. A command is submitted to a node only while that node takes itself for the leader.
+//! A *cut* node can neither send nor receive messages. Two nodes are connected if neither is cut.
+//! Indexes count only *commands*, because the course's tests do not expect no-op entries from new
+//! leaders. A command is submitted to a node only if that node believes it is the leader.
 
 use std::time::Duration;
 
@@ -22,14 +22,15 @@ use crate::{
     },
 };
 
-/// The election timeout of the course's tests, and of ours.
+/// The election timeout, as in the course's tests.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a server may keep of its log where that is bounded: the entries that neither its newest
-/// snapshot nor the policy has made superfluous. Its files are cut by whole segments, later.
+/// The log size limit in scenarios with snapshots. It counts the entries that neither the latest
+/// snapshot nor the retention policy has made obsolete. The files shrink later, one segment at a
+/// time.
 const STATE_BYTES_MAX: usize = 2_000;
 
-/// No test may take longer, in virtual time.
+/// The time limit for each scenario, in virtual time.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) type Done<T = ()> = Result<T, Failure>;
@@ -41,21 +42,21 @@ pub struct Lab {
     pub(crate) draws: Draws,
     is_cut: Vec<bool>,
     next_value: u64,
-    /// Whom `one` asks first next time.
+    /// The node that `one` tries first on its next attempt.
     next_asked: u64,
     keeps: Keeps,
 }
 
-/// Where a leader has put a command.
+/// The position at which a leader appended a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// Counted without blank entries, from 1.
+    /// The 1-based command number, which excludes no-op entries.
     pub(crate) number: u64,
     pub(crate) term: Term,
     pub(crate) value: u64,
 }
 
-/// An agreement that is being waited for: see [`Lab::one`].
+/// A command that is waiting for agreement. See [`Lab::one`].
 #[derive(Debug)]
 pub(crate) struct One {
     value: u64,
@@ -63,19 +64,19 @@ pub(crate) struct One {
     expected: u64,
     retries: bool,
     begun: Duration,
-    /// Where it was put, and when.
+    /// Where and when the command was appended.
     placed: Option<(Place, Duration)>,
-    /// When to look again.
+    /// When to poll again.
     wake: Duration,
 }
 
 impl Lab {
-    /// A cluster of so many nodes, all of them running. The seed decides about the disks and
-    /// clocks, too.
+    /// Creates a cluster of `nodes` nodes. The seed also determines the behavior of disks and
+    /// clocks.
     ///
     /// # Errors
     ///
-    /// When an invariant breaks.
+    /// Returns an error if an invariant is violated.
     pub(crate) fn new(seed: u64, nodes: u64, keeps: Keeps) -> Done<Self> {
         let mut setup = draw_setup(seed, nodes);
         set_keeps(&mut setup, keeps);
@@ -120,7 +121,7 @@ impl Lab {
         self.is_cut[crate::world::place(id)]
     }
 
-    /// Running and not cut.
+    /// Whether the node is running and not cut.
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {
         self.world.is_up(id) && !self.is_cut(id)
     }
@@ -138,12 +139,12 @@ impl Lab {
         }
     }
 
-    /// Takes a node off the network.
+    /// Disconnects a node from the network.
     pub(crate) fn cut(&mut self, id: NodeId) {
         self.set_cut(id, true);
     }
 
-    /// Puts a node back on the network.
+    /// Reconnects a node to the network.
     pub(crate) fn heal(&mut self, id: NodeId) {
         self.set_cut(id, false);
     }
@@ -154,13 +155,13 @@ impl Lab {
         }
     }
 
-    /// The power of a node fails; it is off the network, too.
+    /// Disconnects a node and simulates a power failure on it.
     pub(crate) fn crash(&mut self, id: NodeId) {
         self.cut(id);
         self.world.crash(id);
     }
 
-    /// A node is started, after a crash if it runs, and put on the network.
+    /// Starts a node and connects it. A running node is crashed first.
     pub(crate) fn start(&mut self, id: NodeId) -> Done {
         self.world.crash(id);
         self.world.start(id)?;
@@ -168,14 +169,14 @@ impl Lab {
         Ok(())
     }
 
-    /// Starts what is down and heals what is cut.
+    /// Starts and reconnects all nodes.
     pub(crate) fn start_and_heal_all(&mut self) -> Done {
         self.world.start_all()?;
         self.heal_all();
         Ok(())
     }
 
-    /// Servers of one side hear nobody of the other.
+    /// Partitions the network between `here` and `there`.
     pub(crate) fn part(&mut self, here: &[NodeId], there: &[NodeId]) {
         self.heal_all();
         for &one in here {
@@ -186,8 +187,8 @@ impl Lab {
         }
     }
 
-    /// No server that runs keeps more of its log than it is allowed to, or it stops to within a
-    /// second: the last snapshot may be on its way to the disk.
+    /// Checks that the log of every running server is within the size limit. Allows up to one
+    /// second, because the latest snapshot may still be being written.
     pub(crate) fn check_sizes(&mut self) -> Done {
         if self.keeps == Keeps::All {
             return Ok(());
@@ -221,7 +222,7 @@ impl Lab {
         self.world.set_network(NetworkSettings { has_long_reordering: true, ..settings });
     }
 
-    // --------------------------------------------------------------------------- looks
+    // -------------------------------------------------------------------------- checks
 
     fn leads(&self, id: NodeId) -> Option<Term> {
         let status = self.world.status(id)?;
@@ -232,8 +233,8 @@ impl Lab {
         self.world.status(id).map(|status| status.term)
     }
 
-    /// Ten looks, about half a second apart: there must be a leader among the connected nodes,
-    /// and never two in a term. The one of the newest term.
+    /// Checks that the connected nodes have a leader, and at most one per term. Tries ten times,
+    /// about half a second apart. Returns the leader with the highest term.
     pub(crate) fn check_one_leader(&mut self) -> Done<NodeId> {
         for _ in 0..10 {
             let pause = self.draws.millis(450..=550);
@@ -280,7 +281,7 @@ impl Lab {
         }
     }
 
-    /// How many nodes have applied the command of this number, and its value.
+    /// Returns the number of nodes that have applied command `number`, and its value.
     pub(crate) fn committed(&self, number: u64) -> (u64, Option<u64>) {
         let holders = self
             .world
@@ -300,7 +301,7 @@ impl Lab {
         }
     }
 
-    /// Messages sent so far, two to a call.
+    /// Returns the number of RPCs so far, counting two messages as one RPC.
     pub(crate) fn rpcs(&self) -> u64 {
         self.world.total_counts().messages / 2
     }
@@ -316,7 +317,7 @@ impl Lab {
         self.next_value
     }
 
-    /// Gives a new command to a node, if it takes itself for the leader.
+    /// Submits a new command to a node, if that node believes it is the leader.
     pub(crate) fn submit(&mut self, id: NodeId) -> Done<Option<Place>> {
         let value = self.new_value();
         self.submit_value(id, value, 0)
@@ -339,9 +340,9 @@ impl Lab {
         Ok(Some(Place { number, term, value }))
     }
 
-    /// Gives a command to whoever takes it, and waits until `expected` nodes have applied it:
-    /// 2 s for each try, 10 s in all. Without `retries` the first try must succeed. Returns the
-    /// number of the command.
+    /// Submits a command to any node that accepts it, and waits until `expected` nodes have applied
+    /// it. Each attempt may take 2 s, and all attempts 10 s. Without `retries`, the first attempt
+    /// must succeed. Returns the command's number.
     pub(crate) fn one(&mut self, expected: u64, retries: bool) -> Done<u64> {
         self.one_padded(expected, retries, 0)
     }
@@ -358,7 +359,7 @@ impl Lab {
         One { value, padding, expected, retries, begun: now, placed: None, wake: now }
     }
 
-    /// Waits for several agreements at once.
+    /// Waits for several commands concurrently.
     pub(crate) fn all(&mut self, mut ones: Vec<One>) -> Done<Vec<u64>> {
         let mut numbers = Vec::new();
         while !ones.is_empty() {
@@ -377,7 +378,7 @@ impl Lab {
         Ok(numbers)
     }
 
-    /// Takes an agreement one step further. The number of the command when it is reached.
+    /// Polls a pending command. Returns its number once enough nodes have applied it.
     pub(crate) fn look_at(&mut self, one: &mut One) -> Done<Option<u64>> {
         let now = self.world.now();
         if now < one.wake {
@@ -455,7 +456,7 @@ impl Lab {
         Ok(value)
     }
 
-    /// Command number `number` must not be applied anywhere.
+    /// Checks that no node has applied command `number`.
     pub(crate) fn check_not_committed(&self, number: u64) -> Done {
         match self.committed(number).0 {
             0 => Ok(()),
@@ -466,7 +467,8 @@ impl Lab {
         }
     }
 
-    /// The power of all nodes fails at once; every disk must hold what it had acknowledged.
+    /// Simulates a power failure on all nodes at once. Every disk must retain its acknowledged
+    /// writes.
     pub(crate) fn final_power_failure(&mut self) -> Done {
         for id in self.world.node_ids() {
             self.world.crash(id);
@@ -475,7 +477,8 @@ impl Lab {
     }
 }
 
-/// Where the state is bounded, the machine is in memory, so that a snapshot is all it has.
+/// Configures log retention. With a log size limit, the state machine is in memory, so it can only
+/// recover from a snapshot.
 fn set_keeps(setup: &mut Setup, keeps: Keeps) {
     match keeps {
         Keeps::All => return,
@@ -491,7 +494,7 @@ fn set_keeps(setup: &mut Setup, keeps: Keeps) {
     setup.log.segment_bytes = 5 * 1024;
 }
 
-/// Disks, clocks and sizes are drawn anew for each run: no scenario may depend on them.
+/// Randomizes disks, clocks and sizes for each run, so that no scenario depends on them.
 fn draw_setup(seed: u64, nodes: u64) -> Setup {
     let mut draws = Draws::new(Dice::new(seed), Stream::Shape, 0);
     let mut setup = Setup::new(seed, nodes);

@@ -31,7 +31,7 @@ pub struct Scenario {
     pub name: &'static str,
     /// The number of nodes.
     pub nodes: u64,
-    /// What its servers keep of the log.
+    /// The log retention of the scenario's servers.
     keeps: Keeps,
     play: fn(&mut Lab) -> Result<(), Failure>,
 }
@@ -44,15 +44,15 @@ impl Scenario {
     }
 }
 
-/// What the servers of a scenario keep of their logs.
+/// The log retention of a scenario's servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keeps {
-    /// All of it, or what their own state machines do not need.
+    /// No size limit. Servers use the default retention.
     All,
-    /// Snapshots are made every ten commands, and no more than 2,000 B of entries are kept.
+    /// Servers take a snapshot every ten commands and keep at most 2,000 B of entries.
     Commands,
-    /// Snapshots are made when some hundred bytes were applied, and no more than 2,000 B of
-    /// entries are kept (`maxraftstate` 1,000).
+    /// Servers take a snapshot after applying a few hundred bytes and keep at most 2,000 B of
+    /// entries (`maxraftstate` 1,000).
     Bytes,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::lab::{Done, ELECTION_TIMEOUT, Lab};
 
-/// A new cluster elects one leader, and keeps it while nothing fails.
+/// A new cluster elects one leader, which remains the leader in the absence of faults.
 pub(super) fn initial_election(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.check_one_leader()?;
@@ -13,8 +13,8 @@ pub(super) fn initial_election(lab: &mut Lab) -> Done {
     if term.get() < 1 {
         return Err(lab.failure(format!("a leader was elected in invalid term {term}")));
     }
-    // That the term stays is only a warning in the course. Without faults there is no reason
-    // for another election, so it is asked for here.
+    // The course only warns if the term changes. Here it is a failure, because no fault justifies
+    // another election.
     lab.sleep(2 * ELECTION_TIMEOUT)?;
     let later = lab.check_terms()?;
     if later != term {
@@ -24,8 +24,8 @@ pub(super) fn initial_election(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// A leader that is cut off is replaced, does not disturb when it returns, and without a quorum
-/// nobody leads.
+/// A disconnected leader is replaced and does not disrupt the cluster when it returns. There is no
+/// leader without a quorum.
 pub(super) fn reelection(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let first = lab.check_one_leader()?;
@@ -47,7 +47,7 @@ pub(super) fn reelection(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Ten times three of seven are cut off, at random; the rest has a leader each time.
+/// Disconnects up to three random nodes out of seven, ten times. The rest always have a leader.
 pub(super) fn many_election(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.check_one_leader()?;

@@ -6,7 +6,7 @@ use kontiki_raft::NodeId;
 
 use super::lab::{Done, ELECTION_TIMEOUT, Lab, Place};
 
-/// Three commands, each on all servers at the first try, at 1, 2 and 3.
+/// Three commands commit on all servers at the first attempt, as numbers 1, 2 and 3.
 pub(super) fn basic_agree(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     for number in 1..=3 {
@@ -19,7 +19,7 @@ pub(super) fn basic_agree(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Each command is sent to each peer once: ten of 5,000 bytes.
+/// Each of ten 5,000-byte commands is sent to each peer only once.
 pub(super) fn rpc_bytes(lab: &mut Lab) -> Done {
     const COMMAND_BYTES: usize = 5_000;
     const SENT_BYTES: u64 = 50_000;
@@ -40,7 +40,7 @@ pub(super) fn rpc_bytes(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// With one follower gone there is agreement; with both gone there is none.
+/// Commands commit with one follower disconnected, but not with both.
 pub(super) fn follower_failure(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let rest = lab.nodes() - 1;
@@ -62,7 +62,8 @@ pub(super) fn follower_failure(lab: &mut Lab) -> Done {
     lab.check_not_committed(place.number)
 }
 
-/// With the leader gone the others go on; with the second leader gone nothing is committed.
+/// The cluster makes progress without its first leader, but commits nothing after losing the
+/// second.
 pub(super) fn leader_failure(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let rest = lab.nodes() - 1;
@@ -82,7 +83,7 @@ pub(super) fn leader_failure(lab: &mut Lab) -> Done {
     lab.check_not_committed(4)
 }
 
-/// A follower that was away catches up, and the others do not wait for it.
+/// The cluster makes progress without a follower, which catches up after it reconnects.
 pub(super) fn fail_agree(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let rest = lab.nodes() - 1;
@@ -103,7 +104,8 @@ pub(super) fn fail_agree(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// With three of five gone nothing is committed; when they are back, all agree again.
+/// Nothing commits while three of five nodes are disconnected. Progress resumes when they
+/// reconnect.
 pub(super) fn fail_no_agree(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.one(lab.nodes(), false)?;
@@ -122,7 +124,7 @@ pub(super) fn fail_no_agree(lab: &mut Lab) -> Done {
     for id in away {
         lab.heal(id);
     }
-    // The others may have elected a leader that does not know of command 2.
+    // The other nodes may have elected a leader that does not have command 2.
     let leader = lab.check_one_leader()?;
     let place = submit_to_leader(lab, leader)?;
     if !(2..=3).contains(&place.number) {
@@ -132,7 +134,7 @@ pub(super) fn fail_no_agree(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Five commands at once, given to one leader, are all committed.
+/// Five commands submitted concurrently to one leader all commit.
 pub(super) fn concurrent_starts(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     for attempt in 0..5 {
@@ -147,7 +149,7 @@ pub(super) fn concurrent_starts(lab: &mut Lab) -> Done {
     Err(lab.failure("the term changed too often"))
 }
 
-/// False if the term has changed in the meantime.
+/// Returns `false` if the term changed during the attempt.
 fn try_concurrent_starts(lab: &mut Lab, leader: NodeId) -> Done<bool> {
     let Some(first) = lab.submit(leader)? else { return Ok(false) };
     let mut places = Vec::new();
@@ -170,7 +172,7 @@ fn try_concurrent_starts(lab: &mut Lab, leader: NodeId) -> Done<bool> {
     }
 }
 
-/// A leader that comes back with commands that nobody else has gives them up.
+/// A former leader discards its unreplicated commands when it rejoins.
 pub(super) fn rejoin(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.one(lab.nodes(), true)?;
@@ -191,13 +193,13 @@ pub(super) fn rejoin(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Logs that differ by many entries are brought together fast.
+/// Logs that diverge by many entries converge quickly.
 pub(super) fn backup(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let nodes = lab.nodes();
     lab.one(nodes, true)?;
 
-    // A leader and one follower, with much that will not be committed.
+    // A leader and one follower append many entries that will not commit.
     let first = lab.check_one_leader()?;
     let others = [lab.after(first, 2), lab.after(first, 3), lab.after(first, 4)];
     for id in others {
@@ -208,7 +210,7 @@ pub(super) fn backup(lab: &mut Lab) -> Done {
     lab.cut(first);
     lab.cut(lab.after(first, 1));
 
-    // The other three, with much that will.
+    // The other three commit many entries.
     for id in others {
         lab.heal(id);
     }
@@ -216,14 +218,14 @@ pub(super) fn backup(lab: &mut Lab) -> Done {
         lab.one(3, true)?;
     }
 
-    // Another leader with one follower, and again much that will not.
+    // The second leader and one follower append many entries that will not commit.
     let second = lab.check_one_leader()?;
     let away = if others[0] == second { lab.after(second, 1) } else { others[0] };
     lab.cut(away);
     submit_many(lab, second)?;
     lab.sleep(ELECTION_TIMEOUT / 2)?;
 
-    // The first leader, its follower, and the one that was away.
+    // Connect only the first leader, its follower and the node that was just disconnected.
     for id in lab.world.node_ids() {
         lab.cut(id);
     }
@@ -239,7 +241,7 @@ pub(super) fn backup(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// The number of calls is bounded: for an election, for agreement, for doing nothing.
+/// Checks the number of RPCs for an election, for replication and for an idle cluster.
 pub(super) fn count(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.check_one_leader()?;
@@ -272,7 +274,7 @@ pub(super) fn count(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// False if the term has changed in the meantime.
+/// Returns `false` if the term changed during the attempt.
 fn try_count(lab: &mut Lab, leader: NodeId) -> Done<bool> {
     const WAITED: u64 = 10;
     let before = lab.rpcs();
@@ -321,7 +323,7 @@ fn submit_many(lab: &mut Lab, leader: NodeId) -> Done {
     Ok(())
 }
 
-/// The leader must take a command.
+/// Submits a command that the leader must accept.
 pub(super) fn submit_to_leader(lab: &mut Lab, leader: NodeId) -> Done<Place> {
     match lab.submit(leader)? {
         Some(place) => Ok(place),

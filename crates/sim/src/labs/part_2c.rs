@@ -1,4 +1,4 @@
-//! Part 2C: persistence, and everything at once.
+//! Part 2C: persistence and combined faults.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use kontiki_raft::NodeId;
 
 use super::lab::{Done, ELECTION_TIMEOUT, Lab};
 
-/// All restart, the leader restarts, a leader is away while others agree, a follower restarts.
+/// Restarts all nodes, then the leader, then a disconnected leader, and then a follower.
 pub(super) fn persist1(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let nodes = lab.nodes();
@@ -35,7 +35,7 @@ pub(super) fn persist1(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Majorities change again and again, and share one server that was restarted.
+/// Successive majorities overlap only in a server that was restarted.
 pub(super) fn persist2(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let nodes = lab.nodes();
@@ -63,7 +63,8 @@ pub(super) fn persist2(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// A leader and a follower crash; the leader comes back to one that knows less.
+/// A leader and a follower crash. The leader then restarts and connects to a node with a shorter
+/// log.
 pub(super) fn persist3(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.one(3, true)?;
@@ -83,14 +84,15 @@ pub(super) fn persist3(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// A pause of the Figure 8 tests: mostly short, now and then long enough for an election.
+/// Pauses between steps of the Figure 8 tests: usually briefly, but sometimes long enough for an
+/// election.
 fn pause(lab: &mut Lab) -> Done {
     let longest = if lab.draws.percent(10) { 499 } else { 12 };
     let pause = lab.draws.millis(0..=longest);
     lab.sleep(pause)
 }
 
-/// Leaders crash in the middle of things, a thousand times, as in Figure 8 of the paper.
+/// Crashes leaders during replication for 1,000 rounds, as in Figure 8 of the paper.
 pub(super) fn figure_8(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     lab.one(1, true)?;
@@ -116,7 +118,7 @@ pub(super) fn figure_8(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Many agreements at once over a bad network.
+/// Commits many commands concurrently over an unreliable network.
 pub(super) fn unreliable_agree(lab: &mut Lab) -> Done {
     lab.set_unreliable(true);
     lab.world.start_all()?;
@@ -125,7 +127,7 @@ pub(super) fn unreliable_agree(lab: &mut Lab) -> Done {
         for _ in 0..4 {
             open.push(lab.begin_one(1, true, 0));
         }
-        // The fifth is waited for; the other four go on beside it.
+        // Wait for the fifth command while the other four proceed concurrently.
         let mut fifth = lab.begin_one(1, true, 0);
         while lab.look_at(&mut fifth)?.is_none() {
             let mut still_open = Vec::new();
@@ -144,12 +146,13 @@ pub(super) fn unreliable_agree(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Figure 8 over a bad network, with leaders that are cut off.
+/// Figure 8 over an unreliable network, with leaders that are disconnected instead of crashed.
 pub(super) fn figure_8_unreliable(lab: &mut Lab) -> Done {
     figure_8_cut(lab, None)
 }
 
-/// The same, and two thirds of all replies are late by 0.2 to 2.2 s from round 200 on.
+/// Like `figure_8_unreliable`, but from round 200 on, two thirds of all responses are delayed by
+/// 0.2 to 2.2 s.
 pub(super) fn figure_8_long_reordering(lab: &mut Lab) -> Done {
     figure_8_cut(lab, Some(200))
 }
@@ -185,12 +188,12 @@ fn figure_8_cut(lab: &mut Lab, reorders_from: Option<u64>) -> Done {
     Ok(())
 }
 
-/// Servers come and go while clients submit, over a good network.
+/// Servers crash, restart and disconnect while clients submit commands over a reliable network.
 pub(super) fn reliable_churn(lab: &mut Lab) -> Done {
     churn(lab)
 }
 
-/// Servers come and go while clients submit, over a bad network.
+/// Like `reliable_churn`, over an unreliable network.
 pub(super) fn unreliable_churn(lab: &mut Lab) -> Done {
     lab.set_unreliable(true);
     churn(lab)
@@ -199,9 +202,9 @@ pub(super) fn unreliable_churn(lab: &mut Lab) -> Done {
 /// A client of the churn tests.
 struct Client {
     number: u64,
-    /// What it has seen committed.
+    /// The values that the client has seen committed.
     values: Vec<u64>,
-    /// What it waits for: command number, value, and how often it has looked.
+    /// The pending command's number and value, and the number of polls so far.
     waits: Option<(u64, u64, usize)>,
     wake: Duration,
 }

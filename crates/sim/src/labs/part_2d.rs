@@ -1,19 +1,19 @@
-//! Part 2D: snapshots, and servers that need them.
+//! Part 2D: taking and installing snapshots.
 //!
-//! A server makes a snapshot every ten commands. What it keeps of the log must stay small all the
-//! time: see [`Keeps::Commands`](super::Keeps).
+//! Each server takes a snapshot every ten commands, and its log must always stay within a size
+//! limit. See [`Keeps::Commands`](super::Keeps).
 
 use kontiki_raft::NodeId;
 
 use super::lab::{Done, Lab};
 
-/// Rounds of each test.
+/// The number of rounds in each test.
 const ROUNDS: u64 = 30;
 
-/// Commands that are started in a round.
+/// The number of commands submitted per round.
 const STARTS: u64 = 11;
 
-/// What happens to the victim of a round.
+/// The faults to inject in each round.
 #[derive(Clone, Copy, Debug, Default)]
 struct How {
     is_cut: bool,
@@ -21,27 +21,27 @@ struct How {
     is_crashed: bool,
 }
 
-/// Nothing goes wrong.
+/// Runs without faults.
 pub(super) fn basic(lab: &mut Lab) -> Done {
     rounds(lab, How::default())
 }
 
-/// The victim is cut off, and has to be caught up by a snapshot.
+/// One node is disconnected and must catch up from a snapshot.
 pub(super) fn install(lab: &mut Lab) -> Done {
     rounds(lab, How { is_cut: true, ..How::default() })
 }
 
-/// The same over a bad network.
+/// Like `install`, over an unreliable network.
 pub(super) fn install_unreliable(lab: &mut Lab) -> Done {
     rounds(lab, How { is_cut: true, is_unreliable: true, ..How::default() })
 }
 
-/// The victim crashes.
+/// One node crashes in each round.
 pub(super) fn install_crash(lab: &mut Lab) -> Done {
     rounds(lab, How { is_crashed: true, ..How::default() })
 }
 
-/// The same over a bad network.
+/// Like `install_crash`, over an unreliable network.
 pub(super) fn install_unreliable_crash(lab: &mut Lab) -> Done {
     rounds(lab, How { is_crashed: true, is_unreliable: true, ..How::default() })
 }
@@ -54,7 +54,7 @@ fn rounds(lab: &mut Lab, how: How) -> Done {
     let mut leader = lab.check_one_leader()?;
     for round in 0..ROUNDS {
         let next = lab.after(leader, 1);
-        // Every third round it is the leader that is away.
+        // In every third round, the fault hits the leader.
         let (victim, sender) = if round % 3 == 1 { (leader, next) } else { (next, leader) };
         if how.is_cut {
             lab.cut(victim);
@@ -91,12 +91,13 @@ fn start_some(lab: &mut Lab, sender: NodeId) -> Done {
     Ok(())
 }
 
-/// A server that was away for so long cannot have come back without a snapshot.
+/// Whether the run failed to install a snapshot, although a server was down long enough to need
+/// one.
 fn is_pointless(lab: &Lab, how: How) -> bool {
     (how.is_cut || how.is_crashed) && lab.world.snapshots.installed == 0
 }
 
-/// All servers crash and come back, again and again: the numbers of commands go on.
+/// All servers crash and restart repeatedly. Command numbers must keep increasing.
 pub(super) fn all_crash(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let nodes = lab.nodes();
@@ -120,7 +121,7 @@ pub(super) fn all_crash(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Servers restart right after a snapshot: the log goes on where it was.
+/// Servers restart right after a snapshot. The log must continue at the correct index.
 pub(super) fn init(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let nodes = lab.nodes();

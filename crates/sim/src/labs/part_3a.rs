@@ -1,4 +1,4 @@
-//! Part 3A: a key-value service whose clients try again, and whose appends happen once.
+//! Part 3A: a key-value service with client retries and exactly-once appends.
 
 use std::time::Duration;
 
@@ -9,31 +9,31 @@ use super::{
     lab::{Done, ELECTION_TIMEOUT, Lab},
 };
 
-/// What the course's generic test is told.
+/// The parameters of the course's generic test.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Generic {
     pub(super) clients: u64,
     pub(super) is_unreliable: bool,
     pub(super) has_crashes: bool,
     pub(super) has_partitions: bool,
-    /// Clients share their keys, and the whole history is judged.
+    /// Clients share keys, and the entire history is checked for linearizability.
     pub(super) is_linearizable: bool,
 }
 
 const ITERATIONS: u64 = 3;
 
-/// What one client of the generic test knows of its own key.
+/// The state that a client of the generic test expects for its own key.
 #[derive(Clone, Debug, Default)]
 struct Progress {
-    /// How many tokens it has appended.
+    /// The number of tokens that the client has appended.
     count: u64,
-    /// What its key holds, as it believes.
+    /// The expected value of the client's key.
     value: String,
     has_put: bool,
 }
 
-/// Three times five seconds of clients at work, each with a key of its own, while servers
-/// crash and networks part.
+/// Runs clients for three rounds of five seconds, each on its own key, with optional crashes and
+/// partitions.
 pub(super) fn generic(lab: &mut Lab, how: Generic) -> Done {
     lab.set_unreliable(how.is_unreliable);
     lab.world.start_all()?;
@@ -56,7 +56,7 @@ pub(super) fn generic(lab: &mut Lab, how: Generic) -> Done {
             }
         }
         if how.has_partitions {
-            // The last split still stands when the clients are told to end.
+            // The last partition is still in effect when the clients stop.
             lab.heal_all();
             clerk::finish(lab, &mut clerks, ELECTION_TIMEOUT)?;
         }
@@ -81,7 +81,7 @@ pub(super) fn generic(lab: &mut Lab, how: Generic) -> Done {
     Ok(())
 }
 
-/// Lets the clients work until then.
+/// Runs the clients until `until`.
 fn work(
     lab: &mut Lab,
     clerks: &mut [Clerk],
@@ -99,7 +99,7 @@ fn work(
     })
 }
 
-/// The next operation of a client on its own key, after a look at what the last one found.
+/// Checks a client's last result and returns its next operation on its own key.
 fn own_call(lab: &Lab, clerk: &mut Clerk, progress: &mut Progress) -> Done<Call> {
     let key = clerk.number();
     if !progress.has_put {
@@ -126,7 +126,7 @@ fn check_last_get(lab: &Lab, clerk: &Clerk, progress: &Progress) -> Done {
     Ok(())
 }
 
-/// The next operation of a client on a key that all use.
+/// Returns a client's next operation on a shared key.
 fn shared_call(clerk: &mut Clerk, clients: u64, progress: &mut Progress) -> Call {
     let value = token(clerk.number(), progress.count);
     let draws = clerk.draws();
@@ -142,7 +142,7 @@ fn shared_call(clerk: &mut Clerk, clients: u64, progress: &mut Progress) -> Call
     }
 }
 
-/// Each key holds what its client has appended: all of it, once, in order.
+/// Checks that each key contains all of its client's appends exactly once, in order.
 fn check_values(lab: &mut Lab, clerks: &mut [Clerk], progress: &mut [Progress]) -> Done {
     for (clerk, progress) in clerks.iter_mut().zip(progress) {
         check_last_get(lab, clerk, progress)?;
@@ -156,7 +156,7 @@ fn check_values(lab: &mut Lab, clerks: &mut [Clerk], progress: &mut [Progress]) 
     Ok(())
 }
 
-/// Every server goes to one of two sides, at random.
+/// Partitions the servers into two random groups.
 fn split(lab: &mut Lab) {
     let side = lab.draws.bits();
     let is_there = |id: NodeId| (side >> id.get()) & 1 == 1;
@@ -174,12 +174,12 @@ pub(super) fn concurrent(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 5, ..Generic::default() })
 }
 
-/// Five clients, a bad network.
+/// Five clients on an unreliable network.
 pub(super) fn unreliable(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 5, is_unreliable: true, ..Generic::default() })
 }
 
-/// A thousand appends, one after the other, three in each interval of heartbeats.
+/// Runs 1,000 sequential appends, which must average three per heartbeat interval.
 pub(super) fn speed(lab: &mut Lab) -> Done {
     const APPENDS: u64 = 1_000;
     lab.world.start_all()?;
@@ -206,7 +206,7 @@ pub(super) fn speed(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// Five clients append to one key over a bad network.
+/// Five clients append to one key over an unreliable network.
 pub(super) fn unreliable_one_key(lab: &mut Lab) -> Done {
     const CLIENTS: u64 = 5;
     const APPENDS: u64 = 10;
@@ -242,8 +242,8 @@ pub(super) fn unreliable_one_key(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// The majority goes on without its leader, the minority answers nobody, and all is well after
-/// the network has healed.
+/// The majority makes progress without the old leader, and the minority serves no requests. All
+/// requests complete after the partition heals.
 pub(super) fn one_partition(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let all: Vec<NodeId> = lab.world.node_ids().collect();
@@ -284,27 +284,27 @@ pub(super) fn one_partition(lab: &mut Lab) -> Done {
     clerk::check(lab, &mut any, 1, "15")
 }
 
-/// One client while the network parts again and again.
+/// One client with repeated partitions.
 pub(super) fn many_partitions_one_client(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 1, has_partitions: true, ..Generic::default() })
 }
 
-/// Five clients while the network parts again and again.
+/// Five clients with repeated partitions.
 pub(super) fn many_partitions_many_clients(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 5, has_partitions: true, ..Generic::default() })
 }
 
-/// One client while all servers restart.
+/// One client with restarts of all servers.
 pub(super) fn persist_one_client(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 1, has_crashes: true, ..Generic::default() })
 }
 
-/// Five clients while all servers restart.
+/// Five clients with restarts of all servers.
 pub(super) fn persist_concurrent(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 5, has_crashes: true, ..Generic::default() })
 }
 
-/// The same over a bad network.
+/// Like `persist_concurrent`, over an unreliable network.
 pub(super) fn persist_concurrent_unreliable(lab: &mut Lab) -> Done {
     let how = Generic { clients: 5, has_crashes: true, is_unreliable: true, ..Generic::default() };
     generic(lab, how)
@@ -316,12 +316,12 @@ pub(super) fn persist_partition(lab: &mut Lab) -> Done {
     generic(lab, how)
 }
 
-/// Everything at once.
+/// Restarts, partitions and an unreliable network.
 pub(super) fn persist_partition_unreliable(lab: &mut Lab) -> Done {
     generic(lab, everything(5))
 }
 
-/// Everything at once, fifteen clients on shared keys, and the whole history is judged.
+/// All faults, with fifteen clients on shared keys and a linearizability check.
 pub(super) fn persist_partition_unreliable_linearizable(lab: &mut Lab) -> Done {
     generic(lab, Generic { is_linearizable: true, ..everything(15) })
 }

@@ -8,14 +8,14 @@ use super::{
     part_3a::{self, Generic, everything},
 };
 
-/// What a snapshot of one small value may take.
+/// The maximum size of a snapshot that contains one small value.
 const SNAPSHOT_BYTES_MAX: u64 = 500;
 
 const fn key(letter: u8) -> u64 {
     1_000 + letter as u64
 }
 
-/// A server that was away needs a snapshot, and has all that is in it.
+/// A lagging server installs a snapshot and then serves its contents.
 pub(super) fn snapshot_rpc(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let all: Vec<NodeId> = lab.world.node_ids().collect();
@@ -32,7 +32,7 @@ pub(super) fn snapshot_rpc(lab: &mut Lab) -> Done {
     clerk::put(lab, &mut first, key(b'b'), "B")?;
     lab.check_sizes()?;
 
-    // One that knows all of it and one that knows nothing: a snapshot has to go over.
+    // Connect an up-to-date server to the lagging one, which forces a snapshot transfer.
     let second = [all[0], all[2]];
     lab.part(&second, &all[1..2]);
     let mut other = Clerk::new(lab, 3, second.to_vec());
@@ -52,7 +52,7 @@ pub(super) fn snapshot_rpc(lab: &mut Lab) -> Done {
     Ok(())
 }
 
-/// One value that is overwritten again and again takes no room.
+/// Repeatedly overwriting one value does not increase the snapshot size.
 pub(super) fn snapshot_size(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
     let servers = lab.world.node_ids().collect();
@@ -89,23 +89,23 @@ pub(super) fn snapshot_recover_many_clients(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 20, has_crashes: true, ..Generic::default() })
 }
 
-/// A bad network.
+/// An unreliable network.
 pub(super) fn snapshot_unreliable(lab: &mut Lab) -> Done {
     generic(lab, Generic { clients: 5, is_unreliable: true, ..Generic::default() })
 }
 
-/// A bad network and restarts.
+/// An unreliable network and restarts.
 pub(super) fn snapshot_unreliable_recover(lab: &mut Lab) -> Done {
     let how = Generic { clients: 5, is_unreliable: true, has_crashes: true, ..Generic::default() };
     generic(lab, how)
 }
 
-/// A bad network, restarts and partitions.
+/// An unreliable network, restarts and partitions.
 pub(super) fn snapshot_unreliable_recover_concurrent_partition(lab: &mut Lab) -> Done {
     generic(lab, everything(5))
 }
 
-/// The same with fifteen clients on shared keys, and the whole history is judged.
+/// All faults, with fifteen clients on shared keys and a linearizability check.
 pub(super) fn snapshot_unreliable_recover_concurrent_partition_linearizable(lab: &mut Lab) -> Done {
     generic(lab, Generic { is_linearizable: true, ..everything(15) })
 }

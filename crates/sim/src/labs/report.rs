@@ -1,4 +1,4 @@
-//! What many runs came to, as a table.
+//! Summarizes a batch of runs as a table.
 
 use std::{fmt, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Many runs as a page: for each scenario a dot a run, so that one sees the usual and the odd.
+//! Renders a batch of runs as an HTML page. Each scenario has one dot per run, so outliers stand
+//! out.
 
 use std::fmt::Write as _;
 
@@ -6,7 +7,7 @@ use super::{Report, Run, SCENARIOS};
 
 const STYLE: &str = include_str!("report_page.css");
 
-/// Parts of the course, by what they are about.
+/// The course's parts and their topics.
 const PARTS: [(&str, &str); 6] = [
     ("2a", "2A elections"),
     ("2b", "2B replication"),
@@ -16,7 +17,7 @@ const PARTS: [(&str, &str); 6] = [
     ("3b", "3B key/value with snapshots"),
 ];
 
-/// A figure of a run that is drawn.
+/// A plotted metric of a run.
 struct Figure {
     name: &'static str,
     of: fn(&Run) -> f64,
@@ -30,7 +31,7 @@ const FIGURES: [Figure; 4] = [
     Figure { name: "messages", of: |run| as_f64(run.sent.messages), shown: rounded },
 ];
 
-/// In pixels.
+/// The width of a strip plot, in pixels.
 const STRIP: f64 = 132.0;
 
 fn seconds(value: f64) -> String {
@@ -41,7 +42,7 @@ fn rounded(value: f64) -> String {
     format!("{value:.0}")
 }
 
-/// Counts here are far below 2^32.
+/// Converts a count, which is far below 2^32.
 fn as_f64(count: u64) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
@@ -105,7 +106,7 @@ impl Report {
     }
 
     fn scenario(&self, page: &mut String, runs: &[&Run]) {
-        // By virtual time, which is the same on every machine.
+        // Use virtual time, which is the same on every machine.
         let Some(slowest) = runs.iter().max_by_key(|run| (run.virtual_time, run.events)) else {
             return;
         };
@@ -137,7 +138,7 @@ impl Report {
         ));
     }
 
-    /// A dot for each run. Those that failed are larger, and drawn above the others.
+    /// Plots one dot per run. Failed runs are larger and drawn on top.
     fn strip(&self, figure: &Figure, runs: &[&Run]) -> String {
         let all = || self.runs.iter().map(figure.of);
         let log = |value: f64| value.max(1e-4).ln();

@@ -1,4 +1,4 @@
-//! Runs scenarios: one under one seed, or all of them many times on all processors.
+//! Runs scenarios, either one with a single seed or many in parallel.
 
 use std::{
     cell::{Cell, RefCell},
@@ -106,13 +106,13 @@ pub fn run_one(scenario: &Scenario, seed: u64) -> Run {
     run_recorded(scenario, seed, Recorder::default())
 }
 
-/// As [`run_one`], with a recorder of the caller's.
+/// Like [`run_one`], with the given recorder.
 fn run_recorded(scenario: &Scenario, seed: u64, recorder: Recorder) -> Run {
     let stopwatch = Stopwatch::start();
     let recorder = Rc::new(RefCell::new(recorder));
     let (sent, elections) = (Cell::new(Counts::default()), Cell::new(0));
     set_current(Some(Current { name: scenario.name, seed, recorder: Rc::clone(&recorder) }));
-    // A broken assertion of the product is a failed run like any other, where panics unwind.
+    // If panics unwind, report a failed assertion in the code under test as a failed run.
     let played = catch_unwind(AssertUnwindSafe(|| {
         let mut lab = Lab::new(seed, scenario.nodes, scenario.keeps)?;
         lab.world.set_recorder(Rc::clone(&recorder));
@@ -212,8 +212,8 @@ pub fn run_told(options: &Options, listeners: &Listeners) -> Result<Report, Unkn
     Ok(Report::new(&scenarios, ended, stopwatch.elapsed()))
 }
 
-/// Which runs there are. The longest scenarios first would be quicker by a little; runs of one
-/// scenario in a row are easier to follow.
+/// Lists the runs, grouped by scenario. Starting with the longest scenarios would be slightly
+/// faster, but harder to follow.
 fn plan<'a>(
     scenarios: &[&'a Scenario],
     options: &Options,
@@ -227,7 +227,7 @@ fn plan<'a>(
         .collect()
 }
 
-/// The scenarios that are called so, or belong to a part that is, in the order of the course.
+/// Returns the scenarios that match a scenario name or a part, in course order.
 fn chosen(names: &[String]) -> Result<Vec<&'static Scenario>, UnknownScenario> {
     let is_called = |scenario: &Scenario, name: &String| {
         scenario.name.eq_ignore_ascii_case(name) || scenario.part().eq_ignore_ascii_case(name)
@@ -245,13 +245,13 @@ fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }
 
-/// The command that runs a scenario once more under the same seed.
+/// Returns the command that replays a scenario with the same seed.
 pub(super) fn replay_command(name: &str, seed: u64) -> String {
     format!("kontiki labs --seed {seed} {name}")
 }
 
-/// What runs on this thread now: for the panic hook, which must speak before the process is
-/// aborted (release builds do not unwind).
+/// The run on the current thread. The panic hook reports it before the process aborts, because
+/// release builds do not unwind.
 struct Current {
     name: &'static str,
     seed: u64,
@@ -273,7 +273,7 @@ fn set_current(current: Option<Current>) {
     CURRENT.with_borrow_mut(|slot| *slot = current);
 }
 
-/// While it lives, a panic inside of a run says which run it was.
+/// A guard that makes a panic during a run print the run's scenario and seed.
 struct PanicHook;
 
 impl PanicHook {
@@ -294,7 +294,7 @@ impl PanicHook {
                 }
                 let replay = replay_command(current.name, current.seed);
                 text.push_str(&format!("{} failed; to replay: {replay}\n", current.name));
-                // Nothing is left to be done if even this cannot be said.
+                // There is nowhere to report a failure to write to stderr.
                 drop(std::io::stderr().write_all(text.as_bytes()));
             });
         }));

@@ -83,7 +83,7 @@ impl<W: io::Write> Listener for Picture<W> {
     }
 }
 
-/// The page without a run.
+/// Returns the viewer page without a trace.
 fn program() -> String {
     let modules: String = MODULES.iter().map(|(_, source)| joined(source)).collect();
     PAGE.replace("/* STYLE */", STYLE).replace("/* PROGRAM */", &modules)
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(joined(source), "function c() {}\nconst d = \"import x\";\n");
         let all = program();
         assert!(!all.contains("\nimport ") && !all.contains("\nexport "));
-        // An element ends at the first of these, also inside of a string or a comment.
+        // The first occurrence closes the script element, even inside a string or a comment.
         assert_eq!(all.matches("</script").count(), 1);
         assert!(!all.contains("/* STYLE */") && !all.contains("/* PROGRAM */"));
     }

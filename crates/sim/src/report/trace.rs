@@ -29,7 +29,7 @@ pub(crate) use listener::{Detail, report_run};
 
 use crate::world::rng::splitmix;
 
-/// How many of the last events a failure shows.
+/// The number of recent events in a failure report.
 const NOTES_KEPT: usize = 48;
 
 /// Keeps the most recent events of a run and computes a hash of all events.
@@ -80,7 +80,7 @@ impl Recorder {
         self.notes.push_back((self.now, note));
     }
 
-    /// Digests bytes: of a message, of a disk.
+    /// Adds the bytes of a message or a disk to the digest.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.digest.write(bytes);
     }
@@ -114,7 +114,7 @@ fn line(at: Duration, note: &Note) -> String {
     format!("{:>11.6} s  {note}", at.as_secs_f64())
 }
 
-/// A 64-bit digest. Not cryptographic: it tells two runs apart that should be the same.
+/// A non-cryptographic 64-bit digest that detects differences between two runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Digest(pub(crate) u64);
 
@@ -124,8 +124,8 @@ impl Digest {
     }
 }
 
-// The integers are written out, because `Hasher` would pass them on in the byte order of the
-// machine, and a digest should be the same on all.
+// The integer methods are overridden because the defaults use native byte order, and a digest must
+// be the same on every platform.
 impl Hasher for Digest {
     fn finish(&self) -> u64 {
         self.0
@@ -295,11 +295,11 @@ pub(crate) enum Fate {
 /// Why a message in flight was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Undelivered {
-    /// No process listens there.
+    /// The destination process is not running.
     Down,
-    /// The link was cut in the meantime.
+    /// The link was cut after the message was sent.
     Cut,
-    /// The sender has another data directory than the membership names.
+    /// The sender's data directory is not the one recorded in the membership.
     Stranger,
 }
 

@@ -1,10 +1,10 @@
-//! Bounds for what breaks no rule of safety, and is wrong all the same.
+//! Performance and availability bounds, for defects that do not violate safety.
 //!
-//! When all faults have ended and all have caught up, the servers are started anew with quick
-//! disks and settings that fit together, and one [`Trial`] begins: a trouble that servers have to
-//! live with, and a bound for what it may cost. The bounds are far from what a sound cluster
-//! needs, and those that hang on luck are for a mean of many tries: a campaign of millions of
-//! virtual seconds must pass.
+//! After all faults have ended and all nodes have caught up, the servers restart with fast disks
+//! and consistent settings. One [`Trial`] then injects a fault that the cluster must tolerate and
+//! bounds its cost. The bounds are far above what a correct cluster needs. Those that depend on
+//! chance apply to the mean of many attempts, because a campaign of millions of virtual seconds
+//! must pass.
 
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
@@ -68,11 +68,11 @@ impl Trial {
     ];
 }
 
-/// So long a sound cluster may take to come round.
+/// The time that a correct cluster may take to recover.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 impl Play {
-    /// Tries what the scenario says, if all servers of the cluster are there.
+    /// Runs the scenario's trial, if all members are available.
     pub(super) fn check_bounds(&mut self) -> Result<(), Failure> {
         let trial = self.scenario.trial;
         if trial == Trial::None || !self.are_all_there() {
@@ -96,7 +96,7 @@ impl Play {
         }
     }
 
-    /// Whether there are three voters or more, no member is lost, and nothing is under way.
+    /// Whether there are at least three voters, no member is lost, and no change is in progress.
     fn are_all_there(&self) -> bool {
         let (_, membership) = self.world.committed_membership();
         let is_there = |id| self.world.is_up(id) && !self.world.is_damaged(id);
@@ -119,10 +119,11 @@ impl Play {
         setup.has_priorities = trial == Trial::FlakyServer;
         setup.request_timeout = Duration::from_secs(5);
         if setup.disk.copies_on_write {
-            // One that a full disk gives up for a vote, and one for a segment that is full, too.
+            // One spare segment to release for a vote on a full disk, and one to replace a full
+            // segment.
             setup.log.spares = LogOptions::default().spares;
         }
-        // Windows and queues as in production, and a thousandth of their size.
+        // Scale windows and queues to a thousandth of their production sizes.
         setup.config = Config {
             append_bytes_max: 4 * 1024,
             inflight_bytes_max: 64 * 1024,
@@ -139,7 +140,7 @@ impl Play {
         }
         self.world.network.queue_bytes_max = queue_bytes_max(&self.world.setup.config);
         self.world.set_network(NetworkSettings { has_lanes: true, ..NetworkSettings::reliable() });
-        // Who was removed is none of those that the bounds are for.
+        // The bounds do not apply to removed nodes, so only the voters are restarted.
         for id in self.world.node_ids() {
             self.world.stop(id);
         }
@@ -150,7 +151,7 @@ impl Play {
         self.world.committed_membership().1.voters().collect()
     }
 
-    /// Starts who is down, and waits until all have what is committed.
+    /// Starts all stopped voters and waits until they have all committed entries.
     fn start_all_again(&mut self) -> Result<(), Failure> {
         let voters = self.voters();
         for &id in &voters {
@@ -175,18 +176,18 @@ impl Play {
         self.world.failure(format!("{what}; {}", self.world.describe(&self.voters())))
     }
 
-    /// The leader, whom all others know.
+    /// Returns the current leader.
     fn leader(&self) -> Result<NodeId, Failure> {
         leader(&self.world).ok_or_else(|| self.broken("there is no leader"))
     }
 
-    /// Someone else than `id`.
+    /// Returns a random voter other than `id`.
     fn other_than(&self, id: NodeId, draws: &mut Draws) -> NodeId {
         let others: Vec<NodeId> = self.voters().into_iter().filter(|&other| other != id).collect();
         *draws.pick(&others)
     }
 
-    /// For so long a client writes so many bytes every so often, at one server after the other.
+    /// Writes `bytes` bytes at the interval `every` for `time`, rotating through the servers.
     fn write_for(&mut self, time: Duration, every: Duration, bytes: usize) -> Result<(), Failure> {
         let end = self.world.now() + time;
         while self.world.now() < end {
@@ -202,7 +203,7 @@ impl Play {
         Ok(())
     }
 
-    /// Nothing fails, so nobody has a reason to take over.
+    /// Without faults, the leader must not change.
     fn try_calm(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         let (before, since) = (self.world.leader_changes(), self.world.now());
         let every = draws.millis(20..=500);
@@ -223,7 +224,7 @@ impl Play {
         Ok(())
     }
 
-    /// Every entry goes over the link once, and a little more than that.
+    /// Each entry is sent over the link once, with little overhead.
     fn try_slow_link(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         let follower = self.other_than(self.leader()?, draws);
         self.world.stop(follower);
@@ -246,7 +247,7 @@ impl Play {
         }
         let before = self.world.network.bytes_to(follower);
         self.world.start(follower)?;
-        // Meanwhile a fifth of what the link carries is written.
+        // Meanwhile, writes use a fifth of the link's bandwidth.
         let every = Duration::from_millis(1_000_000 / (rate / 5));
         let has_all = |world: &World| {
             world.status(follower).is_some_and(|s| s.applied == world.committed_index())
@@ -317,7 +318,7 @@ impl Play {
         Ok(())
     }
 
-    /// A lost message costs a moment and not a whole election timeout.
+    /// A lost message must cause only a short delay, not a full election timeout.
     fn try_lossy_elections(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         const ELECTIONS: u32 = 12;
         let loss = draws.within(150_000..=350_000);
@@ -341,7 +342,7 @@ impl Play {
         Ok(())
     }
 
-    /// How long it takes until somebody leads.
+    /// Measures the time until there is a leader.
     fn time_without_leader(&mut self) -> Result<Duration, Failure> {
         let since = self.world.now();
         if self.world.run_until(PATIENCE, |world| leader(world).is_some())? {
@@ -352,7 +353,7 @@ impl Play {
         )))
     }
 
-    /// Whoever can send to nobody gives way to someone who can.
+    /// A leader that cannot replicate must yield to a node that can.
     fn try_large_packets_lost(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         const BOUND: Duration = Duration::from_secs(20);
         let leader = self.leader()?;
@@ -370,7 +371,7 @@ impl Play {
         self.write_and_see(3 * BOUND, BOUND, bytes, &why)
     }
 
-    /// A client writes for so long, and never waits longer than `bound` for a commit.
+    /// Writes for `time`, and checks that the gap between commits never exceeds `bound`.
     fn write_and_see(
         &mut self,
         time: Duration,
@@ -394,7 +395,8 @@ impl Play {
         Ok(())
     }
 
-    /// A change that would leave the cluster without a quorum is refused, however new the leader is.
+    /// A change that would leave the cluster without a quorum is rejected, even by a newly elected
+    /// leader.
     fn try_needed_server_removed(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         const BOUND: Duration = Duration::from_secs(10);
         let old = self.leader()?;
@@ -416,7 +418,7 @@ impl Play {
         self.start_all_again()
     }
 
-    /// Whoever has lost the leadership again and again is not given it at once.
+    /// A node that repeatedly loses leadership must not regain it immediately.
     fn try_flaky_server(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         const CHANGES_MAX: u64 = 14;
         let voters = self.voters();
@@ -443,8 +445,8 @@ impl Play {
         Ok(())
     }
 
-    /// Whoever has another state than a quorum finds it, though nothing more may be written, and has
-    /// theirs when it comes back without its own.
+    /// A node whose state differs from a quorum's detects this, even without further writes. After
+    /// it discards its state and restarts, it has the quorum's state.
     fn try_diverged(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         const BOUND: Duration = Duration::from_secs(15);
         let leader = self.leader()?;
@@ -461,7 +463,7 @@ impl Play {
         self.start_all_again()
     }
 
-    /// A vote needs no space worth naming.
+    /// A node can vote even if its disk is full.
     fn try_full_follower(&mut self, draws: &mut Draws) -> Result<(), Failure> {
         let leader = self.leader()?;
         let full = self.other_than(leader, draws);
@@ -469,7 +471,7 @@ impl Play {
         disk.set_capacity(disk.used());
         let bytes = usize::try_from(draws.log_uniform(1_000..=20_000)).unwrap_or_default();
         self.write_for(draws.millis(500..=3_000), Duration::from_millis(100), bytes)?;
-        // All others are needed: a quorum is just there.
+        // Leave a bare quorum, so that every remaining node is needed.
         let voters = self.voters();
         let mut may_die = (voters.len() - 1) / 2;
         self.world.crash(leader);

@@ -1,4 +1,4 @@
-//! The clients of a swarm: each asks one thing at a time, and waits, though not for ever.
+//! The clients of a swarm run. Each sends one request at a time and waits for it with a timeout.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::{
     },
 };
 
-/// A client. Every other one has a session, and tries an operation again until it is done.
+/// A client. Every second client has a session and retries its operations.
 pub(super) struct Client {
     draws: Draws,
     session: Option<u64>,
     sequence: u64,
-    /// An operation of the session that is not known to be done, and how often it was asked for.
+    /// The session's unacknowledged operation, and its number of attempts.
     open: Option<(Stamp, Action, u64)>,
     waits_for: Option<u64>,
     wake: Duration,
@@ -28,16 +28,16 @@ pub(super) struct Client {
     pub(super) lease_reads: u64,
 }
 
-/// How many keys a client of a store knows. Fewer than [`APPENDED`].
+/// The number of keys that a store's clients use. Less than [`APPENDED`].
 const MANY_KEYS: u64 = 24;
 
-/// Of the writes of clients without a session so many forget history.
+/// The percentage of writes by clients without a session that compact the history.
 const COMPACT_PERCENT: u64 = 15;
 
-/// So many take away a key.
+/// The percentage of those writes that delete a key.
 const DELETE_PERCENT: u64 = 15;
 
-/// Then a client leaves its operation, done or not, and goes on to the next.
+/// The number of attempts after which a client abandons an operation and starts the next.
 const TRIES_MAX: u64 = 6;
 
 impl Client {
@@ -54,7 +54,7 @@ impl Client {
         }
     }
 
-    /// Looks at what has come, and asks for something new when it is time.
+    /// Handles any response, and sends the next request when it is due.
     pub(super) fn act(&mut self, world: &mut World) -> Result<(), Failure> {
         let now = world.now();
         if let Some(request) = self.waits_for {
@@ -89,7 +89,7 @@ impl Client {
     }
 
     fn ask(&mut self, world: &mut World, id: NodeId) -> Result<u64, Failure> {
-        // A store has keys that are in use, and others that are let be for long.
+        // A store has both hot keys and keys that are rarely written.
         let is_store = world.setup.machine == MachineKind::Store;
         let keys = if is_store && self.draws.percent(50) { MANY_KEYS } else { 3 };
         let key = self.draws.below(keys);
@@ -104,7 +104,7 @@ impl Client {
         } else if is_read {
             let lease = 0 < world.setup.config.clock_drift_ppm_max && by_lease;
             self.lease_reads += u64::from(lease);
-            // Half of the reads are of what the sessions append to.
+            // Half of the reads are of keys that sessions append to.
             let key = if by_lease { key } else { key + APPENDED };
             return world.read_with(
                 id,
@@ -121,7 +121,7 @@ impl Client {
                 return world.call(id, Action::Delete { key }, None);
             }
         }
-        // Every value is written once: a read tells which write it has seen.
+        // Values are unique, so a read identifies the write that it observed.
         let value = world.requests.next_number();
         let Some(session) = self.session else {
             return world.write(id, Some(key), value, padding);
@@ -134,10 +134,10 @@ impl Client {
     }
 }
 
-/// Keys from here on are appended to, those before are overwritten.
+/// The first of the keys that are appended to. Lower keys are overwritten.
 const APPENDED: u64 = 100;
 
-/// Who leads, or believes so.
+/// Returns a node that believes it is the leader.
 pub(super) fn leader(world: &World) -> Option<NodeId> {
     let leads = |id: &NodeId| world.status(*id).is_some_and(|status| status.role == Role::Leader);
     world.node_ids().filter(leads).max_by_key(|&id| world.status(id).map(|status| status.term))

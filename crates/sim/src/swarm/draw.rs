@@ -1,7 +1,7 @@
-//! From a seed to a scenario.
+//! Generates a scenario from a seed.
 //!
-//! Each seed draws which classes of faults there are at all, and how often something happens, so
-//! that rare combinations get runs of their own.
+//! Each seed selects which fault classes are enabled and how often faults occur, so that rare
+//! combinations get dedicated runs.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Faults that come and go together, and how often one of them is drawn.
+/// Groups of faults that are enabled together, each with its probability.
 const CLASSES: &[(u64, &[What])] = &[
     (50, &[What::Crash]),
     (30, &[What::CrashAll]),
@@ -47,7 +47,7 @@ const CLASSES: &[(u64, &[What])] = &[
     ),
 ];
 
-/// What ends faults.
+/// The steps that end faults.
 const REPAIRS: &[What] = &[
     What::HealAll,
     What::Heal,
@@ -111,7 +111,7 @@ fn draw_basis(seed: u64) -> Scenario {
             let class = *draws.pick(&classes);
             *draws.pick(class)
         };
-        // All at once is rare, or nothing else would happen.
+        // Crash all nodes only rarely, or the run would make no progress.
         if what == What::CrashAll && draws.percent(80) {
             continue;
         }
@@ -122,7 +122,7 @@ fn draw_basis(seed: u64) -> Scenario {
 
 fn draw_args(what: What, scenario: &Scenario, is_repair: bool, draws: &mut Draws) -> [u64; 2] {
     let any = draws.within(1..=scenario.setup.nodes + 2);
-    // The leader is the one that hurts.
+    // Prefer the leader, because faults there are the most disruptive.
     let whom = if draws.percent(35) { LEADER } else { any };
     match what {
         What::CrashAll | What::StartAll | What::HealAll | What::DiskSpace => [0; 2],
@@ -195,8 +195,8 @@ fn draw_setup(seed: u64, shape: &mut Draws) -> Setup {
     setup
 }
 
-/// What was added later is drawn apart, so that the rest of each world stays what it was. Every
-/// third one is of whole servers.
+/// Draws further settings from a separate stream, so that they do not change the rest of a seed's
+/// scenario. About a third of the runs use the store.
 fn draw_more(setup: &mut Setup) {
     let mut shape = Draws::new(Dice::new(setup.seed), Stream::Shape, 1);
     setup.given_back = if shape.percent(50) { shape.log_uniform(10_000..=1_000_000) } else { 0 };
@@ -231,7 +231,7 @@ fn draw_config(setup: &mut Setup, shape: &mut Draws) {
     let drift = u32::try_from(setup.clock_drift).unwrap_or(u32::MAX);
     let config = &mut setup.config;
     config.purge_entries_min = shape.log_uniform(1..=30);
-    // Down to the tip of the log, so that whoever lags a little needs a snapshot.
+    // Purge close to the end of the log, so that even a slightly lagging follower needs a snapshot.
     if shape.percent(60) {
         config.log_keep_bytes = shape.log_uniform(1..=4_000);
         config.log_bytes_max = config.log_keep_bytes + shape.log_uniform(1..=8_000);
@@ -239,7 +239,7 @@ fn draw_config(setup: &mut Setup, shape: &mut Draws) {
         config.log_keep_bytes = 0;
     }
     if shape.percent(50) {
-        // The clocks keep to what is promised of them.
+        // The actual clock drift stays within the configured bound.
         config.clock_drift_ppm_max = drift + 1;
     }
     if shape.percent(50) {

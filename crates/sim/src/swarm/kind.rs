@@ -1,7 +1,7 @@
-//! Kinds of trouble that random worlds have besides the classes of `draw.rs`.
+//! Fault kinds that random scenarios may have in addition to the classes in `draw.rs`.
 //!
-//! Each draws from dice of its own, so a world keeps all else that it is when a kind is added or
-//! left out.
+//! Each kind uses its own random stream, so adding or omitting one does not change the rest of a
+//! scenario.
 
 use std::time::Duration;
 
@@ -89,8 +89,7 @@ kinds! {
 }
 
 impl Kind {
-    /// Puts this kind of trouble into a scenario: for certain, or if the dice of this world say
-    /// so.
+    /// Adds this fault kind to a scenario, always if `is_asked` and otherwise at random.
     pub(super) fn add_to(self, scenario: &mut Scenario, is_asked: bool) {
         let dice = Dice::new(scenario.setup.seed);
         let number = FIRST_KEY + self as u64;
@@ -117,7 +116,7 @@ impl Kind {
                 setup.slow_reads = shape.log_uniform(100_000..=1_000_000);
                 let cache = shape.log_uniform(1..=5_000);
                 setup.config.log_cache_bytes_max = usize::try_from(cache).unwrap_or_default();
-                // Leaders that write what nobody else has, while somebody is being caught up.
+                // Isolate leaders with unreplicated entries while a follower is catching up.
                 steps.pause = steps.pause.min(2_000_000);
                 steps.add(|draws, _| {
                     let is_cut = draws.percent(50);
@@ -172,7 +171,8 @@ fn fill_disk(draws: &mut Draws, whom: u64) -> (What, [u64; 2]) {
     }
 }
 
-/// Mostly not the leader: the next one knows nothing of it.
+/// Backs up or rolls back a disk. It is usually not the leader's, because the next leader could not
+/// detect the rollback.
 fn set_back(draws: &mut Draws, _: u64) -> (What, [u64; 2]) {
     let whom = draws.within(1..=7);
     (if draws.percent(30) { What::BackUp } else { What::SetBack }, [whom, 0])
@@ -188,25 +188,25 @@ fn damage_in_change(draws: &mut Draws, whom: u64) -> (What, [u64; 2]) {
     }
 }
 
-/// The keys of the dice before are taken.
+/// Lower RNG keys are used elsewhere.
 const FIRST_KEY: u64 = 16;
 
 /// Adds steps to a scenario.
 struct Steps<'a> {
     draws: Draws,
-    /// At most so many microseconds pass between two.
+    /// The maximum time between two steps, in microseconds.
     pause: u64,
     scenario: &'a mut Scenario,
 }
 
 impl Steps<'_> {
-    /// At last all servers are healed, and then tried.
+    /// Ends the scenario by healing all servers and running this trial.
     const fn end_with(&mut self, trial: Trial) {
         self.scenario.trial = trial;
         self.scenario.rest = 0;
     }
 
-    /// From time to time a server gets the newer version, or, so often in a hundred, the older.
+    /// Occasionally upgrades a server, or downgrades it with a probability of `back` percent.
     fn change_versions(&mut self, back: u64) {
         self.scenario.setup.has_versions = true;
         self.add(|draws, whom| {
@@ -215,15 +215,16 @@ impl Steps<'_> {
         });
     }
 
-    /// As [`add`](Self::add), and mostly several times between two elections.
+    /// Like [`add`](Self::add), but usually with several steps between two elections.
     fn add_often(&mut self, next: impl Fn(&mut Draws, u64) -> (What, [u64; 2])) {
         self.pause = self.pause.min(1_000_000);
         self.add(next);
     }
 
-    /// Whoever is told to stand, and whoever votes for it, may forget that at once, and the others
-    /// may not have heard of it. When both are back somebody else is to take over, or the same one
-    /// while few can hear it. The vote may come as late as that.
+    /// Corrupts the logs of a candidate and one of its voters right after they vote, so that both
+    /// may forget the vote before the other nodes learn of the term. After they restart, leadership
+    /// is transferred to another node, or to the same candidate while it is partitioned with few
+    /// peers. The original vote may arrive that late.
     fn damage_in_elections(&mut self) {
         let are_votes_late = self.draws.percent(50);
         let setup = &mut self.scenario.setup;
@@ -263,7 +264,7 @@ impl Steps<'_> {
         self.scenario.steps.sort_by_key(|step| step.at);
     }
 
-    /// From time to time what `next` says is done to someone.
+    /// Adds the steps returned by `next` at random intervals, each with a random target node.
     fn add(&mut self, next: impl Fn(&mut Draws, u64) -> (What, [u64; 2])) {
         let mut at = Duration::ZERO;
         loop {

@@ -1,4 +1,5 @@
-//! The operator of a swarm: members come, go and are replaced, and servers that join are set up.
+//! The simulated operator of a swarm run. It adds, removes and replaces members, and provisions the
+//! servers that join.
 
 use std::time::Duration;
 
@@ -10,11 +11,11 @@ use crate::{
     scenario::{LEADER, What},
 };
 
-/// More servers than this are not set up in one world.
+/// The maximum number of nodes in one run.
 const NODES_MAX: usize = 24;
 
 impl Play {
-    /// Sets up the servers that the committed membership names and that are not there yet.
+    /// Provisions the committed members that do not exist yet.
     pub(super) fn set_up(&mut self) -> Result<(), Failure> {
         let (at, _) = self.world.committed_membership();
         if at == self.membership_at {
@@ -28,10 +29,10 @@ impl Play {
         Ok(())
     }
 
-    /// Asks some node for a change.
+    /// Requests a membership change on some node.
     pub(super) fn change_members(&mut self, what: What, arg: u64) -> Result<(), Failure> {
         let up: Vec<NodeId> = self.world.node_ids().filter(|&id| self.world.is_up(id)).collect();
-        // Most operators find the leader.
+        // Usually send the request to the leader.
         let any = usize::try_from(arg % 7).ok().and_then(|at| up.get(at % up.len().max(1)));
         let asked = leader(&self.world).filter(|_| !arg.is_multiple_of(3)).or(any.copied());
         let (Some(asked), Some(member)) = (asked, self.member(what, arg)) else { return Ok(()) };
@@ -39,7 +40,7 @@ impl Play {
         if NODES_MAX <= nodes && matches!(what, What::AddLearner | What::Replace) {
             return Ok(());
         }
-        // Whoever does not look relies on the leader, who has to refuse.
+        // A careless operator skips the check and relies on the leader to reject the change.
         let takes_away = !self.scenario.is_careless
             && matches!(what, What::Remove | What::Demote | What::Replace);
         if !self.world.are_all_intact()
@@ -70,13 +71,13 @@ impl Play {
         self.world.change_membership(asked, ChangeSet::one(change)).map(|_| ())
     }
 
-    /// Whether a change that was asked for may still come to something.
+    /// Whether a requested change may still take effect.
     pub(super) fn is_changing(&self) -> bool {
         let patience = self.world.setup.request_timeout + Duration::from_secs(3);
         self.world.now() < self.last_change + patience && self.addresses != 0
     }
 
-    /// The member that an argument means: one that the change makes sense for, if there is one.
+    /// Maps a step's argument to a member, preferring one to which the change applies.
     fn member(&self, what: What, arg: u64) -> Option<NodeId> {
         if arg == LEADER && what != What::Promote {
             return leader(&self.world);
@@ -93,7 +94,7 @@ impl Play {
             })
             .map(|member| member.id)
             .collect();
-        // Whoever has lost its disk is replaced first.
+        // Replace members that have lost their disk first.
         if matches!(what, What::Replace | What::Remove) {
             let is_lost = |id: &NodeId| self.world.is_dead(*id);
             if fitting.iter().any(is_lost) {
@@ -105,5 +106,5 @@ impl Play {
     }
 }
 
-/// Before the first change.
+/// The membership entry ID before the first change.
 pub(super) const NO_MEMBERSHIP: EntryId = EntryId::ZERO;

@@ -1,4 +1,4 @@
-//! Plays the worlds of many seeds on several threads.
+//! Runs many seeds on several threads.
 
 use std::{
     cell::RefCell,

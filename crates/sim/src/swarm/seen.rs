@@ -1,5 +1,4 @@
-//! What runs have seen: whoever runs the swarm asks for what it is meant to see, lest it checks
-//! nothing.
+//! Coverage counters, which let a caller verify that the runs reached the cases under test.
 
 macro_rules! seen {
     ($($name:ident $text:literal,)*) => {

@@ -1,4 +1,4 @@
-//! The operator who upgrades the servers of a swarm one by one, and puts some back.
+//! The simulated operator that upgrades servers one at a time and downgrades some again.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use kontiki_raft::NodeId;
 use super::{Trial, play::Play};
 use crate::report::trace::Failure;
 
-/// What a change of one member counts for among the requests that wait.
+/// The size that a change of one member is charged against the limit on queued requests.
 const CHANGE_BYTES: usize = 1024;
 
 impl Play {
-    /// What servers do beside their clients, where versions differ.
+    /// Runs the servers' version announcements in mixed-version scenarios.
     pub(super) fn poll_versions(&mut self) -> Result<(), Failure> {
         if self.scenario.setup.has_versions && self.world.application.is_none() {
             self.world.poll_versions()
@@ -20,7 +20,7 @@ impl Play {
         }
     }
 
-    /// A node gets the other version; one that runs is started anew with it.
+    /// Installs the other version on a node, and restarts the node if it is running.
     pub(super) fn change_version(&mut self, id: NodeId, is_upgrade: bool) -> Result<(), Failure> {
         let was_up = self.world.is_up(id);
         let is_changed = match &self.world.application {
@@ -34,12 +34,13 @@ impl Play {
         Ok(())
     }
 
-    /// When the last server is upgraded the level rises by itself, and newer commands are used.
+    /// Checks that upgrading the last server raises the feature level automatically, and that newer
+    /// commands are then used.
     pub(super) fn finish_upgrade(&mut self) -> Result<(), Failure> {
         const LIMIT: Duration = Duration::from_secs(30);
         let (setup, trial) = (&self.scenario.setup, self.scenario.trial);
         let room = setup.config.uncommitted_bytes_max;
-        // A trial leaves its trouble behind.
+        // A trial leaves its faults in place.
         if !setup.has_versions || self.scenario.rest != 0 || trial != Trial::None {
             return Ok(());
         }
@@ -48,7 +49,7 @@ impl Play {
         let (_, membership) = self.world.committed_membership();
         let is_intact =
             membership.members.iter().all(|m| serves(m.id) && !self.world.is_damaged(m.id));
-        // Nor can a node be asked to change them all at once where it may hold next to nothing.
+        // A change of all members also cannot succeed if the request queue is too small for it.
         if !is_intact || room < CHANGE_BYTES * membership.members.len() {
             return Ok(());
         }

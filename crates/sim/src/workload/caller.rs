@@ -24,9 +24,9 @@ pub(crate) struct Caller {
 /// The result of a request.
 #[derive(Debug)]
 pub(crate) struct Completion {
-    /// What was asked for.
+    /// The requested action.
     pub(crate) action: Option<Action>,
-    /// Where it was applied, if that is known.
+    /// The index at which the request was applied, if known.
     pub(crate) applied: Option<Index>,
 }
 
@@ -36,7 +36,7 @@ impl Caller {
         Self { draws, waits_for: None, asked_at: never, patience: never, wake: never }
     }
 
-    /// When it asked last.
+    /// Returns the time of the last request.
     pub(crate) const fn asked_at(&self) -> Duration {
         self.asked_at
     }

@@ -7,13 +7,13 @@ use kontiki_store::{LeaseCommand, StoreCommand};
 /// A simulated client's command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
-    /// The request that it belongs to. No two commands share one.
+    /// The ID of the request, which is unique to this command.
     pub(crate) request: u64,
     /// The operation that this is an attempt of, if the client retries.
     pub(crate) stamp: Option<Stamp>,
     /// A transaction makes the operation idempotent, because a store has no client sessions.
     pub(crate) is_guarded: bool,
-    /// What it does.
+    /// The effect on the state machine.
     pub(crate) action: Action,
 }
 

@@ -25,13 +25,13 @@ use crate::{
     },
 };
 
-/// Keys from here on are put with leases. No client reads them.
+/// The first of the keys that are written with leases. No client reads them.
 pub(crate) const LEASED: u64 = 200;
 
-/// How many those are.
+/// The number of keys that are written with leases.
 pub(crate) const LEASED_KEYS: u64 = 12;
 
-/// A client that has a lease from time to time.
+/// A client that intermittently holds a lease.
 #[derive(Debug)]
 pub(crate) struct Holder {
     caller: Caller,
@@ -193,7 +193,7 @@ impl World {
     }
 }
 
-/// Where `commit_times` has an entry.
+/// Returns the position of an entry in `commit_times`.
 pub(crate) fn index_place(index: u64) -> usize {
     index.checked_sub(1).and_then(|at| usize::try_from(at).ok()).unwrap_or(usize::MAX)
 }

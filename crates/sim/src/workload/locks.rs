@@ -20,20 +20,20 @@ use crate::{
     },
 };
 
-/// Keys from here on are locks. No other client touches them.
+/// The first of the keys that are used as locks. No other client accesses them.
 const LOCKS: u64 = 300;
 
-/// How many there are.
+/// The number of locks.
 const LOCK_COUNT: u64 = 2;
 
-/// Leases of these clients have ids from here on, and their number in the upper half.
+/// The base for these clients' lease IDs. The upper half of an ID identifies the client.
 const FIRST_LEASE: u64 = 100;
 
-/// A lock that a client has, or had.
+/// A lock that a client holds or has held.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     key: u64,
-    /// When it was taken, and until when the client may rely on it.
+    /// When the lock was acquired, and until when the client may rely on it.
     since: Duration,
     until: Duration,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Locker {
     lease: i64,
     ttl: i64,
     has_lease: bool,
-    /// Until when its lease lives at least.
+    /// The earliest time at which the client's lease can expire.
     alive_until: Duration,
     is_holding: bool,
     held: Option<Held>,

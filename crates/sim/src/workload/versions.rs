@@ -29,7 +29,8 @@ const NEW: u64 = 2;
 /// The installed version and announcement state of each node.
 #[derive(Debug, Default)]
 pub(crate) struct Versions {
-    /// Those that have the newer version, at their next start at the latest.
+    /// The nodes that have the newer version installed. They run it from their next start at the
+    /// latest.
     upgraded: BTreeSet<NodeId>,
     announcers: BTreeMap<NodeId, Announcer>,
     /// All members have run the newer version simultaneously, so downgrades have ended.
@@ -46,7 +47,7 @@ struct Announcer {
     restored: u64,
     has_asked: bool,
     waits_for: Option<u64>,
-    /// When it has used a newer command last.
+    /// When the node last proposed a newer command.
     newer_at: Duration,
 }
 
@@ -57,7 +58,7 @@ const NEWER_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Notice {
     Statement(NodeId, LevelStatement),
-    /// A command that is known from this level on.
+    /// A command that requires this feature level.
     Newer(u64),
 }
 
@@ -66,7 +67,7 @@ const QUESTION: u8 = 0xa1;
 const NEWER: u8 = 0xa3;
 
 impl Notice {
-    /// Kind, node, level, and five bytes for an index.
+    /// Encodes the kind, the node, the level and a five-byte index.
     fn encode(self) -> Action {
         let (kind, id, level, answers) = match self {
             Self::Newer(level) => (NEWER, 0, level, 0),
@@ -94,7 +95,7 @@ impl Notice {
     }
 }
 
-/// The part of a state machine that knows of versions.
+/// The feature level state of a state machine.
 #[derive(Debug)]
 pub(crate) struct Features {
     levels: FeatureLevels,
@@ -187,14 +188,14 @@ impl World {
         level_of(self.committed_membership().1) == NEW
     }
 
-    /// What the servers know of each other's versions.
+    /// Describes each server's view of its peers' versions.
     pub(crate) fn describe_versions(&self) -> String {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let levels: Vec<_> = processes.map(|p| &p.applier.machine().features.levels).collect();
         format!("{levels:?}, {:?}", self.versions)
     }
 
-    /// Whether every member runs the newer version at this moment.
+    /// Records whether every member currently runs the newer version.
     pub(crate) fn note_versions(&mut self) {
         let (_, membership) = self.invariants.committed_membership();
         let runs_new = |id: NodeId| {
@@ -251,7 +252,7 @@ impl World {
         Ok(())
     }
 
-    /// A server raises the level when it is due, with all members in one change.
+    /// Raises the cluster's level when it is due, by updating all members in one change.
     fn raise_level(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
         let status = process.node.status();

@@ -29,14 +29,14 @@ use crate::{
     },
 };
 
-/// All clients that watch.
+/// All watch clients.
 #[derive(Debug)]
 pub(crate) struct Watchers {
     clients: Vec<Client>,
     pub(crate) counts: Counts,
 }
 
-/// What became of them.
+/// Statistics of the watch clients.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) events: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Counts {
 #[derive(Clone, Debug)]
 pub(crate) struct WatchedKeys {
     first: Bytes,
-    /// As in a range of etcd.
+    /// The end of the range, with etcd's `range_end` semantics.
     end: Bytes,
     pub(crate) wants_prev: bool,
 }
@@ -95,7 +95,7 @@ struct Client {
     session: Option<Session>,
 }
 
-/// A client at a server.
+/// A client's connection to a server.
 #[derive(Debug)]
 struct Session {
     node: NodeId,
@@ -220,7 +220,7 @@ impl Client {
         (0..self.watchers.len()).try_for_each(|at| self.watch(world, at))
     }
 
-    /// Adds a watcher, from the first revision on that it has not seen.
+    /// Adds a watcher that starts at the first revision it has not seen.
     fn watch(&mut self, world: &mut World, at: usize) -> Checked {
         let Some(session) = &mut self.session else { return Ok(()) };
         let Some((kv, _)) = world.serving(session.node) else { return Ok(()) };

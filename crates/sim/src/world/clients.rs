@@ -104,7 +104,7 @@ impl World {
         let number = self.requests.ask(id, self.now(), deadline, ask);
         self.note(Note::Asked { node: id, request: number, is_read });
         let Some(process) = &self.nodes[place(id)].process else {
-            // Nobody listens there.
+            // The node is down.
             self.requests.on_down(id, self.now());
             return Ok(number);
         };

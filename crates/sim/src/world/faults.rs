@@ -14,7 +14,7 @@ use crate::{
     world::{network::NetworkSettings, node::NodeEvent, rng::Stream},
 };
 
-/// A peer that notices that a process has ended notices within this time.
+/// The maximum time for a peer to detect that a process has exited, if it detects it at all.
 const UNREACHABLE_NANOS_MAX: u64 = 50_000_000;
 
 impl World {
@@ -114,7 +114,7 @@ impl World {
         self.break_connections(id, count);
     }
 
-    /// The connections to a process that ended break: most peers notice soon, some never.
+    /// Breaks the connections to an exited process. Most peers detect this soon, and some never do.
     fn break_connections(&mut self, id: NodeId, count: u64) {
         for peer in self.node_ids() {
             let Some(process) = &self.nodes[place(peer)].process else { continue };
@@ -202,7 +202,7 @@ impl World {
             node.resumed += Duration::from_nanos(self.now - since);
         }
         node.other_count += 1;
-        // A process that wakes up may look at its timers first or at its inbox.
+        // A resumed process may handle either its timers or its messages first.
         let looks_first = self.dice.chance(500_000, Stream::Timer, id.get(), node.other_count);
         self.note(Note::Fault(Fault::Resume(id)));
         let looked = if looks_first { self.finish(id) } else { Ok(()) };
@@ -233,7 +233,7 @@ impl World {
             return false;
         };
         let path = &files[usize::try_from(luck % count).unwrap_or_default()];
-        // Behind the last byte that is not zero nothing was ever written.
+        // Nothing was written after the last non-zero byte.
         let content = disk.content(path);
         let used = content.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
         let bits = u64::try_from(used).unwrap_or_default() * 8;

@@ -30,7 +30,7 @@ pub(crate) struct Kv {
     store: Arc<Store>,
     /// A flush is scheduled.
     pub(crate) is_scheduled: bool,
-    /// It has failed for good; the process is about to exit.
+    /// The store has failed permanently, and the process is about to exit.
     pub(crate) has_failed: bool,
     /// The number of installed snapshots.
     pub(crate) restores: u64,
@@ -46,12 +46,12 @@ enum Changed {
     These(Vec<i64>),
 }
 
-/// An event of history, as a model knows it.
+/// A history event, as the reference model represents it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KvEvent {
     pub(crate) revision: i64,
     pub(crate) key: Bytes,
-    /// Empty in a deletion, and nowhere else.
+    /// Empty if and only if the event is a deletion.
     pub(crate) value: Bytes,
     pub(crate) lease: i64,
 }
@@ -135,7 +135,8 @@ impl Kv {
         Ok(effects)
     }
 
-    /// `is_before` if the batch ends before the entry `at`, which needs to see what it did.
+    /// Applies a batch. `is_before` is set if the batch ends before the entry `at`, which depends
+    /// on its effects.
     fn apply_batch(
         &self,
         batch: &mut Vec<(u64, u64, StoreCommand)>,
@@ -219,7 +220,7 @@ impl Kv {
         })
     }
 
-    /// The value of a key, by way of a range.
+    /// Reads the value of a key with a range request.
     pub(crate) fn value(&self, key: u64) -> Result<Option<Bytes>, Fatal> {
         let request = RangeRequest { key: value_key(key), ..RangeRequest::default() };
         let found = self.range(&request)?;
@@ -247,7 +248,7 @@ impl Kv {
         self.range(&range)
     }
 
-    /// Every event that is kept from the compact revision on, in order.
+    /// Returns all retained events from the compact revision on, in order.
     pub(crate) fn history(&self) -> Result<Vec<KvEvent>, Fatal> {
         let mut events = Vec::new();
         let scanned = self.store.scan_events(self.compact_revision(), &mut |event| {
@@ -288,7 +289,7 @@ impl Kv {
         Ok(machine)
     }
 
-    /// Reads every frame that there is, as a follower would get it.
+    /// Reads every frame, as a snapshot transfer to a follower would.
     pub(crate) fn verify(&self) -> Result<(), String> {
         let snapshot = self.store.snapshot().map_err(|fatal| fatal.to_string())?;
         snapshot.write_to(&mut io::sink()).map_err(|error| error.to_string())

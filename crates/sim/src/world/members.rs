@@ -98,7 +98,7 @@ impl World {
             || self.nodes.get(place(id)).is_some_and(has_lost)
     }
 
-    /// Whether its process is about to exit, for its disk has failed.
+    /// Whether the node's process is about to exit because its disk has failed.
     pub(crate) fn has_failed(&self, id: NodeId) -> bool {
         let Some(process) = &self.nodes[place(id)].process else { return false };
         process.node.status().soft_state.role == Role::Stopped
@@ -137,7 +137,7 @@ impl World {
         is_sound && takes_part && self.committed_membership().1.has_removed(id)
     }
 
-    /// Copies all that a node has on its disk, as a power failure would leave it now.
+    /// Copies a node's disk, as a power failure would leave it now.
     pub(crate) fn back_up(&mut self, id: NodeId) {
         if !self.is_set_up(id) || self.is_damaged(id) {
             return;
@@ -176,7 +176,7 @@ impl World {
         self.note(Note::Fault(Fault::SetBack(id)));
     }
 
-    /// Whether it can run, and holds all that it has acknowledged.
+    /// Whether the node can run and has all the data that it acknowledged.
     fn is_intact(&self, id: NodeId) -> bool {
         self.is_set_up(id) && !self.is_damaged(id)
     }
@@ -236,7 +236,7 @@ impl World {
         memberships.iter().all(|membership| membership.has_quorum(counts))
     }
 
-    /// One of these nodes that runs and belongs to the cluster.
+    /// Returns one of these nodes that is a running member.
     pub(crate) fn any_member(&self, nodes: &[NodeId]) -> Option<NodeId> {
         let (_, membership) = self.committed_membership();
         let fits = |id: &&NodeId| membership.member(**id).is_some() && self.is_up(**id);

@@ -74,12 +74,12 @@ pub(crate) struct Network {
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     is_cut: bool,
-    /// Packets of more than [`PACKET_BYTES`] vanish.
+    /// Packets larger than [`PACKET_BYTES`] are dropped.
     is_narrow: bool,
     /// This link's own bandwidth limit, in bytes per second.
     rate: u64,
     sent: u64,
-    /// By lane: when the last message arrives, so that the next can arrive after it.
+    /// The arrival time of the last message in each lane, used for ordered delivery.
     last_arrival: [u64; 2],
     /// When each lane's queue will be empty. The snapshot lane is last.
     free_at: [u64; 3],
@@ -89,13 +89,14 @@ struct Link {
     last_bulk: u64,
 }
 
-/// What a wrong MTU lets through: a little less than an Ethernet frame.
+/// The largest packet that passes a link with a misconfigured MTU, slightly less than an Ethernet
+/// frame.
 const PACKET_BYTES: usize = 1_400;
 
-/// The lane of snapshots, behind those of messages.
+/// The index of the snapshot lane, which follows the message lanes.
 const SNAPSHOTS: usize = 2;
 
-/// When a message arrives: not at all, once or twice.
+/// The arrival times of a message, which is delivered zero, one or two times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrivals {
     /// The queue was full.
@@ -110,7 +111,7 @@ impl Network {
         Self { settings, dice, queue_bytes_max, links: Vec::new() }
     }
 
-    /// How many bytes were sent to this node since the beginning.
+    /// Returns the total number of bytes sent to this node.
     pub(crate) fn bytes_to(&self, to: NodeId) -> u64 {
         self.links.iter().map(|links| links[place(to)].bytes).sum()
     }
@@ -128,13 +129,13 @@ impl Network {
         &mut self.links[place(from)][place(to)]
     }
 
-    /// Cuts or heals one direction. True if that changes anything.
+    /// Cuts or heals one direction. Returns whether the state changed.
     pub(crate) fn set_cut(&mut self, from: NodeId, to: NodeId, is_cut: bool) -> bool {
         let link = self.link(from, to);
         std::mem::replace(&mut link.is_cut, is_cut) != is_cut
     }
 
-    /// Lets large packets vanish in one direction, or not. True if that changes anything.
+    /// Sets whether large packets are dropped in one direction. Returns whether the state changed.
     pub(crate) fn set_narrow(&mut self, from: NodeId, to: NodeId, is_narrow: bool) -> bool {
         let link = self.link(from, to);
         std::mem::replace(&mut link.is_narrow, is_narrow) != is_narrow
@@ -150,7 +151,7 @@ impl Network {
         self.links[place(from)][place(to)].is_cut
     }
 
-    /// Whether a message that is due now is let through.
+    /// Whether a message that is due now is delivered.
     pub(crate) fn delivers(&self, from: NodeId, to: NodeId) -> bool {
         self.settings.keeps_in_flight || !self.is_cut(from, to)
     }
@@ -257,7 +258,7 @@ impl Network {
             && is_reply
             && dice.below(3, Stream::Reorder, key, count) < 2
         {
-            // As in the course's network: 200 ms and up to 2 s more, the longer the rarer.
+            // As in the course's network: 200 ms plus up to 2 s, with longer delays less likely.
             let bound = 1 + dice.below(2_000, Stream::Reorder, !key, count);
             let more = 200 + dice.below(bound, Stream::Reorder, key, !count);
             arrival += more * 1_000_000;
@@ -301,7 +302,7 @@ mod tests {
     const B: NodeId = NodeId(2);
     const MILLI: u64 = 1_000_000;
 
-    /// Two nodes; links without delay that carry a byte in a microsecond.
+    /// Creates two nodes whose links have no latency and carry one byte per microsecond.
     fn network(has_lanes: bool) -> Network {
         let settings = NetworkSettings {
             delay: (Duration::ZERO, Duration::ZERO),
@@ -340,7 +341,7 @@ mod tests {
             let waits = if has_lanes { MILLI } else { 5 * MILLI };
             assert!(matches!(small, Arrivals::Once(at) if at <= waits + 1 && waits <= at));
             assert_eq!(network.send(0, A, B, &message(true), 9_000), Arrivals::Full);
-            // The other way is free, and later this one is again.
+            // The reverse direction has room, and so does this one after its queue drains.
             assert_ne!(network.send(0, B, A, &message(true), 9_000), Arrivals::Full);
             assert_ne!(network.send(9 * MILLI, A, B, &message(true), 9_000), Arrivals::Full);
         }

@@ -1,4 +1,4 @@
-//! One node of the world: its disk, and the process that runs on it now, if any.
+//! A simulated node: its disk and its running process, if any.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,7 +35,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) disk: Arc<SimDisk>,
-    /// The state machine, as it was last made durable.
+    /// The last durable state of the state machine.
     pub(crate) saved: Saved,
     /// The highest index that its store has reported as durable.
     pub(crate) kv_durable: Index,
@@ -47,24 +47,24 @@ pub(crate) struct Node {
     pub(crate) store_rollbacks: u64,
     /// It has detected that its state diverged.
     pub(crate) has_diverged: bool,
-    /// An older copy of all that it has on its disk.
+    /// An older copy of the node's disk.
     pub(crate) backup: Option<Box<Backup>>,
     /// It has durably recorded contact with a peer.
     pub(crate) has_had_peers: bool,
     pub(crate) process: Option<Process>,
-    /// The membership that its data directory is made with. `None` before it has joined.
+    /// The membership with which its data directory is initialized. `None` before it has joined.
     pub(crate) genesis: Option<Membership>,
     /// The end of the current disk stall.
     pub(crate) stalled_until: u64,
     /// Its disk was destroyed.
     pub(crate) is_dead: bool,
-    /// How many processes there have been.
+    /// The number of processes started so far.
     pub(crate) incarnations: u64,
     /// The events queued while it is paused.
     pub(crate) held: Option<Vec<NodeEvent>>,
     /// When its clock was stopped.
     pub(crate) suspended_at: Option<u64>,
-    /// When it last came back from a pause.
+    /// When the node last resumed from a pause.
     pub(crate) resumed: Duration,
     pub(crate) counts: Counts,
     /// RNG keys for decisions about this node.
@@ -114,7 +114,7 @@ pub(crate) struct Process {
     pub(crate) apply_reader: Arc<WatchedReader>,
     pub(crate) snapshots: Snapshots,
     pub(crate) transfers: SnapshotTransfers,
-    /// The core needs nothing up to here.
+    /// The index up to which the core has requested a purge.
     pub(crate) purge_asked: Index,
     pub(crate) is_filling: bool,
     /// Queued apply jobs.
@@ -125,15 +125,15 @@ pub(crate) struct Process {
     pub(crate) is_retrying: bool,
     /// A retry of a log write is scheduled.
     pub(crate) is_retrying_write: bool,
-    /// The world time of its timer.
+    /// The simulation time at which its timer fires.
     pub(crate) timer: Option<u64>,
-    /// Its data directory.
+    /// The ID of its data directory.
     pub(crate) store: StoreId,
-    /// The membership in force.
+    /// The current membership.
     pub(crate) membership: Arc<Membership>,
     /// The store IDs of the peers that this process has seen.
     pub(crate) met: BTreeMap<NodeId, StoreId>,
-    /// The world time at which its leader lease ends.
+    /// The simulation time at which its leader lease ends.
     pub(crate) lease: Option<u64>,
     /// A sync is in progress.
     pub(crate) is_syncing: bool,
@@ -145,7 +145,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// The state machine has applied the log up to here.
+    /// Returns the state machine's applied index.
     pub(crate) fn applied(&self) -> Index {
         self.applier.position().applied.index
     }
@@ -172,7 +172,7 @@ impl fmt::Debug for Process {
 pub(crate) struct Clock {
     pub(crate) started: u64,
     pub(crate) offset: u64,
-    /// Nanoseconds it advances in a millisecond of the world.
+    /// The nanoseconds that this clock advances per millisecond of simulation time.
     pub(crate) rate: u64,
     /// The sum of its forward jumps.
     pub(crate) jumped: u64,
@@ -192,7 +192,7 @@ impl Clock {
         Duration::from_nanos(self.at(now).get())
     }
 
-    /// The first moment of the world at which this clock shows `deadline`.
+    /// Returns the earliest simulation time at which this clock reaches `deadline`.
     pub(crate) fn when(&self, deadline: Timestamp) -> u64 {
         let ahead = u128::from(deadline.get().saturating_sub(self.offset)) * EXACT_RATE;
         self.started + narrow(ahead.div_ceil(u128::from(self.rate)))
@@ -213,7 +213,7 @@ pub(crate) enum NodeEvent {
         from: NodeId,
         store: StoreId,
         bytes: Bytes,
-        /// Of the message, or [`NO_MESSAGE`].
+        /// The message's number, or [`NO_MESSAGE`].
         number: u64,
     },
     /// An input for one incarnation.

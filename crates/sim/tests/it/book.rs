@@ -1,16 +1,16 @@
-//! The runs of the book show what its pages say.
+//! Checks that the runs in the Learning Raft chapters match the text.
 
 use std::{fs, path::Path};
 
 use kontiki_sim::book::{CHAPTERS, FIGURES, Moment, chapter_named, moments};
 
-/// What is there at each remark of each run of a chapter, and at the end.
+/// Returns the cluster's state at each annotation and at the end, for each run of a chapter.
 fn told(chapter: &str) -> Vec<Vec<Moment>> {
     let traces = chapter_named(chapter).expect("a chapter").traces().expect("no rule is broken");
     traces.iter().map(|trace| moments(trace)).collect()
 }
 
-/// The moment at which this is said.
+/// Returns the state at the annotation that contains `words`.
 fn at<'a>(moments: &'a [Moment], words: &str) -> &'a Moment {
     moments.iter().find(|moment| moment.remark.contains(words)).expect(words)
 }
@@ -84,7 +84,8 @@ fn the_logs_of_figure_7_are_repaired() {
     }
 }
 
-/// Figure 8. Whoever lets old entries be committed by counting ends these runs with a broken rule.
+/// Figure 8. Committing entries of earlier terms by counting replicas violates an invariant in
+/// these runs.
 #[test]
 fn an_old_entry_on_a_majority_is_not_committed_by_counting() {
     let runs = told("counting");
@@ -138,7 +139,7 @@ fn book() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/book")
 }
 
-/// A page shows its runs, and those from a remark that is there.
+/// Each chapter's page embeds its runs and refers only to annotations that exist.
 #[test]
 fn every_run_has_its_page() {
     for chapter in CHAPTERS {
@@ -159,7 +160,7 @@ fn every_run_has_its_page() {
     }
 }
 
-/// `cargo run -p kontiki-sim --example book` draws them anew.
+/// Regenerate the figures with `cargo run -p kontiki-sim --example book`.
 #[test]
 fn the_small_pictures_are_those_of_the_present_runs() {
     for figure in FIGURES {

@@ -28,7 +28,7 @@ fn a_scenario_with_a_seed_is_a_run() {
     }
 }
 
-/// Threads do not disturb each other: a world lives on one of them and shares nothing.
+/// A simulation runs on one thread and shares no state with other threads.
 #[test]
 fn a_run_is_the_same_on_any_thread() {
     let expected = swarm::run_with_digest(7).expect("a world without violations");

@@ -1,4 +1,4 @@
-//! A test that has found a failure leaves a picture of it, and says where.
+//! Writes a trace viewer page for a failed run.
 
 use std::{
     cell::RefCell,
@@ -11,7 +11,7 @@ use std::{
 
 use kontiki_sim::{Listeners, Picture, fail_on_panic};
 
-/// Plays a run once more and draws it. What is returned belongs into the message of the test.
+/// Replays a run and writes its page. Returns a hint to include in the test's failure message.
 pub(crate) fn drawn(name: &str, play: impl FnOnce(&Listeners)) -> String {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.html"));
     let file = match File::create(&path) {
@@ -22,7 +22,7 @@ pub(crate) fn drawn(name: &str, play: impl FnOnce(&Listeners)) -> String {
     let mut listeners = Listeners::default();
     listeners.add(Rc::clone(&picture) as _);
     fail_on_panic();
-    // It has failed before: what comes of it now is in the picture.
+    // The run is known to fail, and the page records the failure.
     drop(catch_unwind(AssertUnwindSafe(|| play(&listeners))));
     match picture.borrow_mut().finish() {
         Ok(()) => format!("to see it: open {} in a browser", path.display()),

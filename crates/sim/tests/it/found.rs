@@ -1,4 +1,5 @@
-//! What the swarm has found, made smaller: each file below `found` failed once.
+//! Regression tests. Each file in `found` is a shrunk scenario that a randomized run once failed
+//! on.
 
 use std::{fs, path::Path};
 

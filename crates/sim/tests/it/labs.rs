@@ -1,4 +1,4 @@
-//! The scenarios of the labs, each under a few dozen seeds.
+//! Runs each lab scenario with a few dozen seeds.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,4 +1,4 @@
-//! The checkers of histories, checked: against trying all orders, and against lies.
+//! Tests the linearizability checkers against brute force and against altered histories.
 
 use kontiki_sim::{
     Dice, Draws, Stream,
@@ -11,10 +11,10 @@ use kontiki_sim::{
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const STEPS_MAX: u64 = 1_000_000;
 
-/// Whether there is an order, by trying them all.
+/// Tries every order and returns whether one is valid.
 fn brute_force<M: Model>(model: &M, history: &[Call<M::Action>]) -> bool {
     fn go<M: Model>(model: &M, left: &[&Call<M::Action>], state: &M::State) -> bool {
-        // What has no answer may be left out.
+        // Operations without a response may be omitted.
         if left.iter().all(|call| call.end.is_none()) {
             return true;
         }
@@ -47,8 +47,8 @@ fn request(draws: &mut Draws, number: u64, mod_revision: impl Fn(&str) -> u64) -
     }
 }
 
-/// A history that an honest store could have made: each operation takes effect at an instant
-/// between its call and its answer; one without an answer does so late, or never.
+/// Generates a valid history. Each operation takes effect at an instant between its call and its
+/// response. An operation without a response takes effect late or never.
 fn honest(
     draws: &mut Draws,
     count: u64,
@@ -85,7 +85,7 @@ fn honest(
     history
 }
 
-/// Tells one lie, or moves one operation in time.
+/// Alters one response, or shifts one operation in time.
 fn falsify(draws: &mut Draws, history: &mut [Call<Exchange>]) {
     let places: Vec<usize> = (0..history.len()).collect();
     let call = &mut history[*draws.pick(&places)];
@@ -107,7 +107,7 @@ fn falsify(draws: &mut Draws, history: &mut [Call<Exchange>]) {
     }
 }
 
-/// Three judges with one mind: the revisions, the search, and all orders there are.
+/// The revision-based checker, the generic search and brute force return the same verdict.
 #[test]
 fn the_checkers_agree_with_brute_force() {
     let mut draws = Draws::new(Dice::new(21), Stream::Client, 0);
@@ -129,8 +129,8 @@ fn the_checkers_agree_with_brute_force() {
     assert!(verdicts.iter().all(|&count| 2_000 < count), "one-sided: {verdicts:?}");
 }
 
-/// Long histories with many clients and lost answers: the truth is accepted, each lie is not,
-/// unless the search says that it is true after all.
+/// Uses long histories with many clients and lost responses. A valid history is accepted. An
+/// altered one is rejected, unless the generic search shows that it is still valid.
 #[test]
 fn a_lie_in_a_long_history_is_found() {
     let mut draws = Draws::new(Dice::new(22), Stream::Client, 0);
@@ -142,7 +142,7 @@ fn a_lie_in_a_long_history_is_found() {
         falsify(&mut draws, &mut history);
         match store::check(&Store::empty(), &history) {
             Ok(()) => {
-                // A change of a moment or of a lost request may be no lie at all.
+                // Changing a timestamp or a lost request may leave the history valid.
                 let verdict = search(&Store::empty(), &history, 20_000);
                 let is_refused = matches!(verdict, Verdict::NotLinearizable(_));
                 assert!(!is_refused, "round {round}: {verdict:?}");
@@ -156,8 +156,8 @@ fn a_lie_in_a_long_history_is_found() {
     assert!(100 < lies, "only {lies} lies were found");
 }
 
-/// While no server answers, clients leave hundreds of requests without an answer behind; a few of
-/// them were done all the same. Which ones, the rest of the history tells, not a search.
+/// An outage leaves hundreds of requests without a response, and a few of them took effect. The
+/// checker must infer which from the rest of the history, without an exhaustive search.
 #[test]
 fn an_outage_under_load_is_explained() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
@@ -186,7 +186,7 @@ fn an_outage_under_load_is_explained() {
     }
 }
 
-/// Whatever an answer claims, a history that leaves it out of order is refused with its reason.
+/// The report for an invalid history identifies the operation and the reason.
 #[test]
 fn the_report_names_what_cannot_follow() {
     let put = |value: &str, revision, start, end| Call {
@@ -213,7 +213,7 @@ fn the_report_names_what_cannot_follow() {
     assert!(unexplained.to_string().contains("no request could have"), "{unexplained}");
 }
 
-/// Counters: `Some(n)` is an increment that answered `n`, on one or on two of them.
+/// A model of counters. `Some(n)` is an increment of one or two counters that returned `n`.
 struct Counters {
     is_together: bool,
 }
@@ -243,7 +243,7 @@ impl Model for Counters {
     }
 }
 
-/// What shares no key, not even through others, is judged apart, with the same verdict.
+/// Checking disjoint groups of keys separately gives the same verdict as checking them together.
 #[test]
 fn parts_are_judged_as_the_whole() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
@@ -273,7 +273,7 @@ fn parts_are_judged_as_the_whole() {
     assert!(verdicts.iter().all(|&count| 1_000 < count), "one-sided: {verdicts:?}");
 }
 
-/// A search that is given up says so, and never yes.
+/// A search that exhausts its budget is undecided. It never reports success.
 #[test]
 fn a_search_that_is_cut_short_decides_nothing() {
     let call = |told| Call { action: (vec![0], told), start: 0, end: Some(9) };

@@ -1,4 +1,4 @@
-//! What is left of a run: its trace, its page, and the log for ShiViz.
+//! Tests the outputs of a run: the JSON trace, the viewer page and the ShiViz log.
 
 use std::{cell::RefCell, fs, io, path::Path, rc::Rc, time::Duration};
 
@@ -9,10 +9,10 @@ use kontiki_sim::{
     labs::{self, Options},
 };
 
-/// Somebody has stored this, and wants to be more than text.
+/// A stored value that would inject markup if it were not escaped.
 const NASTY: &str = "</script><img src=x onerror=\"alert('é')\">\u{2028}\\";
 
-/// What a listener has written.
+/// Captures a listener's output.
 #[derive(Clone, Default)]
 struct Written(Rc<RefCell<Vec<u8>>>);
 
@@ -57,8 +57,8 @@ fn trace() -> String {
     written.text()
 }
 
-/// The format is documented: whoever changes it sees it here. `UPDATE_GOLDENFILES=1` writes what
-/// the protocol does now.
+/// The trace format is documented, and this test detects changes to it. Set `UPDATE_GOLDENFILES=1`
+/// to regenerate the expected trace.
 #[test]
 fn the_trace_is_as_it_was() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/trace.jsonl");
@@ -83,7 +83,7 @@ fn what_was_stored_is_text_in_the_trace_and_in_the_page() {
     small_run(Picture::new(written.clone())).expect("nothing breaks");
     let page = written.text();
     assert_eq!(page.matches("</script").count(), 2, "one of the program, one of the run");
-    // It is the trace that is drawn, whole and nothing else.
+    // The page embeds exactly the trace.
     let (_, data) = page.split_once("<script type=\"application/x-ndjson\">\n").unwrap();
     assert_eq!(data, format!("{trace}</script>\n"));
 }
@@ -102,7 +102,7 @@ fn a_run_is_the_same_with_and_without_listeners() {
     assert_eq!(told.runs[0].digest, alone.runs[0].digest);
 }
 
-/// Who has heard of an event has heard of all that was before it.
+/// A vector clock that includes an event also includes all of its causal predecessors.
 #[test]
 fn clocks_for_shiviz_follow_the_messages() {
     let written = Written::default();
@@ -137,7 +137,7 @@ fn an_error_of_the_disk_is_told_at_the_end() {
     }
 }
 
-/// What happens has words in the page, and a row in `docs/trace-format.md`.
+/// Every event type has a description in the viewer and a row in `docs/trace-format.md`.
 #[test]
 fn every_event_is_described() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -155,7 +155,7 @@ fn every_event_is_described() {
     }
 }
 
-/// A broken assertion may end the process: what it says is written before.
+/// A failed assertion may abort the process, so its message must be written to the trace first.
 #[test]
 fn a_panic_is_the_last_line_of_a_trace() {
     struct Fragile(u32);

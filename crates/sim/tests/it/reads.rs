@@ -1,4 +1,4 @@
-//! Reads that must not be served: by a leader that does not know yet that it is none.
+//! A deposed leader must not serve reads, even before it learns of the new term.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn outcome(world: &World, number: u64) -> Option<Outcome> {
     world.request(number)?.outcome.as_ref().map(|(_, outcome)| outcome.clone())
 }
 
-/// A started cluster of three, its leader, and one written value.
+/// Starts a three-node cluster and writes one value. Returns the cluster and its leader.
 fn cluster(seed: u64) -> Result<(World, NodeId), Failure> {
     let mut world = World::new(Setup::new(seed, 3));
     world.start_all()?;
@@ -41,7 +41,7 @@ fn cut_off(world: &mut World, id: NodeId) {
     }
 }
 
-/// Waits for a leader beside `former`, and lets it write.
+/// Waits for a leader other than `former`, and writes a value through it.
 fn write_elsewhere(world: &mut World, former: NodeId) -> Result<(), Failure> {
     let is_other = |world: &World| {
         world.node_ids().any(|id| {
@@ -56,9 +56,9 @@ fn write_elsewhere(world: &mut World, former: NodeId) -> Result<(), Failure> {
     write(world, other, 2)
 }
 
-/// Pitfall R12. The leader stands still for five seconds; the others elect another and write.
-/// When the first one goes on it finds a read in its inbox, and believes that it still leads:
-/// only a round of heartbeats can tell.
+/// Pitfall R12. The leader is paused for five seconds, while the others elect a new leader and
+/// write. When it resumes, it receives a read and still believes that it is the leader. Only a
+/// round of heartbeats reveals otherwise.
 #[test]
 fn a_leader_that_was_paused_serves_no_stale_read() {
     for seed in 1..=40 {
@@ -68,7 +68,7 @@ fn a_leader_that_was_paused_serves_no_stale_read() {
         cut_off(&mut world, former);
         let read = world.read(former, 0).unwrap();
         world.run_for(Duration::from_secs(3)).unwrap();
-        // The world itself would object to a stale answer.
+        // The simulator's own checks would fail on a stale response.
         world.resume(former).unwrap();
         world.run_for(Duration::from_secs(6)).unwrap();
         let outcome = outcome(&world, read);
@@ -76,8 +76,8 @@ fn a_leader_that_was_paused_serves_no_stale_read() {
     }
 }
 
-/// Pitfall R8. The leader hands its leadership over, and is cut off before it hears that this
-/// has worked. No election timeout has passed, so no lease would have ended either.
+/// Pitfall R8. The leader transfers leadership and is partitioned before it learns that the
+/// transfer succeeded. No election timeout has elapsed, so a lease would not have expired either.
 #[test]
 fn a_leader_that_has_handed_over_serves_no_stale_read() {
     let mut handed_over = 0;

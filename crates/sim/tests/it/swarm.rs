@@ -1,4 +1,4 @@
-//! Random worlds under random faults, with clients whose history is checked.
+//! Randomized clusters with injected faults and checked client histories.
 
 use kontiki_sim::swarm::{Kind, Options, play_told, run_many};
 
@@ -6,7 +6,7 @@ use crate::drawn::drawn;
 
 const SEEDS: u64 = 160;
 
-/// Too rare to be met in so few worlds.
+/// Events that are too rare to expect in this number of seeds.
 const RARE: [&str; 6] = [
     "disk rollbacks detected",
     "messages dropped by a full queue",
@@ -31,13 +31,13 @@ fn random_worlds_are_safe_and_come_round() {
     if cfg!(not(feature = "store")) {
         return; // many of the counters below require a store
     }
-    // A run that has not met what it is for proves nothing.
+    // The runs prove nothing about a case that they never reached.
     for (what, count) in report.seen.rows() {
         assert!(0 < count || RARE.contains(&what), "{SEEDS} seeds have seen no {what}");
     }
 }
 
-/// Kinds that few random worlds have are what they say when they are asked for.
+/// Requesting a rare fault kind makes that fault occur.
 #[test]
 fn a_kind_of_trouble_that_is_asked_for_is_there() {
     let seen_in = |seeds, kinds: &[Kind]| {

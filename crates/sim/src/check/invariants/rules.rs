@@ -74,7 +74,7 @@ impl InvariantChecker {
         }
     }
 
-    /// A state machine applies this entry.
+    /// Checks an entry that a state machine applies.
     pub(crate) fn on_applied(&self, id: NodeId, entry: &Entry) -> Result<(), Violation> {
         let committed = position(entry.id.index).and_then(|at| self.committed.get(at));
         if committed != Some(&entry.id.term) {
@@ -92,7 +92,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// A message leaves a node. Whatever it claims must be durable (thesis §3.8).
+    /// Checks an outgoing message. Any state that it reports must be durable (thesis §3.8).
     pub(crate) fn on_send(&self, id: NodeId, envelope: &Envelope) -> Result<(), Violation> {
         let (term, history) = (envelope.message.term, self.history(id));
         if history.incarnation.is_stopped {
@@ -132,7 +132,7 @@ impl InvariantChecker {
         }
     }
 
-    /// A follower claims that its durable log agrees with its leader's up to `index`.
+    /// Checks a follower's claim that its durable log matches the leader's up to `index`.
     fn assert_match(
         &self,
         id: NodeId,
@@ -151,7 +151,7 @@ impl InvariantChecker {
             ));
         };
         let leader = self.history(to);
-        // A leader's log of an older term is not known any more.
+        // The log of an earlier term's leader is no longer available for comparison.
         if leader.incarnation.leads == Some(term)
             && leader.view.term_at(index).is_some_and(|expected| expected != durable_term)
         {
@@ -164,7 +164,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// A leader sends only what it has, and entries follow each other (pitfall M14).
+    /// Checks that a leader sends only contiguous entries from its own log (pitfall M14).
     fn assert_append(
         &self,
         id: NodeId,
@@ -252,8 +252,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// A leader has appended a membership: the one before it must be committed, and so must an
-    /// entry of its own term (§6; the bug of single-server changes).
+    /// Checks a membership entry that a leader has appended. The previous membership must be
+    /// committed, and so must an entry of the leader's term (§6; the single-server change bug).
     fn on_change(&mut self, by: NodeId, at: usize) -> Result<(), Violation> {
         let (id, next) = &self.memberships[at];
         let prev = self.history(by).view.term_at(id.index.prev()).unwrap_or_default();
@@ -264,7 +264,8 @@ impl InvariantChecker {
                 "{by} appended {next:?} before the membership at {before} was committed"
             ));
         }
-        // It may have been deposed without knowing it: then later terms have commits, too.
+        // The leader may have been deposed without knowing it, so later terms may have committed
+        // entries too.
         if self.committed.binary_search(&id.term).is_err() {
             return Err(format!(
                 "{by} appended {next:?} before committing an entry in term {}",
@@ -325,7 +326,7 @@ impl InvariantChecker {
     fn on_commit(&mut self, id: NodeId, from: Index, status: &Status<'_>) -> Result<(), Violation> {
         let upto = status.commit_index;
         let known_upto = self.committed_index();
-        // By Log Matching the last one stands for all before it.
+        // By Log Matching, comparing the last entry is sufficient.
         let compared = upto.min(known_upto);
         let view = &self.history(id).view;
         if from < compared && view.start().index <= compared {
@@ -360,7 +361,8 @@ impl InvariantChecker {
         // after counting.
         let memberships = [self.membership_at(view.last()), self.membership_at(top)];
         let holds = |id| self.history(id).holds(top);
-        // Once a joint membership is committed, in the same step, too, the new one decides alone.
+        // Once a joint membership is committed, even in this step, a quorum of the new voters is
+        // sufficient.
         let has_quorum = |&at: &usize| {
             let (joint_at, membership) = &self.memberships[at];
             let is_committed = membership.has_quorum(|id| self.history(id).holds(*joint_at));

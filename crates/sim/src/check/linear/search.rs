@@ -122,12 +122,12 @@ fn components<M: Model>(model: &M, history: &[Call<M::Action>]) -> Vec<Vec<usize
     groups.into_values().collect()
 }
 
-/// An operation that was put in order.
+/// A linearized operation.
 struct Taken<S> {
     at: usize,
-    /// The state before.
+    /// The state before the operation.
     former: S,
-    /// Something else could have come in its place.
+    /// Whether this is a choice point for backtracking.
     is_choice: bool,
 }
 
@@ -137,7 +137,7 @@ struct Search<'a, M: Model> {
     /// Operations are renumbered: completed ones by start time, then the rest.
     place: Vec<usize>,
     answered: usize,
-    /// The starts of the answered operations, in order.
+    /// The start times of completed operations, sorted.
     starts: Vec<u64>,
     /// Which operation each link belongs to. Link 0 is the head.
     operation: Vec<usize>,
@@ -146,7 +146,7 @@ struct Search<'a, M: Model> {
     prev: Vec<usize>,
     /// The links of the call and of the return of each operation; 0 if there is no return.
     links: Vec<(usize, usize)>,
-    /// One bit for each operation that is in order.
+    /// One bit per operation, set if it is linearized.
     done: Vec<u64>,
 }
 
@@ -296,7 +296,7 @@ impl<'a, M: Model> Search<'a, M> {
         while first != 0 && self.answered <= self.operation[first] {
             first = self.next[first];
         }
-        // A return cannot be the first, for its call is before it.
+        // The first link is never a return, because its call precedes it.
         let number = if first == 0 { self.answered } else { self.operation[first] };
         let mut window = vec![u64::try_from(number).unwrap_or(u64::MAX)];
         if number < self.answered {

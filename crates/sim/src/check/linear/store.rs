@@ -117,7 +117,7 @@ pub struct Exchange {
     pub answer: Option<Answer>,
 }
 
-/// What is known of a key: its value and the revision of its last change.
+/// The value and `mod_revision` of each key.
 type Keys = BTreeMap<String, (String, u64)>;
 
 /// A reference model of the store. It supplies the initial state for [`check`] and implements
@@ -255,17 +255,17 @@ pub fn check(initial: &Store, history: &[Call<Exchange>]) -> Result<(), Box<Unex
     by_revision.explain(initial)
 }
 
-/// A history, by revision.
+/// A history indexed by revision.
 struct Ordered<'a> {
     history: &'a [Call<Exchange>],
-    /// The change that was answered with this revision.
+    /// The acknowledged write at each revision.
     changes: BTreeMap<u64, usize>,
     /// Read-only operations, by the revision that they saw.
     reads: BTreeMap<u64, Vec<usize>>,
-    /// Changes without an answer, by their start.
+    /// Writes without a response, sorted by start time.
     unknown: Vec<usize>,
     last: u64,
-    /// For each revision that nobody claims: which key and value a read has found there.
+    /// For each unclaimed revision, the key-value pairs that reads observed with that revision.
     seen: BTreeMap<u64, BTreeSet<(&'a str, &'a str)>>,
     limits: Limits<'a>,
     steps_left: u64,
@@ -278,9 +278,10 @@ struct Ordered<'a> {
 struct Limits<'a> {
     /// The earliest response with this revision or a later one.
     first_end: BTreeMap<u64, u64>,
-    /// For each key: at which revisions it is known, and the `mod_revision` that it had there.
+    /// For each key, the revisions at which it was observed and its `mod_revision` at each.
     known: BTreeMap<&'a str, BTreeMap<u64, u64>>,
-    /// Changes that a read has found, and that nobody else can have made, with their revision.
+    /// Writes whose revision is determined, because a read observed a value that no other write
+    /// could have produced.
     pinned: BTreeMap<usize, u64>,
 }
 
@@ -328,20 +329,21 @@ impl<'a> Limits<'a> {
         self.known.entry(key).or_default().insert(revision, mod_revision);
     }
 
-    /// What the change with this revision tells of the key that it compared.
+    /// Records what the write at this revision implies about the key that it compared.
     fn know_guard(&mut self, request: &'a Request, revision: u64) {
         if let Request::PutIf { guard, unchanged_since: since @ 1.., .. } = request {
             self.know(guard, revision.saturating_sub(1), *since);
         }
     }
 
-    /// Whether a change without an answer can have this revision, as far as can be said without
-    /// the changes before it.
+    /// Whether a write without a response can have this revision, regardless of the writes before
+    /// it.
     fn allow(&self, at: usize, call: &Call<Exchange>, revision: u64) -> bool {
         let first_end = self.first_end.range(revision..).next();
         let is_begun = first_end.is_none_or(|(_, &end)| call.start <= end);
         let is_elsewhere = self.pinned.get(&at).is_some_and(|&pinned| pinned != revision);
-        // A key that is older at a later revision was not changed here.
+        // If a key has an older `mod_revision` at a later revision, this revision did not modify
+        // it.
         let is_untouched = |key: &str| {
             let next = self.known.get(key).and_then(|known| known.range(revision..).next());
             next.is_some_and(|(_, &mod_revision)| mod_revision < revision)
@@ -350,12 +352,12 @@ impl<'a> Limits<'a> {
     }
 }
 
-/// The explanation so far.
+/// A partial linearization.
 #[derive(Clone)]
 struct Told {
     store: Store,
     used: Vec<bool>,
-    /// The explained operation that was invoked last.
+    /// The linearized operation that was invoked last.
     latest: Option<usize>,
 }
 
@@ -433,7 +435,8 @@ impl<'a> Ordered<'a> {
             self.steps_left = fewer;
             let is_given = self.changes.contains_key(&(told.store.revision + 1));
             for next in self.next(&told).into_iter().rev() {
-                // The rest depends on nothing else. Without a choice nothing comes twice.
+                // The remaining search depends only on this state. A state can only repeat after a
+                // choice point.
                 if is_given
                     || visited.insert((next.store.clone(), next.used.clone(), self.start_of(&next)))
                 {
@@ -494,7 +497,7 @@ impl<'a> Ordered<'a> {
         }
     }
 
-    /// Tells one operation.
+    /// Linearizes one operation.
     fn tell(&self, mut told: Told, at: usize) -> Result<Told, Box<Unexplained>> {
         let (call, before) = (&self.history[at], told.store.revision);
         if let (Some(end), Some(latest)) = (call.end, told.latest)
@@ -506,7 +509,7 @@ impl<'a> Ordered<'a> {
         let answer = told.store.apply(&call.action.request);
         let is_right = match &call.action.answer {
             Some(told) => *told == answer,
-            // One that changes nothing fills no revision.
+            // An operation that modifies nothing does not create a revision.
             None => answer.is_changed,
         };
         if !is_right {
@@ -523,7 +526,7 @@ impl<'a> Ordered<'a> {
         Ok(told)
     }
 
-    /// Explains the reads at this revision. Their order is irrelevant.
+    /// Linearizes the reads at this revision. Their order is irrelevant.
     fn tell_reads(&self, mut told: Told) -> Result<Told, Box<Unexplained>> {
         let reads = self.reads.get(&told.store.revision).map_or(&[][..], Vec::as_slice);
         let latest = told.latest;

@@ -46,7 +46,7 @@ struct KeyVersion {
 const EMPTY: (i64, i64) = (1, -1);
 
 impl ReferenceModel {
-    /// Keeps the history that a store would have.
+    /// Enables recording of the store's history.
     pub(crate) fn keep_history(&mut self) {
         self.history.is_kept = true;
     }

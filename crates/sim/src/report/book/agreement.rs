@@ -54,7 +54,7 @@ pub(super) fn replication(stage: &mut Stage) -> Told {
     stage.wait(150)
 }
 
-/// Plays the seven terms that lead to the logs of Figure 7, and then the eighth.
+/// Runs the seven terms that produce the logs of Figure 7, and then the eighth term.
 pub(super) fn repair(stage: &mut Stage) -> Told {
     let all = [1, 2, 3, 4, 5, 6, 7];
     stage.world.start_all()?;
@@ -127,8 +127,8 @@ pub(super) fn repair(stage: &mut Stage) -> Told {
     stage.wait(100)
 }
 
-/// Up to the moment of Figure 8 (c): an entry of term 2 is on three of five servers, and the leader
-/// of term 4 knows it.
+/// Runs up to Figure 8 (c): an entry of term 2 is on three of five servers, and the leader of term
+/// 4 knows it.
 fn spread_an_old_entry(stage: &mut Stage) -> Told {
     let all = [1, 2, 3, 4, 5];
     stage.world.start_all()?;

@@ -70,7 +70,7 @@ pub const FIGURES: [Figure; 5] = [
 ];
 
 const WIDTH: u64 = 460;
-/// Where the names of the servers end.
+/// The right edge of the server labels.
 const LEFT: u64 = 56;
 const CELL: u64 = 30;
 const ROW: u64 = 25;
@@ -116,7 +116,7 @@ impl Figure {
 #[derive(Debug, Default)]
 struct Drawing {
     body: String,
-    /// Where the next thing begins.
+    /// The vertical position of the next element.
     y: u64,
 }
 
@@ -130,7 +130,7 @@ impl Drawing {
         self.push(format_args!("<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{text}</text>"));
     }
 
-    /// A line with more attributes.
+    /// Draws a line. `more` contains additional SVG attributes.
     fn line(&mut self, [x1, y1, x2, y2]: [u64; 4], colour: &str, width: u64, more: &str) {
         self.push(format_args!(
             "<path d=\"M{x1} {y1}L{x2} {y2}\" stroke=\"{colour}\" stroke-width=\"{width}\"{more}/>"
@@ -181,7 +181,7 @@ impl Drawing {
         self.y += ROW;
     }
 
-    /// A row for each server, time runs to the right.
+    /// Draws a timeline with one row per server.
     fn time(&mut self, trace: &str, end: u64) {
         let scale = |at: u64| LEFT + at.min(end) * (WIDTH - 12 - LEFT) / end.max(1);
         let mut rows: Vec<(u64, Vec<(u64, Server)>)> = Vec::new();

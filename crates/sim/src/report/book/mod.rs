@@ -43,7 +43,7 @@ pub struct Story {
     pub title: &'static str,
     /// The initial number of nodes.
     pub nodes: u64,
-    /// Each message carries one entry, and the next follows when it is answered.
+    /// Each message carries one entry, and the next is sent only after the response.
     is_stepwise: bool,
     play: fn(&mut Stage) -> Told,
 }

@@ -173,7 +173,7 @@ impl Line {
     }
 }
 
-/// Index and term of an entry as `5@3`.
+/// Parses an entry's index and term, such as `5@3`.
 fn entry(text: &str) -> (u64, u64) {
     let (index, term) = text.split_once('@').unwrap_or((text, "0"));
     (index.parse().unwrap_or_default(), term.parse().unwrap_or_default())

@@ -13,15 +13,15 @@ use crate::{
 /// How long a script waits for a condition.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A script that was played to its end, or not.
+/// The result of running a script.
 pub(super) type Told = Result<(), Stop>;
 
-/// Why a script was not played to its end.
+/// The reason why a script stopped early.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// Under this seed something else happens.
+    /// This seed does not produce the scripted events.
     OtherStory(String),
-    /// An invariant is broken.
+    /// An invariant was violated.
     Violation(Box<Failure>),
 }
 
@@ -31,7 +31,7 @@ impl From<Failure> for Stop {
     }
 }
 
-/// A cluster on which a chapter is played.
+/// The cluster on which a chapter's script runs.
 #[derive(Debug)]
 pub(super) struct Stage {
     pub(super) world: World,
@@ -101,27 +101,27 @@ impl Stage {
         });
     }
 
-    /// Lets a server win the next election with votes of these, in this term.
+    /// Makes a server win the election for `term` with the votes of `voters`.
     pub(super) fn elect(&mut self, id: u64, term: u64, voters: &[u64]) -> Told {
         self.gather(id, voters);
         self.until("the chosen node becomes the leader", |world| leads(world, id, term))
     }
 
-    /// A client writes a value at a server.
+    /// Writes a value through a server.
     pub(super) fn write(&mut self, id: u64, value: &'static str) -> Told {
         let action = Action::Put { key: 1, value: value.into() };
         self.world.call(NodeId(id), action, None)?;
         Ok(())
     }
 
-    /// Until these servers have the log durable up to this index.
+    /// Runs until the logs of these servers are durable up to `index`.
     pub(super) fn until_held(&mut self, ids: &[u64], index: u64) -> Told {
         self.until("an entry is replicated", |world| {
             ids.iter().all(|&id| index <= world.durable_last(NodeId(id)).index.get())
         })
     }
 
-    /// Until these servers know that all up to this index is committed.
+    /// Runs until the commit index of these servers reaches `index`.
     pub(super) fn until_committed(&mut self, ids: &[u64], index: u64) -> Told {
         self.until("an entry is committed", |world| {
             ids.iter().all(|&id| {

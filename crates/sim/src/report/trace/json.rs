@@ -19,7 +19,8 @@ use crate::{
     world::application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
 };
 
-/// Changes with the meaning of a field. New fields and events do not change it.
+/// The format version. It changes when the meaning of a field changes, but not for new fields or
+/// events.
 const VERSION: u64 = 1;
 
 /// Longer command values are truncated.
@@ -80,7 +81,7 @@ impl<W: io::Write> Listener for JsonTrace<W> {
 /// Formats events as JSON lines. `<` is escaped, so they can be embedded in HTML.
 #[derive(Debug, Default)]
 pub(crate) struct JsonLines {
-    /// What was written since this was last cleared.
+    /// The output since the buffer was last cleared.
     pub(crate) text: String,
     /// Entries whose content was already written.
     told: BTreeSet<(Index, Term)>,
@@ -471,7 +472,8 @@ fn lease_command(command: &LeaseCommand) -> String {
     }
 }
 
-/// Values are text or, from most clients here, a number of eight bytes with more bytes behind it.
+/// Formats a value. It is either text or, for most simulated clients, an 8-byte number followed by
+/// other bytes.
 fn shown(value: &[u8]) -> String {
     let text = str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
     match (text, value.split_first_chunk()) {

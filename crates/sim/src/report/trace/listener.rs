@@ -60,7 +60,7 @@ pub trait Listener {
 #[derive(Clone, Default)]
 pub struct Listeners {
     all: Vec<Rc<RefCell<dyn Listener>>>,
-    /// When the last event was. `None` between runs.
+    /// The time of the last event, or `None` between runs.
     last: Rc<Cell<Option<Duration>>>,
 }
 

@@ -9,7 +9,7 @@ use super::{Event, Fault, Listener, Note, RunName, Summary};
 /// The parser expression to enter in ShiViz.
 pub const SHIVIZ_EXPRESSION: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
-/// By node, how many of its events are known.
+/// A vector clock: the number of known events of each node.
 type Clock = BTreeMap<u64, u64>;
 
 /// A [`Listener`] that writes runs as ShiViz logs with vector clocks.

@@ -16,7 +16,7 @@ use crate::{
     world::{Checked, World, node::Asked},
 };
 
-/// What a call to the handle returns.
+/// The result of a call to the handle.
 enum Returned {
     Proposal(Result<Applied<Reply<u64>>, ProposeError>),
     Read(Result<Index, ReadError>),

@@ -15,7 +15,8 @@ use crate::{
     },
 };
 
-/// Entries between two hashes: a world has hundreds, not millions.
+/// The number of entries between two hashes. It is small, because a run has only hundreds of
+/// entries.
 pub(super) const WINDOW: u64 = 16;
 
 impl World {
@@ -51,7 +52,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// If a disk operation fails.
+    /// Returns an error if a disk operation fails.
     pub(crate) fn discard_state(&mut self, id: NodeId) -> Result<(), Failure> {
         let snapshots = self.node(id).process.as_ref().map(|process| process.snapshots.clone());
         if let Some(snapshots) = snapshots {

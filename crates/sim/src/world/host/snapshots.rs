@@ -37,9 +37,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The snapshots of a process that are being written, sent and received.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotTransfers {
-    /// How many commands were applied when the last one was asked for or frozen.
+    /// The number of applied commands when the last snapshot was requested or captured.
     commands_at: u64,
-    /// How many bytes were applied since.
+    /// The number of bytes applied since then.
     applied_bytes: u64,
     making: Option<(SnapshotFileWriter, Frozen<SimSnapshot>)>,
     outgoing: Vec<Outgoing>,
@@ -71,7 +71,7 @@ struct Incoming {
     meta: SnapshotMeta,
     transfer: IncomingTransfer,
     sink: Box<dyn SnapshotSink>,
-    /// With the disk.
+    /// The disk job in progress.
     job: Option<SinkJob>,
     connection: Connection,
 }
@@ -106,10 +106,10 @@ pub(crate) struct Bulk {
 pub(crate) enum BulkPart {
     /// The sender's first bytes.
     Open(Vec<u8>),
-    /// Later ones.
+    /// Subsequent bytes from the sender.
     ToReceiver(Vec<u8>),
     ToSender(Vec<u8>),
-    /// The other end is gone.
+    /// The other end closed the connection.
     Closed,
 }
 
@@ -127,9 +127,9 @@ impl Bulk {
 }
 
 impl World {
-    // -------------------------------------------------------------------------- making
+    // ------------------------------------------------------------------------ creating
 
-    /// The state was replaced by that of a snapshot.
+    /// Records that the state was restored from a snapshot.
     pub(super) fn note_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
         self.process(id)?.transfers.commands_at = self.invariants.commands_at(meta.last.index);
         Ok(())
@@ -171,7 +171,7 @@ impl World {
         let process = self.process(id)?;
         let saved = process.applier.machine().durable_applied().unwrap_or(Index::ZERO);
         let newest = process.snapshots.newest().map_or(Index::ZERO, |info| info.meta.last.index);
-        // A snapshot that was received counts when it is restored.
+        // A received snapshot counts only once it is restored.
         Ok(saved.max(newest).min(process.applied()))
     }
 
@@ -251,7 +251,7 @@ impl World {
         self.connect(id, outgoing)
     }
 
-    /// Makes a connection and offers the snapshot on it.
+    /// Opens a connection and offers the snapshot on it.
     fn connect(&mut self, id: NodeId, mut outgoing: Outgoing) -> Checked {
         let number = (self.count(id) << 8) | id.get();
         let to = outgoing.to;
@@ -332,7 +332,7 @@ impl World {
 
     // --------------------------------------------------------------------- connections
 
-    /// Sends on a connection, unless something that was sent on it before is lost.
+    /// Sends on a connection, unless earlier data on it was lost.
     fn send_on(&mut self, id: NodeId, to: NodeId, number: u64, what: BulkPart) -> Checked {
         if self.connection(id, number)?.is_none_or(|connection| connection.is_broken) {
             return Ok(());

@@ -239,7 +239,7 @@ impl World {
         }))
     }
 
-    /// Whether the state of a node may be gone: its disk was damaged, or it has never had one.
+    /// Whether a node may lack its state, because its disk was corrupted or it never had one.
     fn may_lack_state(&self, id: NodeId) -> bool {
         let node = self.node(id);
         let is_new = self.setup.machine == MachineKind::Store && node.kv_durable == Index::ZERO;

@@ -6,11 +6,11 @@ use kontiki_store::LeaseCommand;
 use super::{Effect, Machine};
 use crate::world::rng::splitmix;
 
-/// A lease that exists.
+/// A granted lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Granted {
     ttl: i64,
-    /// The command that has granted it, or renewed it last.
+    /// The index of the command that granted or last renewed the lease.
     renewed_at: Index,
 }
 
@@ -19,7 +19,7 @@ impl Machine {
         !self.leases.is_empty()
     }
 
-    /// A lease exists, and has these keys.
+    /// Restores a lease and its attached keys.
     pub(crate) fn restore_lease(
         &mut self,
         (id, ttl, renewed_at): (i64, i64, u64),

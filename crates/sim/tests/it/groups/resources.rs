@@ -1,4 +1,5 @@
-//! The groups of a host share its disk and memory, and one group's trouble stays its own.
+//! The groups of a host share its disk and memory, but a fault in one group does not affect the
+//! others.
 
 use kontiki::{Fault, GroupError, ProposeError, Rejection};
 use kontiki_sim::{
