@@ -232,7 +232,7 @@ mod tests {
         check(&[write(1, 0, 1), write(2, 2, None), read(1, 3, 4), read(2, 90, 91)]).unwrap();
         check(&[write(1, 0, 1), write(2, 2, None), read(1, 90, 91)]).unwrap();
         let early = [write(1, 0, 1), read(2, 3, 4), write(2, 5, None)];
-        assert!(check(&early).is_err(), "not before it was asked for");
+        assert!(check(&early).is_err(), "a write cannot precede its call");
         let back = [write(1, 0, 1), write(2, 2, None), read(2, 3, 4), read(1, 5, 6)];
         assert!(check(&back).is_err(), "and only once");
     }

@@ -6,7 +6,7 @@ use kontiki_sim::book::{CHAPTERS, FIGURES, Moment, chapter_named, moments};
 
 /// Returns the cluster's state at each annotation and at the end, for each run of a chapter.
 fn told(chapter: &str) -> Vec<Vec<Moment>> {
-    let traces = chapter_named(chapter).expect("a chapter").traces().expect("no rule is broken");
+    let traces = chapter_named(chapter).expect("a chapter").traces().expect("the runs pass");
     traces.iter().map(|trace| moments(trace)).collect()
 }
 
@@ -115,7 +115,7 @@ fn only_the_larger_side_of_a_partition_commits() {
 
 #[test]
 fn members_change_through_both_majorities() {
-    let trace = &chapter_named("members").expect("a chapter").traces().expect("no rule breaks")[0];
+    let trace = &chapter_named("members").expect("a chapter").traces().expect("the runs pass")[0];
     for membership in [
         r#""voters":[1,2,3,4],"outgoing":[1,2,3]"#,
         r#""voters":[2,3,4],"outgoing":[1,2,3,4]"#,
@@ -166,6 +166,6 @@ fn the_small_pictures_are_those_of_the_present_runs() {
     for figure in FIGURES {
         let path = book().join("pictures").join(figure.name).with_extension("svg");
         let committed = fs::read_to_string(&path).unwrap_or_default();
-        assert!(figure.draw().expect("no rule breaks") == committed, "{} is old", path.display());
+        assert!(figure.draw().expect("the runs pass") == committed, "{} is stale", path.display());
     }
 }

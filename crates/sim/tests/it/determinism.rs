@@ -11,8 +11,8 @@ use kontiki_sim::{
 fn a_seed_is_a_run() {
     let mut digests = BTreeSet::new();
     for seed in 1..=30 {
-        let first = swarm::run_with_digest(seed).expect("a world without violations");
-        let second = swarm::run_with_digest(seed).expect("a world without violations");
+        let first = swarm::run_with_digest(seed).expect("the run passes");
+        let second = swarm::run_with_digest(seed).expect("the run passes");
         assert_eq!(first, second, "seed {seed}");
         digests.insert(first.1);
     }
@@ -31,11 +31,11 @@ fn a_scenario_with_a_seed_is_a_run() {
 /// A simulation runs on one thread and shares no state with other threads.
 #[test]
 fn a_run_is_the_same_on_any_thread() {
-    let expected = swarm::run_with_digest(7).expect("a world without violations");
+    let expected = swarm::run_with_digest(7).expect("the run passes");
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..3).map(|_| scope.spawn(|| swarm::run_with_digest(7))).collect();
         for thread in threads {
-            let run = thread.join().expect("no panic").expect("a world without violations");
+            let run = thread.join().expect("no panic").expect("the run passes");
             assert_eq!(run, expected);
         }
     });

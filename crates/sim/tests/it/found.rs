@@ -27,5 +27,5 @@ fn what_was_found_once_does_not_come_back() {
         }
         count += 1;
     }
-    assert!(0 < count, "there is something to play");
+    assert!(0 < count, "no scenario files were found");
 }

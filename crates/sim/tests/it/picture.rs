@@ -44,7 +44,7 @@ fn small_run(listener: impl Listener + 'static) -> Result<u64, Failure> {
     world.start_all()?;
     let leads = |world: &World| world.status(NodeId(1)).and_then(|status| status.leader);
     assert!(world.run_until(Duration::from_secs(9), |world| leads(world).is_some())?);
-    let leader = leads(&world).expect("as was waited for");
+    let leader = leads(&world).expect("a leader was elected");
     world.call(leader, Action::Put { key: 7, value: NASTY.into() }, None)?;
     world.run_for(Duration::from_millis(40))?;
     listener.borrow_mut().end(world.now(), Some("it broke"));
@@ -82,7 +82,7 @@ fn what_was_stored_is_text_in_the_trace_and_in_the_page() {
     let written = Written::default();
     small_run(Picture::new(written.clone())).expect("nothing breaks");
     let page = written.text();
-    assert_eq!(page.matches("</script").count(), 2, "one of the program, one of the run");
+    assert_eq!(page.matches("</script").count(), 2, "one for the viewer, one for the trace");
     // The page embeds exactly the trace.
     let (_, data) = page.split_once("<script type=\"application/x-ndjson\">\n").unwrap();
     assert_eq!(data, format!("{trace}</script>\n"));
@@ -145,12 +145,12 @@ fn every_event_is_described() {
     let (source, page) =
         (read("crates/sim/src/report/trace/json.rs"), read("docs/trace-format.md"));
     let words = read("crates/sim/src/report/picture/words.js");
-    let (_, names) = source.split_once("const fn name(").expect("where events get their names");
+    let (_, names) = source.split_once("const fn name(").expect("the function that names events");
     let (names, _) = names.split_once("\n}\n").expect("the end of a function");
     let names: Vec<&str> = names.split('"').skip(1).step_by(2).collect();
     assert!(30 < names.len() && names.contains(&"power_loss"), "{names:?}");
     for name in names {
-        assert!(words.contains(&format!("\n  {name}: ")), "{name} has no words in words.js");
+        assert!(words.contains(&format!("\n  {name}: ")), "{name} has no description in words.js");
         assert!(page.contains(&format!("`{name}`")), "{name} has no row in docs/trace-format.md");
     }
 }

@@ -52,7 +52,7 @@ fn write_elsewhere(world: &mut World, former: NodeId) -> Result<(), Failure> {
     let other = world
         .node_ids()
         .find(|&id| id != former && world.status(id).is_some_and(|s| s.role == Role::Leader))
-        .expect("as was waited for");
+        .expect("a leader was elected");
     write(world, other, 2)
 }
 
@@ -102,7 +102,7 @@ fn a_leader_that_has_handed_over_serves_no_stale_read() {
         let outcome = outcome(&world, read);
         assert!(matches!(outcome, Some(Outcome::Rejected(_))), "seed {seed}: {outcome:?}");
     }
-    assert!(20 < handed_over, "the hand-over is what this is about: {handed_over} of 40");
+    assert!(20 < handed_over, "only {handed_over} of 40 transfers succeeded");
 }
 
 /// Every node serves reads, and each sees what was written before.

@@ -171,10 +171,10 @@ mod tests {
         for written in 1..9 {
             transfer.connect(Session(1), Term(1));
             transfer.on_want(written, 9).unwrap();
-            assert!(transfer.resumes_after(None), "chunk {written} was new");
+            assert!(transfer.resumes_after(None), "chunk {written} counts as progress");
         }
         transfer.connect(Session(1), Term(1));
-        assert!(transfer.resumes_after(None), "a chunk may be across that was not told of");
+        assert!(transfer.resumes_after(None), "a chunk may have arrived unacknowledged");
         transfer.connect(Session(1), Term(1));
         assert!(!transfer.resumes_after(None));
     }
