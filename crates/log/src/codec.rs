@@ -75,8 +75,8 @@ pub fn decode_membership(bytes: &[u8]) -> Option<Membership> {
         outgoing.push(NodeId(reader.u64()?));
     }
     let is_sorted = members.is_sorted_by(|a, b| a.id < b.id) && outgoing.is_sorted_by(|a, b| a < b);
-    let is_whole = reader.rest().is_empty();
-    (is_sorted && is_whole).then_some(Membership { members, outgoing, next_id })
+    let is_complete = reader.rest().is_empty();
+    (is_sorted && is_complete).then_some(Membership { members, outgoing, next_id })
 }
 
 fn decode_member(reader: &mut ByteReader<'_>) -> Option<Member> {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_reads_back() {
+    fn memberships_round_trip() {
         for membership in [joint(), Membership::default()] {
             assert_eq!(decode_membership(&encoded(&membership)), Some(membership));
         }
@@ -149,7 +149,7 @@ mod tests {
 
     /// Pitfall D15, applied to disk contents: decoding arbitrary bytes never panics.
     #[test]
-    fn hostile_bytes_are_refused_and_never_panic() {
+    fn malformed_memberships_are_rejected_without_panicking() {
         let bytes = encoded(&joint());
         for len in 0..bytes.len() {
             assert_eq!(decode_membership(&bytes[..len]), None, "truncated to {len}");

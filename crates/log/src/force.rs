@@ -17,8 +17,8 @@ use kontiki_raft::{
 };
 
 use crate::{
-    Identity, IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened, damage, identity, log,
-    peers,
+    Identity, IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened, corruption, identity,
+    log, peers,
 };
 
 /// Parameters for [`force_single_member`].
@@ -208,7 +208,7 @@ fn open(
     let options = LogOptions { on_damage, ..request.log.clone() };
     let lock = log::lock(&**disk, dir)?;
     if let Some(applied) = request.applied.filter(|_| request.accept_loss) {
-        damage::replace_lost(disk, dir, identity, &options, applied.index)?;
+        corruption::replace_lost(disk, dir, identity, &options, applied.index)?;
     }
     let itself = IdentityRequest {
         cluster: identity.cluster,
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_state_machine_has_is_not_lost() {
+    fn applied_entries_are_not_reported_as_lost() {
         let damaged = Index(5)..=Index(9);
         let applied = |index| Some(EntryId::new(index, 1));
         assert_eq!(lost(&damaged, None), Some(damaged.clone()));

@@ -47,7 +47,7 @@
 
 mod begin;
 mod codec;
-mod damage;
+mod corruption;
 mod entries;
 mod error;
 mod force;

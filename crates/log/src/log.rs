@@ -24,11 +24,11 @@ use kontiki_raft::{EntryId, HardState, Index, Recovered, StoreId, WriteBatch};
 
 use crate::{
     Identity, IdentityRequest, LogError, LogReader, RecoveryReport,
-    damage::{self, Patient},
+    corruption::{self, CorruptLog},
     entries::Entries,
     identity,
     record::{self, Location, Merged, Start, encode_entry},
-    recover::{Recovery, Refusal, Seal, recover, wipe, write_durably},
+    recover::{Recovery, RecoveryFailure, Seal, recover, wipe, write_durably},
     segment::{self, MAGIC, Segment, SegmentStart},
 };
 
@@ -39,7 +39,7 @@ const RECORD_BYTES_MAX: usize = 1 << 30;
 /// purges.
 const RESERVE_PART: u64 = 64;
 
-/// Room for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
+/// Space for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
 const RESERVE_BYTES_MAX: u64 = 1 << 20;
 
 /// The write buffer is freed after a record larger than this.
@@ -226,7 +226,7 @@ impl Log {
             None => identity::write(&*disk, dir, identity)?,
         };
         let genesis = Arc::new(identity.genesis.clone());
-        let patient = Patient {
+        let corrupt = CorruptLog {
             disk: &disk,
             dir,
             segments_dir: &segments_dir,
@@ -235,7 +235,7 @@ impl Log {
             segment_bytes,
             genesis: &genesis,
         };
-        let (mut recovery, damage) = recover_or_set_aside(&patient, on_damage)?;
+        let (mut recovery, damage) = recover_or_quarantine(&corrupt, on_damage)?;
         recovery.report.is_new = is_new;
         spares.set_current(recovery.current.number.into(), recovery.current_bytes);
         let is_damaged = damage.is_some();
@@ -301,7 +301,7 @@ impl Log {
         }
         let written = self.append(&spec)?;
         let hard_state = merged.hard_state.unwrap_or(self.hard_state);
-        self.hurry(self.hard_state, hard_state);
+        self.mark_urgent(self.hard_state, hard_state);
         self.hard_state = hard_state;
         self.is_repaired |= merged.is_repaired;
         self.publish(&merged, &places, written);
@@ -320,7 +320,7 @@ impl Log {
     /// Same as [`write`](Self::write) and [`sync`](Self::sync). The log reserves space for
     /// thousands of hard states, so [`LogError::NoSpace`] is rare.
     pub fn write_hard_state(&mut self, hard_state: HardState) -> Result<(), LogError> {
-        self.hurry(self.hard_state, hard_state);
+        self.mark_urgent(self.hard_state, hard_state);
         self.sync()?;
         let hard_state = HardState { commit: self.hard_state.commit, ..hard_state };
         if hard_state == self.hard_state {
@@ -345,7 +345,7 @@ impl Log {
     #[doc(alias = "rolled_back")]
     pub fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogError> {
         self.sync()?; // this may clear an earlier corruption marker
-        let result = damage::remember(&*self.disk, &self.root, entries);
+        let result = corruption::write_marker(&*self.disk, &self.root, entries);
         self.or_poison(result)?;
         self.is_damaged = true;
         Ok(())
@@ -361,9 +361,9 @@ impl Log {
     ///
     /// Any other error is fatal: the state on disk is unknown until the log is reopened.
     pub fn sync(&mut self) -> Result<(), LogError> {
-        self.check_is_sound()?;
+        self.check_not_poisoned()?;
         if let Some(Unsynced { is_urgent, .. }) = self.unsynced {
-            self.insist(is_urgent, Self::flush)?;
+            self.retry_if_urgent(is_urgent, Self::flush)?;
             self.unsynced = None;
             if BUFFER_BYTES_MAX < self.buf.len() {
                 self.buf = Vec::new();
@@ -375,7 +375,7 @@ impl Log {
         if self.is_repaired && self.is_damaged {
             // Remove the marker only once the repair is durable. A crash in between is safe: the
             // corruption is just reported again.
-            let result = damage::forget(&*self.disk, &self.root);
+            let result = corruption::remove_marker(&*self.disk, &self.root);
             self.or_poison(result)?;
             self.is_damaged = false;
         }
@@ -402,7 +402,7 @@ impl Log {
     }
 
     /// Marks the unsynced record as urgent if a new term or vote is waiting behind it.
-    fn hurry(&mut self, before: HardState, after: HardState) {
+    fn mark_urgent(&mut self, before: HardState, after: HardState) {
         let is_vote = (before.term, before.voted_for) != (after.term, after.voted_for);
         if let Some(unsynced) = &mut self.unsynced {
             unsynced.is_urgent |= is_vote;
@@ -410,7 +410,7 @@ impl Log {
     }
 
     /// Runs `act`. If an urgent operation finds the disk full, deletes a spare and retries once.
-    fn insist<T>(
+    fn retry_if_urgent<T>(
         &mut self,
         is_urgent: bool,
         act: impl Fn(&mut Self) -> Result<T, LogError>,
@@ -511,13 +511,13 @@ impl Log {
         }
         let len = bytes.next_multiple_of(FRAME_ALIGN) as u64;
         let is_urgent = spec.kind != record::ENTRIES;
-        self.insist(is_urgent, |log| log.make_room(len, is_urgent))?;
+        self.retry_if_urgent(is_urgent, |log| log.ensure_capacity(len, is_urgent))?;
         let spec = FrameSpec { seq: self.tail.seq + 1, ..*spec };
         let (offset, end) = (self.tail.offset, self.tail.offset + len);
         let (crc_before, salt) = (self.tail.crc, self.current.salt);
         let encoded = encode_frame(&spec, offset, crc_before, salt, &mut self.buf);
         self.tail.remains_end = end; // a failed write may be partial
-        self.insist(is_urgent, |log| {
+        self.retry_if_urgent(is_urgent, |log| {
             let Segment { file, path, .. } = &*log.current;
             let result = file.write_at(offset, &log.buf);
             let result = result.map_err(DiskError::making("write", path));
@@ -529,7 +529,7 @@ impl Log {
     }
 
     /// Ensures that the current segment has space for a record of `len` bytes, rotating if needed.
-    fn make_room(&mut self, len: u64, may_take_reserve: bool) -> Result<(), LogError> {
+    fn ensure_capacity(&mut self, len: u64, may_take_reserve: bool) -> Result<(), LogError> {
         self.settle()?;
         let reserve = if may_take_reserve { 0 } else { self.reserve(1) };
         if self.current_bytes - self.tail.offset < len + reserve + SEAL_BYTES {
@@ -635,7 +635,7 @@ impl Log {
         );
     }
 
-    fn check_is_sound(&self) -> Result<(), LogError> {
+    fn check_not_poisoned(&self) -> Result<(), LogError> {
         if self.is_poisoned { Err(LogError::Poisoned) } else { Ok(()) }
     }
 
@@ -721,24 +721,24 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Log
 
 /// Recovers the log. If it is corrupt and `on_damage` allows it, quarantines the corrupt part and
 /// recovers the rest.
-fn recover_or_set_aside(
-    patient: &Patient<'_>,
+fn recover_or_quarantine(
+    corrupt: &CorruptLog<'_>,
     on_damage: OnDamage,
 ) -> Result<(Recovery, Option<RangeInclusive<Index>>), LogError> {
     let recover = || {
-        let genesis = Arc::clone(patient.genesis);
-        recover(&**patient.disk, patient.segments_dir, patient.store, genesis)
+        let genesis = Arc::clone(corrupt.genesis);
+        recover(&**corrupt.disk, corrupt.segments_dir, corrupt.store, genesis)
     };
-    let known = patient.marker()?;
+    let known = corrupt.marker()?;
     match recover() {
         Ok(recovery) => Ok((recovery, known.map(|marker| marker.entries))),
-        Err(Refusal { error, before: Some(before) }) if on_damage == OnDamage::SetAside => {
-            let (marker, report) = patient.set_aside(&error, &before, known.as_ref())?;
-            let mut recovery = recover().map_err(|refusal| refusal.error)?;
+        Err(RecoveryFailure { error, before: Some(before) }) if on_damage == OnDamage::SetAside => {
+            let (marker, report) = corrupt.quarantine(&error, &before, known.as_ref())?;
+            let mut recovery = recover().map_err(|failure| failure.error)?;
             recovery.report.damage = Some(report);
             Ok((recovery, Some(marker.entries)))
         }
-        Err(refusal) => Err(refusal.error),
+        Err(failure) => Err(failure.error),
     }
 }
 

@@ -89,13 +89,13 @@ pub(crate) struct Recovery {
 
 /// The reason that a log cannot be opened without repair.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct RecoveryFailure {
     pub(crate) error: LogError,
     /// The intact state before the corruption, if the error can be handled by quarantine.
     pub(crate) before: Option<Box<Replay>>,
 }
 
-impl From<LogError> for Refusal {
+impl From<LogError> for RecoveryFailure {
     fn from(error: LogError) -> Self {
         Self { error, before: None }
     }
@@ -107,7 +107,7 @@ pub(crate) fn recover(
     dir: &Path,
     store: StoreId,
     genesis: Arc<Membership>,
-) -> Result<Recovery, Refusal> {
+) -> Result<Recovery, RecoveryFailure> {
     let numbers = segment::numbers(&disk.list(dir).map_err(LogError::io("list", dir))?);
     let Some(&first) = numbers.first() else {
         // Never quarantined: the whole log is missing, possibly because a volume is not mounted.
@@ -117,7 +117,7 @@ pub(crate) fn recover(
     replay.report.segments = numbers.len();
     let ends = match read(disk, dir, store, &numbers, &mut replay) {
         Err(error) if error.is_damage() => {
-            return Err(Refusal { error, before: Some(Box::new(replay)) });
+            return Err(RecoveryFailure { error, before: Some(Box::new(replay)) });
         }
         ends => ends?,
     };

@@ -308,7 +308,7 @@ mod tests {
     /// Pitfall D15, applied to disk contents. A valid checksum does not imply valid contents, and
     /// no record may cause a panic.
     #[test]
-    fn hostile_records_with_fitting_checksums_never_panic() {
+    fn invalid_records_with_valid_checksums_never_panic() {
         for (spec, payload) in records() {
             assert_eq!(replayed(spec, &payload), Ok(()));
             for kind in [ENTRIES, HARD_STATE, START, SEAL, RESET, CUT, 0, 99] {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_bound_to_its_place() {
+    fn an_entry_checksum_covers_its_index() {
         let (mut spec, payload) = records()[0].clone();
         spec.user[0] = 2; // one lower
         assert!(replayed(spec, &payload).unwrap_err().contains("cannot decode entry 2"));

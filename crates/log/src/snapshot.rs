@@ -102,7 +102,7 @@ struct State {
     /// Received snapshots that the log may not have been durably reset to yet.
     unsettled: BTreeSet<(Index, Term)>,
     /// The generation number of the latest receiver.
-    turn: u64,
+    generation: u64,
 }
 
 impl Snapshots {
@@ -179,7 +179,7 @@ impl Snapshots {
         let snapshots = Self { shared };
         let Some(names) = names else { return Ok(snapshots) };
         for name in names {
-            snapshots.take_over(&snapshots.shared.dir.join(name))?;
+            snapshots.load_file(&snapshots.shared.dir.join(name))?;
         }
         // The previous process may have crashed before it synced the directory.
         let dir = &snapshots.shared.dir;
@@ -187,7 +187,7 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    fn take_over(&self, path: &Path) -> Result<(), LogError> {
+    fn load_file(&self, path: &Path) -> Result<(), LogError> {
         let extension = path.extension().and_then(|extension| extension.to_str());
         if extension == Some(TEMPORARY) {
             return self.disk().remove(path).map_err(LogError::io("remove", path));
@@ -202,9 +202,9 @@ impl Snapshots {
                 Ok(())
             }
             Ok(_) => {
-                self.set_aside(path, "snapshot header does not match the file name".to_owned())
+                self.quarantine(path, "snapshot header does not match the file name".to_owned())
             }
-            Err(error) if error.is_damage() => self.set_aside(path, error.to_string()),
+            Err(error) if error.is_damage() => self.quarantine(path, error.to_string()),
             Err(error) => Err(error),
         }
     }
@@ -259,7 +259,7 @@ impl Snapshots {
         if let Err(error) = &result
             && error.is_damage()
         {
-            self.set_aside(&self.path(last), error.to_string())?;
+            self.quarantine(&self.path(last), error.to_string())?;
         }
         result
     }
@@ -317,10 +317,10 @@ impl Snapshots {
             }
         }
         self.prepare_dir()?;
-        let turn = {
+        let generation = {
             let mut state = self.state();
-            state.turn += 1;
-            state.turn
+            state.generation += 1;
+            state.generation
         };
         let (dir, disk) = (&self.shared.dir, self.disk());
         let SnapshotInfo { bytes, checksum, .. } = offer;
@@ -331,7 +331,7 @@ impl Snapshots {
                 disk.remove(&other).map_err(LogError::io("remove", &other))?;
             }
         }
-        SnapshotReceiver::open(self, turn, path, offer.clone()).map(Receiving::Wanted)
+        SnapshotReceiver::open(self, generation, path, offer.clone()).map(Receiving::Wanted)
     }
 
     /// Removes a snapshot. Succeeds if it does not exist.
@@ -418,17 +418,17 @@ impl Snapshots {
 
     /// Quarantines a corrupt file by renaming it. It is kept for diagnosis until the next snapshot
     /// is durable.
-    fn set_aside(&self, path: &Path, what: String) -> Result<(), LogError> {
+    fn quarantine(&self, path: &Path, what: String) -> Result<(), LogError> {
         let mut state = self.state();
         state.files.retain(|_, info| self.path(info.meta.last) != path);
         state.damaged.push(DamagedSnapshot { path: path.to_owned(), what });
         drop(state);
-        let aside = path.with_extension(DAMAGED);
-        self.disk().rename(path, &aside).map_err(LogError::io("rename", path))
+        let quarantined = path.with_extension(DAMAGED);
+        self.disk().rename(path, &quarantined).map_err(LogError::io("rename", path))
     }
 
-    fn check_turn(&self, turn: u64) -> Result<(), LogError> {
-        if self.state().turn == turn { Ok(()) } else { Err(LogError::Replaced) }
+    fn check_generation(&self, generation: u64) -> Result<(), LogError> {
+        if self.state().generation == generation { Ok(()) } else { Err(LogError::Replaced) }
     }
 
     fn disk(&self) -> &dyn Disk {

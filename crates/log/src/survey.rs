@@ -11,7 +11,7 @@ use kontiki_raft::{HardState, Index};
 
 use crate::{
     LogError,
-    damage::Patient,
+    corruption::CorruptLog,
     record::{CUT, ENTRIES, Head, RESET, SEAL},
     replay::{Place, Replay},
     segment::{self, MAGIC, SegmentStart},
@@ -29,7 +29,7 @@ pub(crate) struct Findings {
 }
 
 pub(crate) fn survey(
-    patient: &Patient<'_>,
+    corrupt: &CorruptLog<'_>,
     numbers: &[u32],
     before: &Replay,
 ) -> Result<Findings, LogError> {
@@ -46,7 +46,7 @@ pub(crate) fn survey(
     for &number in numbers.iter().filter(|&&number| begin <= number) {
         survey.is_complete &= number == survey.next_segment;
         survey.next_segment = number + 1;
-        survey.segment(patient, number, before.good)?;
+        survey.segment(corrupt, number, before.good)?;
     }
     // A seal proves that a segment followed.
     survey.is_complete &= !survey.is_sealed;
@@ -75,21 +75,21 @@ struct Survey {
 impl Survey {
     fn segment(
         &mut self,
-        patient: &Patient<'_>,
+        corrupt: &CorruptLog<'_>,
         number: u32,
         good: Option<Place>,
     ) -> Result<(), LogError> {
-        let path = segment::path(patient.segments_dir, number);
-        let file = patient.disk.open(&path).map_err(LogError::io("open", &path))?;
+        let path = segment::path(corrupt.segments_dir, number);
+        let file = corrupt.disk.open(&path).map_err(LogError::io("open", &path))?;
         let header = SegmentHeader::read(&*file, &path, MAGIC)
             .ok()
-            .filter(|header| segment::check_place(header, &path, number, patient.store).is_ok());
+            .filter(|header| segment::check_place(header, &path, number, corrupt.store).is_ok());
         self.is_complete &= header.is_some();
         if let Some(start) = header.as_ref().and_then(|header| SegmentStart::decode(&header.user)) {
-            self.heard_of(start.last.index, start.hard_state);
+            self.observe(start.last.index, start.hard_state);
         }
         let salt = header.map_or_else(
-            || segment::salt(patient.seed, patient.store, number), // correct if the seed is unchanged
+            || segment::salt(corrupt.seed, corrupt.store, number), // correct if the seed is unchanged
             |header| header.salt,
         );
         let (seq, from) = match good.filter(|good| good.segment == number) {
@@ -114,7 +114,7 @@ impl Survey {
             return;
         };
         let written = u64::from(head.count);
-        self.heard_of(Index(head.first_index.prev().get() + written), head.hard_state);
+        self.observe(Index(head.first_index.prev().get() + written), head.hard_state);
         if frame.kind == CUT || (frame.kind == ENTRIES && 0 < written) {
             self.lowest = self.lowest.min(head.first_index);
         }
@@ -122,7 +122,7 @@ impl Survey {
         self.is_complete &= frame.kind != RESET;
     }
 
-    fn heard_of(&mut self, last: Index, state: HardState) {
+    fn observe(&mut self, last: Index, state: HardState) {
         self.last = self.last.max(last).max(state.commit);
         let commit = self.hard_state.commit.max(state.commit);
         let newest = |state: &HardState| (state.term, state.voted_for.is_some());

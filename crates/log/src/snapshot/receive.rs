@@ -30,7 +30,7 @@ pub enum Receiving {
 pub struct SnapshotReceiver {
     snapshots: Snapshots,
     /// Only the newest receiver of a directory may write.
-    turn: u64,
+    generation: u64,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     offer: SnapshotInfo,
@@ -45,7 +45,7 @@ impl SnapshotReceiver {
     /// Opens or creates the partial file at `path`.
     pub(super) fn open(
         snapshots: &Snapshots,
-        turn: u64,
+        generation: u64,
         path: PathBuf,
         offer: SnapshotInfo,
     ) -> Result<Self, LogError> {
@@ -60,7 +60,7 @@ impl SnapshotReceiver {
         let snapshots = snapshots.clone();
         let (header, next, bytes, checksum) = (None, 0, 0, 0);
         let mut receiver =
-            Self { snapshots, turn, path, file, offer, header, next, bytes, checksum };
+            Self { snapshots, generation, path, file, offer, header, next, bytes, checksum };
         if is_old {
             receiver.resume();
         }
@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     /// in that case, so request [`next_chunk`](Self::next_chunk) again. Returns
     /// [`LogError::Replaced`] if a newer receiver was opened. All other errors are disk errors.
     pub fn put(&mut self, number: u64, chunk: &[u8]) -> Result<(), LogError> {
-        self.snapshots.check_turn(self.turn)?;
+        self.snapshots.check_generation(self.generation)?;
         let crc = self
             .check(self.header.as_ref(), number, chunk)
             .map_err(|what| LogError::BadChunk { number, what })?;
@@ -172,7 +172,7 @@ impl SnapshotReceiver {
     /// and [`LogError::Replaced`] if a newer receiver was opened. All other errors are disk errors.
     /// The partial file is kept unless it is corrupt or a sync failed.
     pub fn finish(self) -> Result<SnapshotInfo, LogError> {
-        self.snapshots.check_turn(self.turn)?;
+        self.snapshots.check_generation(self.generation)?;
         let result = self.complete();
         if result.as_ref().is_err_and(LogError::is_damage) {
             drop(self.snapshots.disk().remove(&self.path));
@@ -181,8 +181,9 @@ impl SnapshotReceiver {
     }
 
     fn complete(&self) -> Result<(), LogError> {
-        let is_whole = self.next == self.offer.chunk_count && self.checksum == self.offer.checksum;
-        let Some(header) = self.header.as_ref().filter(|_| is_whole) else {
+        let is_complete =
+            self.next == self.offer.chunk_count && self.checksum == self.offer.checksum;
+        let Some(header) = self.header.as_ref().filter(|_| is_complete) else {
             let what = "received snapshot is incomplete or does not match the offered checksum";
             return Err(LogError::damaged(&self.path, 0, what));
         };

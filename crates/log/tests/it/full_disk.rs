@@ -102,7 +102,7 @@ fn votes_are_durable_while_entries_wait_for_space() {
 
 /// Persisting an unchanged term and vote uses no space.
 #[test]
-fn a_hard_state_in_force_is_not_written_again() {
+fn an_unchanged_hard_state_is_not_rewritten() {
     let disk = MemoryDisk::default();
     let (mut log, _) = open(&disk);
     log.write_hard_state(vote(3, 2, 0)).unwrap();
@@ -147,7 +147,7 @@ fn an_overwrite_that_finds_the_disk_full_waits() {
 /// If overwrites allocate space, a spare does not help until it is deleted. The log deletes one for
 /// a vote, but not for entries.
 #[test]
-fn a_vote_gets_the_room_of_a_spare() {
+fn a_spare_is_deleted_to_make_space_for_a_vote() {
     for is_found_at_sync in [false, true] {
         let disk = MemoryDisk::default();
         let (mut log, _) = open(&disk);
@@ -180,7 +180,7 @@ fn a_vote_gets_the_room_of_a_spare() {
 /// Delayed-allocation and network file systems report a full disk only at sync. The kernel then
 /// drops the data, but the next sync still succeeds.
 #[test]
-fn what_a_sync_had_no_room_for_is_written_again() {
+fn a_record_is_rewritten_after_a_sync_fails_with_a_full_disk() {
     for error in [28, 122] {
         let disk = MemoryDisk::default();
         let (mut log, _) = open(&disk);

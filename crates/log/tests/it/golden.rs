@@ -290,6 +290,6 @@ fn doc_path() -> PathBuf {
 }
 
 #[test]
-fn every_byte_is_what_the_documentation_says() {
+fn the_format_matches_the_documentation() {
     check_page(&doc_path(), &examples());
 }

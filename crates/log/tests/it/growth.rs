@@ -129,7 +129,7 @@ fn a_full_disk_keeps_the_small_spares_for_votes() {
 }
 
 #[test]
-fn growth_pauses_while_the_disk_has_no_room_for_a_larger_segment() {
+fn growth_pauses_while_a_larger_segment_does_not_fit() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
     limit_spares(&disk, 32);

@@ -43,7 +43,7 @@ fn vote(term: u64, node: u64) -> HardState {
 }
 
 #[test]
-fn what_is_written_is_there_after_a_restart() {
+fn written_entries_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let written: Vec<Entry> = (1..=50).map(|index| entry(index, 2, 100)).collect();
     {
@@ -81,7 +81,7 @@ fn what_is_written_is_there_after_a_restart() {
 
 /// A snapshot may be the only surviving record of the latest term.
 #[test]
-fn a_log_that_begins_anew_after_a_snapshot_has_its_term() {
+fn a_log_restarted_from_a_snapshot_keeps_its_term() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open(dir.path()).unwrap();
     let with = |hard_state, entry| WriteBatch { hard_state: Some(hard_state), ..batch([entry]) };
@@ -113,7 +113,7 @@ fn a_log_that_begins_anew_after_a_snapshot_has_its_term() {
 }
 
 #[test]
-fn a_log_of_many_segments_is_purged_by_whole_ones() {
+fn a_purge_removes_whole_segments() {
     let dir = tempfile::tempdir().unwrap();
     let start = {
         let (mut log, _) = open(dir.path()).unwrap();
@@ -142,7 +142,7 @@ fn a_log_of_many_segments_is_purged_by_whole_ones() {
 }
 
 #[test]
-fn the_second_process_is_refused() {
+fn a_locked_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -153,7 +153,7 @@ fn the_second_process_is_refused() {
 }
 
 #[test]
-fn the_directory_of_another_server_is_refused() {
+fn the_directory_of_another_server_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()).unwrap());
     let other = IdentityRequest { node: NodeId(2), ..request() };
@@ -171,7 +171,7 @@ fn the_directory_of_another_server_is_refused() {
 
 /// Pitfall M7.
 #[test]
-fn a_peer_that_was_wiped_is_refused() {
+fn a_wiped_peer_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let open = || KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap();
     let mut peers = open();
@@ -188,7 +188,7 @@ fn a_peer_that_was_wiped_is_refused() {
 /// The record must not become empty while the node has peers. With a corrupt log, the node would
 /// otherwise consider itself the only member.
 #[test]
-fn a_peer_that_was_removed_is_forgotten() {
+fn a_removed_peer_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let open = || KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap();
     let own = NodeId(1);

@@ -44,10 +44,10 @@ fn replaced_entries_never_come_back() {
         };
         let disk = MemoryDisk::default();
         let (mut log, _) = open(&disk);
-        let mut truth: Vec<Entry> = Vec::new();
+        let mut expected: Vec<Entry> = Vec::new();
         for term in 1..=30 {
             let start = log.start().index.get();
-            let last = truth.last().map_or(start, |entry| entry.id.index.get());
+            let last = expected.last().map_or(start, |entry| entry.id.index.get());
             let mut first = last + 1 - below(6).min(last - start);
             let mut batches = Vec::new();
             for _ in 0..=below(2) {
@@ -58,10 +58,10 @@ fn replaced_entries_never_come_back() {
                         Entry::new(EntryId::new(index, term), Payload::Command(data))
                     })
                     .collect();
-                let before = truth.len();
-                truth.retain(|entry| entry.id.index.get() < first);
-                replaced += before - truth.len();
-                truth.extend(entries.iter().cloned());
+                let before = expected.len();
+                expected.retain(|entry| entry.id.index.get() < first);
+                replaced += before - expected.len();
+                expected.extend(entries.iter().cloned());
                 first += below(u64::try_from(entries.len()).unwrap() + 1); // batches may overlap
                 let hard_state = HardState { term: Term(term), ..HardState::default() };
                 let hard_state = Some(hard_state);
@@ -69,16 +69,16 @@ fn replaced_entries_never_come_back() {
             }
             log.write(&batches).unwrap();
             log.sync().unwrap();
-            if below(8) == 0 && 8 < truth.len() {
-                let start = log.purge(truth[truth.len() - 8].id).unwrap();
-                let before = truth.len();
-                truth.retain(|entry| start.index < entry.id.index);
-                purged += before - truth.len();
+            if below(8) == 0 && 8 < expected.len() {
+                let start = log.purge(expected[expected.len() - 8].id).unwrap();
+                let before = expected.len();
+                expected.retain(|entry| start.index < entry.id.index);
+                purged += before - expected.len();
             }
-            assert_eq!(held(&log), truth, "seed {seed} term {term}, while it runs");
+            assert_eq!(held(&log), expected, "seed {seed} term {term}, while it runs");
             let (log, opened) = open(&disk.crash(|_, _| false));
-            assert_eq!(held(&log), truth, "seed {seed} term {term}, read back");
-            assert_eq!(opened.recovered.last, truth.last().unwrap().id);
+            assert_eq!(held(&log), expected, "seed {seed} term {term}, read back");
+            assert_eq!(opened.recovered.last, expected.last().unwrap().id);
             assert!(
                 log.reader()
                     .read(Index(opened.recovered.last.index.get() + 1)..=Index(u64::MAX), 1)

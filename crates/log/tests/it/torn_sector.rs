@@ -116,7 +116,7 @@ fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
 
 /// An unreadable sector before the last record always counts as corruption.
 #[test]
-fn what_was_acknowledged_and_cannot_be_read_is_damage() {
+fn an_unreadable_acknowledged_record_is_corruption() {
     let disk = MemoryDisk::default();
     let (mut log, _) = open(&disk);
     for len in [100, 2000, 30, 700, 3000] {

@@ -65,7 +65,7 @@ enum PlanKind {
 }
 
 /// The data directory of a corrupt log.
-pub(crate) struct Patient<'a> {
+pub(crate) struct CorruptLog<'a> {
     pub(crate) disk: &'a Arc<dyn Disk>,
     /// The data directory.
     pub(crate) dir: &'a Path,
@@ -78,7 +78,7 @@ pub(crate) struct Patient<'a> {
     pub(crate) genesis: &'a Arc<Membership>,
 }
 
-impl Patient<'_> {
+impl CorruptLog<'_> {
     /// Returns the marker of an earlier, unrepaired corruption. Completes its plan if that was
     /// interrupted.
     pub(crate) fn marker(&self) -> Result<Option<Marker>, LogError> {
@@ -87,14 +87,14 @@ impl Patient<'_> {
         let mut marker = Marker::decode(&content)
             .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid corruption marker"))?;
         if let Some(plan) = marker.plan.take() {
-            self.carry_out(&plan)?;
+            self.execute(&plan)?;
             file.replace(&**self.disk, &marker.encode())?;
         }
         Ok(Some(marker))
     }
 
     /// Quarantines the first corrupt record and everything after it.
-    pub(crate) fn set_aside(
+    pub(crate) fn quarantine(
         &self,
         error: &LogError,
         before: &Replay,
@@ -103,7 +103,7 @@ impl Patient<'_> {
         let names = self.names()?;
         let numbers = segment::numbers(&names);
         let found = survey(self, &numbers, before)?;
-        let number = 1 + names.iter().filter_map(|name| aside_number(name)).max().unwrap_or(0);
+        let number = 1 + names.iter().filter_map(|name| quarantine_number(name)).max().unwrap_or(0);
         let (kind, first) = match before.good.filter(|_| before.is_start_known) {
             Some(at) => (PlanKind::Cut { at, first: found.first }, found.first),
             None => {
@@ -122,7 +122,7 @@ impl Patient<'_> {
         let mut marker = Marker { entries: entries.clone(), plan: Some(plan.clone()) };
         let file = marker_file(self.dir);
         file.replace(&**self.disk, &marker.encode())?;
-        let set_aside = self.carry_out(&plan)?;
+        let set_aside = self.execute(&plan)?;
         marker.plan = None;
         file.replace(&**self.disk, &marker.encode())?;
 
@@ -148,15 +148,15 @@ impl Patient<'_> {
     }
 
     /// Executes the plan, and returns the quarantined files. Idempotent, so a crash is safe.
-    fn carry_out(&self, plan: &Plan) -> Result<Vec<PathBuf>, LogError> {
+    fn execute(&self, plan: &Plan) -> Result<Vec<PathBuf>, LogError> {
         let numbers = segment::numbers(&self.names()?);
         match &plan.kind {
             PlanKind::Cut { at, first } => {
                 let later = numbers.iter().copied().filter(|&number| at.segment < number);
-                self.move_aside(later, plan.number)?;
-                let source = aside(self.segments_dir, at.segment, plan.number);
+                self.quarantine_segments(later, plan.number)?;
+                let source = quarantined(self.segments_dir, at.segment, plan.number);
                 if !self.exists(&source)? {
-                    self.move_aside(std::iter::once(at.segment), plan.number)?;
+                    self.quarantine_segments(std::iter::once(at.segment), plan.number)?;
                 }
                 let path = segment::path(self.segments_dir, at.segment);
                 if !self.exists(&path)? {
@@ -166,22 +166,26 @@ impl Patient<'_> {
             }
             PlanKind::New { segment, start } => {
                 let earlier = numbers.iter().copied().filter(|number| number < segment);
-                self.move_aside(earlier, plan.number)?;
+                self.quarantine_segments(earlier, plan.number)?;
                 if !self.exists(&segment::path(self.segments_dir, *segment))? {
-                    self.begin_anew(*segment, start, plan.hard_state)?;
+                    self.create_first_segment(*segment, start, plan.hard_state)?;
                 }
             }
         }
-        let mut aside = self.names()?;
-        aside.retain(|name| aside_number(name) == Some(plan.number));
-        Ok(aside.iter().map(|name| self.segments_dir.join(name)).collect())
+        let mut quarantined = self.names()?;
+        quarantined.retain(|name| quarantine_number(name) == Some(plan.number));
+        Ok(quarantined.iter().map(|name| self.segments_dir.join(name)).collect())
     }
 
-    fn move_aside(&self, numbers: impl Iterator<Item = u32>, number: u32) -> Result<(), LogError> {
+    fn quarantine_segments(
+        &self,
+        numbers: impl Iterator<Item = u32>,
+        number: u32,
+    ) -> Result<(), LogError> {
         for segment in numbers {
             let path = segment::path(self.segments_dir, segment);
-            let aside = aside(self.segments_dir, segment, number);
-            self.disk.rename(&path, &aside).map_err(DiskError::making("rename", &path))?;
+            let quarantined = quarantined(self.segments_dir, segment, number);
+            self.disk.rename(&path, &quarantined).map_err(DiskError::making("rename", &path))?;
         }
         let dir = self.segments_dir;
         self.disk.sync_dir(dir).map_err(LogError::io("sync", dir))
@@ -210,7 +214,12 @@ impl Patient<'_> {
     }
 
     /// Creates the first segment of a new log.
-    fn begin_anew(&self, number: u32, start: &Start, known: HardState) -> Result<(), LogError> {
+    fn create_first_segment(
+        &self,
+        number: u32,
+        start: &Start,
+        known: HardState,
+    ) -> Result<(), LogError> {
         // The records that stored the snapshot's term may have been lost.
         let hard_state = match start.at.term {
             term if known.term < term => HardState { term, voted_for: None, ..known },
@@ -289,7 +298,7 @@ pub(crate) fn replace_lost(
 ) -> Result<(), LogError> {
     let segments_dir = &dir.join("wal");
     disk.create_dir_all(segments_dir).map_err(LogError::io("create", segments_dir))?;
-    let patient = Patient {
+    let corrupt = CorruptLog {
         disk,
         dir,
         segments_dir,
@@ -298,17 +307,17 @@ pub(crate) fn replace_lost(
         segment_bytes: options.segment_bytes - options.segment_bytes % FRAME_ALIGN as u64,
         genesis: &Arc::new(identity.genesis.clone()),
     };
-    if applied == Index::ZERO || !segment::numbers(&patient.names()?).is_empty() {
+    if applied == Index::ZERO || !segment::numbers(&corrupt.names()?).is_empty() {
         return Ok(());
     }
-    let start = patient.newest_start()?;
+    let start = corrupt.newest_start()?;
     let first = start.at.index.next();
-    remember(&**disk, dir, first..=applied.max(first))?;
-    patient.begin_anew(1, &start, HardState::default())
+    write_marker(&**disk, dir, first..=applied.max(first))?;
+    corrupt.create_first_segment(1, &start, HardState::default())
 }
 
 /// Durably records that these entries were lost, although no file is corrupt.
-pub(crate) fn remember(
+pub(crate) fn write_marker(
     disk: &dyn Disk,
     dir: &Path,
     entries: RangeInclusive<Index>,
@@ -317,7 +326,7 @@ pub(crate) fn remember(
 }
 
 /// Durably removes the corruption marker.
-pub(crate) fn forget(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+pub(crate) fn remove_marker(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = marker_file(dir).path().to_owned();
     disk.remove(&path).map_err(DiskError::making("remove", &path))?;
     disk.sync_dir(dir).map_err(LogError::io("sync", dir))
@@ -328,13 +337,13 @@ fn marker_file(dir: &Path) -> SmallFile {
 }
 
 /// Returns the path of a quarantined segment.
-fn aside(dir: &Path, segment: u32, number: u32) -> PathBuf {
+fn quarantined(dir: &Path, segment: u32, number: u32) -> PathBuf {
     let mut name = segment::path(dir, segment).into_os_string();
     name.push(format!(".damaged-{number}"));
     name.into()
 }
 
-fn aside_number(name: &Path) -> Option<u32> {
+fn quarantine_number(name: &Path) -> Option<u32> {
     let (_, number) = name.to_str()?.rsplit_once(".damaged-")?;
     number.parse().ok()
 }
