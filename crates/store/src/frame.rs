@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_reads_back() {
+    fn a_sealed_frame_round_trips() {
         let frame = frame();
         assert_eq!(frame.len() % FRAME_ALIGN, 0);
         let HeaderAt::Intact(header) = FrameHeader::read(&frame, SALT) else { panic!() };
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_shows() {
+    fn every_flipped_bit_is_detected() {
         let frame = frame();
         for bit in 0..frame.len() * 8 {
             let mut damaged = frame.clone();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_another_segment_is_none() {
+    fn a_frame_with_another_salt_is_rejected() {
         assert_eq!(FrameHeader::read(&frame(), SALT + 1), HeaderAt::Broken);
     }
 
@@ -279,7 +279,7 @@ mod tests {
         bytes.extend_from_slice(&frame());
         let found = find_proof(&bytes, SALT, 3).map(|(at, header)| (at, header.seq));
         assert_eq!(found, Some((24, 5)));
-        assert_eq!(find_proof(&bytes, SALT, 4), None, "it knew of frame 4 alone");
+        assert_eq!(find_proof(&bytes, SALT, 4), None, "only frame 4 was durable");
         assert_eq!(find_proof(&frame(), SALT, 0), None, "not the frame at the beginning");
     }
 }

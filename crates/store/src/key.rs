@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_compares_with_a_key_as_the_bytes_do() {
+    fn probe_order_matches_byte_order() {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         for len in [0, 1, 7, 8, 9, 15, 16, 17, 23, 24, 25, 29, 30, 31, 32, 33, 60, 255, 256, 300] {
             for fill in [0, 1, b'a', 0xff] {

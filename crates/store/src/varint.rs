@@ -8,7 +8,7 @@ use crate::error::DecodeError;
 /// Appends a number.
 pub(crate) fn put(out: &mut Vec<u8>, mut number: u64) {
     if let (Ok(byte), true) = (u8::try_from(number), number < 0x80) {
-        out.push(byte); // most of them
+        out.push(byte); // the common case
         return;
     }
     let mut bytes = [0; 10];
@@ -62,13 +62,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_back_and_what_is_none_is_refused() {
+    fn varints_round_trip_and_invalid_input_is_rejected() {
         for number in [0, 1, 127, 128, 300, 1 << 35, u64::MAX - 1, u64::MAX] {
             let mut bytes = Vec::new();
             put(&mut bytes, number);
             assert_eq!(take(&mut ByteReader::new(&bytes)), Some(number));
             bytes.pop();
-            assert_eq!(take(&mut ByteReader::new(&bytes)), None, "{number} cut short");
+            assert_eq!(take(&mut ByteReader::new(&bytes)), None, "{number} truncated");
         }
         assert_eq!(take(&mut ByteReader::new(&[0xFF; 10])), None, "more than 64 bits");
         assert_eq!(take_as::<u32>(&mut ByteReader::new(&[0xFF; 9])), None);

@@ -35,7 +35,7 @@ fn bounds() -> impl Iterator<Item = Duration> {
 }
 
 impl WriteTimer {
-    #[expect(clippy::disallowed_methods, reason = "how long a write took is told, never used")]
+    #[expect(clippy::disallowed_methods, reason = "the latency is only reported as a metric")]
     pub(crate) fn now() -> Instant {
         Instant::now()
     }

@@ -71,7 +71,7 @@ impl Table {
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "a row has as many columns")]
+    #[expect(clippy::too_many_arguments, reason = "one argument per column")]
     pub(crate) fn rate(
         &mut self,
         name: &'static str,

@@ -11,14 +11,14 @@
 //! Puts are applied in batches of 128, and each reads the previous version. The overwrite phase has
 //! 3% deletions. Workload generation is not timed. The directory is created under `target/tmp` and
 //! removed at the end.
-#![expect(clippy::print_stdout, reason = "that is what it is for")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock and waits")]
 #![expect(clippy::unwrap_used, reason = "a benchmark stops at the first error")]
 #![expect(
     clippy::cast_precision_loss,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "figures for people"
+    reason = "results are only displayed"
 )]
 
 mod figures;

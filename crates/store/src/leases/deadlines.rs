@@ -88,12 +88,12 @@ impl LeaseDeadlines {
     }
 
     /// Returns up to `count_max` expired leases, each with the index of its last renewal. A lease
-    /// that still exists after `pause` is returned again.
+    /// that still exists after `retry_delay` is returned again.
     pub(super) fn due(
         &mut self,
         now: Duration,
         count_max: usize,
-        pause: Duration,
+        retry_delay: Duration,
     ) -> Vec<(i64, u64)> {
         let mut due = Vec::new();
         while due.len() < count_max
@@ -104,7 +104,7 @@ impl LeaseDeadlines {
             let deadline = self.leases.get_mut(&id).filter(|deadline| deadline.look_at == at);
             if let Some(deadline) = deadline {
                 due.push((id, deadline.renewed_at));
-                deadline.look_at = now.saturating_add(pause);
+                deadline.look_at = now.saturating_add(retry_delay);
                 self.queue.push(Reverse((deadline.look_at, id)));
             }
         }
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_a_whole_ttl_after_its_last_renewal() {
+    fn a_lease_expires_one_ttl_after_its_last_renewal() {
         let mut deadlines = LeaseDeadlines::default();
         let lease = |id, renewed_at| Some(Lease { id, ttl: 10, renewed_at });
         deadlines.follow(at(0), 1, lease(1, 5));
         deadlines.follow(at(1), 2, lease(2, 6));
         deadlines.follow(at(7), 1, lease(1, 8));
-        deadlines.follow(at(9), 1, lease(1, 8)); // no news
+        deadlines.follow(at(9), 1, lease(1, 8)); // unchanged
         assert_eq!(deadlines.remaining(at(9), 1), Some(at(8)));
         assert_eq!(
             deadlines.due(at(11), 9, at(2)),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn renewals_leave_nothing_behind() {
+    fn renewals_do_not_grow_the_queue() {
         let mut deadlines = LeaseDeadlines::default();
         for index in 0..100_000 {
             deadlines.follow(at(index), 1, Some(Lease { id: 1, ttl: 10, renewed_at: index }));

@@ -9,7 +9,7 @@ use crate::store::Store;
 const EXPIRED_MAX: usize = 1_000;
 
 /// The delay before an expiry is retried.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Tracks the deadlines of a store's leases and produces expiry commands on the leader.
 ///
@@ -89,7 +89,7 @@ impl LeaseExpiry {
         if now.saturating_sub(*self.leads_since.get_or_insert(now)) < grace {
             return None;
         }
-        let leases = self.deadlines.due(now, EXPIRED_MAX, PAUSE);
+        let leases = self.deadlines.due(now, EXPIRED_MAX, RETRY_DELAY);
         (!leases.is_empty()).then_some(LeaseCommand::Expire { leases })
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_away_or_leads_anew_lets_clients_renew_first() {
+    fn expiry_waits_after_an_election_or_a_pause() {
         let options = StoreOptions { background: false, ..StoreOptions::default() };
         let store = Store::in_memory(options).unwrap();
         let grant = StoreCommand::Lease(LeaseCommand::Grant { id: 7, ttl: 10 });

@@ -80,7 +80,7 @@ impl World {
 }
 
 #[test]
-fn leases_are_what_they_were_whatever_becomes_of_the_files() {
+fn leases_survive_compaction_restarts_and_restores() {
     let mut restarts = 0;
     for seed in 0..30 {
         let mut world = World::new(seed);
@@ -149,14 +149,14 @@ fn leases_are_what_they_were_whatever_becomes_of_the_files() {
             assert_eq!(world.found(), truth, "seed {seed}, command {}", world.index);
         }
         world.reopen();
-        assert_eq!(world.found(), truth, "seed {seed}, at last");
+        assert_eq!(world.found(), truth, "seed {seed}, final state");
     }
     assert!(0 < restarts);
 }
 
 /// All keys of a lease are deleted in one revision, and watchers see them together.
 #[test]
-fn the_keys_of_a_lease_go_together() {
+fn the_keys_of_a_lease_are_deleted_in_one_revision() {
     let mut world = World::new(1);
     world.lease(&LeaseCommand::Grant { id: 7, ttl: 10 }).unwrap();
     for key in ["b", "a", "c"] {
@@ -175,7 +175,7 @@ fn the_keys_of_a_lease_go_together() {
 
 /// A checkpoint rewrites all leases, which must not trigger another checkpoint.
 #[test]
-fn many_leases_leave_a_quiet_store_in_peace() {
+fn many_leases_do_not_cause_endless_checkpoints() {
     let options =
         StoreOptions { background: false, checkpoint_bytes: 500, ..StoreOptions::default() };
     let store = Store::in_memory(options).unwrap();
@@ -193,7 +193,7 @@ fn many_leases_leave_a_quiet_store_in_peace() {
 /// Every segment starts with all leases. If they fill it, that must not trigger another segment
 /// immediately.
 #[test]
-fn many_leases_leave_room_in_a_segment() {
+fn many_leases_do_not_cause_a_segment_per_command() {
     let options = StoreOptions { background: false, segment_bytes: 300, ..StoreOptions::default() };
     let store = Store::in_memory(options).unwrap();
     let grant = |id| StoreCommand::Lease(LeaseCommand::Grant { id, ttl: 10 });

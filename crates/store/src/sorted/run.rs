@@ -54,7 +54,7 @@ impl<T> Run<T> {
     pub(super) fn split_off(&mut self, at: usize) -> (Key, Self) {
         let children = self.children.split_off(at);
         let separators = self.separators.split_off(at);
-        let separator = self.separators.pop().expect("there is one on each side of `at`");
+        let separator = self.separators.pop().expect("`at` is not the first child");
         (separator, Self { children, separators })
     }
 

@@ -119,7 +119,7 @@ impl<V, const N: usize> SortedMap<V, N> {
 fn assert_leaf<V, const N: usize>(leaf: &Leaf<V, N>) {
     assert!(leaf.len() <= N && leaf.len() == leaf.values().len());
     assert!(leaf.keys().is_sorted_by(|a, b| a < b));
-    assert!(leaf.capacity() <= leaf.len() + 2 * Leaf::<V, N>::STEP, "idle memory");
+    assert!(leaf.capacity() <= leaf.len() + 2 * Leaf::<V, N>::STEP, "too much unused capacity");
 }
 
 fn assert_separated<T>(run: &Run<T>, keys: impl Fn(&T) -> &[Key]) {
@@ -245,7 +245,7 @@ fn run<const N: usize>(seed: u64, steps: usize) {
 }
 
 #[test]
-fn many_operations_leave_what_they_would_in_the_map_of_std() {
+fn random_operations_match_btree_map() {
     for seed in 0..40 {
         run::<4>(seed, 1500);
         run::<5>(seed, 500);
@@ -255,7 +255,7 @@ fn many_operations_leave_what_they_would_in_the_map_of_std() {
 }
 
 #[test]
-fn any_two_bounds_give_what_lies_between_them_even_if_they_cross() {
+fn ranges_match_the_model_for_all_bounds() {
     let keys: Vec<Vec<u8>> = (0..60u8).map(|key| vec![b'k', key]).collect();
     let items = keys.iter().skip(1).step_by(2).map(|key| (Key::from(&**key), 1));
     let mut map = Small::from_sorted(items.clone());
@@ -279,7 +279,7 @@ fn any_two_bounds_give_what_lies_between_them_even_if_they_cross() {
 }
 
 #[test]
-fn changes_through_a_range_stay() {
+fn range_mut_modifies_values() {
     let items = (0..100u8).map(|key| (Key::from(&[key][..]), 0));
     let mut map = Small::from_sorted(items);
     let bounds = (Bound::Included(&[10][..]), Bound::Excluded(&[90][..]));
@@ -323,7 +323,7 @@ fn sorted_items_must_not_repeat_from_one_leaf_to_the_next() {
 }
 
 #[test]
-fn keys_that_come_in_order_fill_their_leaves() {
+fn sequential_inserts_fill_their_leaves() {
     let mut map = Small::new();
     for at in 0..1000u64 {
         map.insert(&at.to_be_bytes(), at);
@@ -334,7 +334,7 @@ fn keys_that_come_in_order_fill_their_leaves() {
 }
 
 #[test]
-fn little_memory_is_idle_when_keys_come_in_any_order() {
+fn random_inserts_leave_little_unused_capacity() {
     let mut random = Random(7);
     let mut map: SortedMap<u64> = SortedMap::new();
     for at in 0..30_000 {
@@ -342,11 +342,11 @@ fn little_memory_is_idle_when_keys_come_in_any_order() {
     }
     let leaves = map.branches.iter().flat_map(|branch| &branch.leaves[..]);
     let places: usize = leaves.map(Leaf::capacity).sum();
-    assert!(places < map.len() + map.len() / 12, "{places} places for {} keys", map.len());
+    assert!(places < map.len() + map.len() / 12, "{places} slots for {} keys", map.len());
 }
 
 #[test]
-fn compaction_sees_each_key_once_on_its_way_from_cursor_to_cursor() {
+fn resumed_retain_range_visits_each_key_once() {
     let key = |at: u64| Key::from(&at.to_be_bytes()[..]);
     for keys_max in 1..40 {
         let mut map = Small::from_sorted((0..300).map(|at| (key(at), at)));

@@ -14,11 +14,11 @@ use crate::support::{
 
 /// The expected outcome of a corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fate {
+pub(crate) enum Outcome {
     /// Opening the store fails.
-    Refused,
+    Rejected,
     /// The data was not known to be durable, so the store truncates it and opens at this index.
-    Cut(u64),
+    Truncated(u64),
     /// A checkpoint covers the data, so the corruption is detected when it is read.
     Found,
     /// The data is not needed.
@@ -52,37 +52,37 @@ impl Map {
     }
 
     /// Returns the expected outcome of corrupting a byte.
-    fn fate(&self, disk: &SimDisk, path: &Path, byte: usize) -> Fate {
+    fn outcome(&self, disk: &SimDisk, path: &Path, byte: usize) -> Outcome {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("seg") => {}
-            Some("ck") => return Fate::Harmless,
-            _ => return Fate::Refused, // STATE
+            Some("ck") => return Outcome::Harmless,
+            _ => return Outcome::Rejected, // STATE
         }
         let frames = &self.frames[path];
         let Some(at) = frames.iter().position(|frame| (frame.start..frame.end).contains(&byte))
         else {
-            return self.fate_of_header(frames, path);
+            return self.header_outcome(frames, path);
         };
         let frame = frames[at];
         let last_seq = number(&disk.content(path), 32);
         if self.checkpoint.is_some_and(|end| (last_seq, frame.start) < end) {
-            return Fate::Found;
+            return Outcome::Found;
         }
         let is_proven = frames[at..].iter().any(|later| frame.seq <= later.durable_seq);
         if path != self.last || frame.start < self.durable_end || is_proven {
-            return Fate::Refused;
+            return Outcome::Rejected;
         }
-        Fate::Cut(self.before(frame.seq))
+        Outcome::Truncated(self.before(frame.seq))
     }
 
     /// Returns the expected outcome of corrupting a segment header.
-    fn fate_of_header(&self, frames: &[Frame], path: &Path) -> Fate {
+    fn header_outcome(&self, frames: &[Frame], path: &Path) -> Outcome {
         let first = frames.first().unwrap().seq;
         let is_proven = frames.iter().any(|later| first <= later.durable_seq);
         if *path == *self.last && self.durable_end == 0 && !is_proven {
-            return Fate::Cut(self.before(first)); // it was being made
+            return Outcome::Truncated(self.before(first)); // it was being created
         }
-        Fate::Refused
+        Outcome::Rejected
     }
 
     /// Returns the applied index after the frame that precedes `seq`.
@@ -93,41 +93,47 @@ impl Map {
 }
 
 /// Returns the corrupt values to try for a byte.
-fn damages(byte: u8, at: usize) -> impl Iterator<Item = u8> {
+fn corrupt_values(byte: u8, at: usize) -> impl Iterator<Item = u8> {
     [byte ^ (1 << ((at * 7 + 3) % 8)), 0x00, 0xFF].into_iter().filter(move |new| *new != byte)
 }
 
 /// Opens a corrupt store, and checks that the outcome is the expected one.
-fn judge(small: &Small, disk: &SimDisk, (path, byte): (&Path, usize), fate: Fate, turn: usize) {
-    let place = || format!("{} byte {byte}: {fate:?}", path.display());
-    let store = match (open(disk), fate) {
-        (Err(OpenError::Damaged { path: said, offset, .. }), Fate::Refused) => {
-            assert_eq!(said, path, "{}", place());
-            assert!(offset <= byte as u64, "{}, and it said {offset}", place());
+fn check_outcome(
+    small: &Small,
+    disk: &SimDisk,
+    (path, byte): (&Path, usize),
+    outcome: Outcome,
+    turn: usize,
+) {
+    let place = || format!("{} byte {byte}: {outcome:?}", path.display());
+    let store = match (open(disk), outcome) {
+        (Err(OpenError::Damaged { path: reported, offset, .. }), Outcome::Rejected) => {
+            assert_eq!(reported, path, "{}", place());
+            assert!(offset <= byte as u64, "{}, reported at {offset}", place());
             return;
         }
-        (Ok(store), Fate::Cut(_) | Fate::Found | Fate::Harmless) => store,
-        (Ok(store), Fate::Refused) => panic!("{}, opened at {:?}", place(), store.applied()),
+        (Ok(store), Outcome::Truncated(_) | Outcome::Found | Outcome::Harmless) => store,
+        (Ok(store), Outcome::Rejected) => panic!("{}, opened at {:?}", place(), store.applied()),
         (Err(error), _) => panic!("{}, refused: {error}", place()),
     };
-    if let Fate::Cut(applied) = fate {
+    if let Outcome::Truncated(applied) = outcome {
         assert!(Truth::of(&store).unwrap() == small.truths[&applied], "{}", place());
-        goes_on(store, disk);
+        check_writable(store, disk);
         return;
     }
     let question = Question::ALL[turn % Question::ALL.len()];
     match small.truth().check(&store, question) {
         Ok(()) => {}
-        Err(Fatal::Corrupt { file, offset, .. }) if fate == Fate::Found => {
+        Err(Fatal::Corrupt { file, offset, .. }) if outcome == Outcome::Found => {
             assert_eq!(file, path, "{}", place());
-            assert!(offset <= byte as u64, "{}, and it said {offset}", place());
+            assert!(offset <= byte as u64, "{}, reported at {offset}", place());
         }
         Err(error) => panic!("{}, asked for {question:?}: {error}", place()),
     }
 }
 
 /// Checks that a truncated store accepts writes, and recovers them after a crash.
-fn goes_on(store: Store, disk: &SimDisk) {
+fn check_writable(store: Store, disk: &SimDisk) {
     apply_put(&store, "b", "after all");
     store.flush().unwrap();
     let truth = Truth::of(&store).unwrap();
@@ -139,74 +145,74 @@ fn goes_on(store: Store, disk: &SimDisk) {
 /// Corrupts every byte of every file, and returns the count of each outcome.
 fn sweep(small: &Small, disk: &SimDisk) -> BTreeMap<&'static str, u32> {
     let map = Map::of(disk);
-    let mut fates = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
     for path in disk.files() {
         for (at, byte) in disk.content(&path).into_iter().enumerate() {
-            let fate = map.fate(disk, &path, at);
-            for (turn, new) in damages(byte, at).enumerate() {
+            let outcome = map.outcome(disk, &path, at);
+            for (turn, new) in corrupt_values(byte, at).enumerate() {
                 let disk = disk.fork();
                 disk.overwrite(&path, at as u64, &[new]);
-                judge(small, &disk, (&path, at), fate, at + turn);
-                let name = match fate {
-                    Fate::Refused => "refused",
-                    Fate::Cut(_) => "cut",
-                    Fate::Found => "found",
-                    Fate::Harmless => "harmless",
+                check_outcome(small, &disk, (&path, at), outcome, at + turn);
+                let name = match outcome {
+                    Outcome::Rejected => "refused",
+                    Outcome::Truncated(_) => "cut",
+                    Outcome::Found => "found",
+                    Outcome::Harmless => "harmless",
                 };
-                *fates.entry(name).or_default() += 1;
+                *outcomes.entry(name).or_default() += 1;
             }
         }
     }
-    fates
+    outcomes
 }
 
-fn assert_seen(fates: &BTreeMap<&'static str, u32>, expected: &[&str]) {
-    let often = fates.iter().filter(|(_, count)| 100 < **count).map(|(name, _)| *name);
-    assert_eq!(often.collect::<Vec<_>>(), expected, "{fates:?}");
+fn assert_seen(outcomes: &BTreeMap<&'static str, u32>, expected: &[&str]) {
+    let often = outcomes.iter().filter(|(_, count)| 100 < **count).map(|(name, _)| *name);
+    assert_eq!(often.collect::<Vec<_>>(), expected, "{outcomes:?}");
 }
 
 /// After a kill, only data that was not known to be durable may be truncated.
 #[test]
-fn every_damaged_byte_of_a_killed_store_is_refused_found_or_provably_torn() {
+fn every_corrupt_byte_of_a_killed_store_is_detected_or_torn() {
     let small = Small::new(End::Killed);
     assert!(files(&small.disk, "seg").len() > 2, "{:?}", small.disk.files());
     let name = |path: &std::path::PathBuf| path.display().to_string();
     let is_rewritten = |path: &std::path::PathBuf| !name(path).ends_with("-00000000.seg");
     assert!(files(&small.disk, "seg").iter().any(is_rewritten), "{:?}", small.disk.files());
-    let fates = sweep(&small, &small.disk);
-    assert_seen(&fates, &["cut", "found", "harmless", "refused"]);
+    let outcomes = sweep(&small, &small.disk);
+    assert_seen(&outcomes, &["cut", "found", "harmless", "refused"]);
 }
 
 /// The same, without a checkpoint that covers the segments.
 #[test]
-fn every_damaged_byte_is_refused_or_provably_torn_without_a_checkpoint() {
+fn every_corrupt_byte_is_detected_or_torn_without_a_checkpoint() {
     let small = Small::new(End::Killed);
     assert_seen(&sweep(&small, &small.without_checkpoint()), &["cut", "refused"]);
 }
 
 /// The same, when the last segment is newer than the durable mark in `STATE`.
 #[test]
-fn every_damaged_byte_of_a_segment_that_was_begun_lately_is_refused_or_provably_torn() {
+fn every_corrupt_byte_of_a_new_segment_is_detected_or_torn() {
     let small = Small::new(End::KilledLater);
     let last = small.disk.content(files(&small.disk, "seg").last().unwrap());
     let (mark, frames) = (durable_mark(&small.disk), frames(&last));
-    assert!(mark.0 < number(&last, 24), "a later one was begun");
+    assert!(mark.0 < number(&last, 24), "a later segment was started");
     let is_proven = frames.iter().any(|later| frames[0].seq <= later.durable_seq);
-    assert!(is_proven, "and some of it was durable when more came: {frames:?}");
-    let fates = sweep(&small, &small.without_checkpoint());
-    assert_seen(&fates, &["cut", "refused"]);
+    assert!(is_proven, "a later frame proves durability: {frames:?}");
+    let outcomes = sweep(&small, &small.without_checkpoint());
+    assert_seen(&outcomes, &["cut", "refused"]);
 }
 
 /// After a clean shutdown, no write can be torn, so nothing is truncated.
 #[test]
-fn every_damaged_byte_of_a_closed_store_is_refused_or_found() {
+fn every_corrupt_byte_of_a_closed_store_is_detected() {
     let small = Small::new(End::Closed);
     assert_seen(&sweep(&small, &small.disk), &["found", "harmless", "refused"]);
     assert_seen(&sweep(&small, &small.without_checkpoint()), &["refused"]);
 }
 
 /// Truncates every segment at every length. Only an unsynced tail of the last one may be lost.
-fn cut_everywhere(small: &Small, disk: &SimDisk) {
+fn truncate_everywhere(small: &Small, disk: &SimDisk) {
     let map = Map::of(disk);
     for (path, frames) in &map.frames {
         for len in 0..disk.content(path).len() {
@@ -221,7 +227,7 @@ fn cut_everywhere(small: &Small, disk: &SimDisk) {
                     let applied = map.before(torn.seq);
                     let truth = Truth::of(&store).unwrap();
                     assert!(truth == small.truths[&applied], "{}", place());
-                    goes_on(store, &disk);
+                    check_writable(store, &disk);
                 }
                 // The checkpoint covers the truncated part. A read either does not need it, or
                 // reports the corruption.
@@ -243,18 +249,18 @@ fn cut_everywhere(small: &Small, disk: &SimDisk) {
 }
 
 #[test]
-fn a_cut_segment_is_missed_unless_nobody_was_promised_what_is_gone() {
+fn truncation_of_durable_data_is_detected() {
     for end in [End::Killed, End::KilledLater, End::Closed] {
         let small = Small::new(end);
-        cut_everywhere(&small, &small.disk);
-        cut_everywhere(&small, &small.without_checkpoint());
+        truncate_everywhere(&small, &small.disk);
+        truncate_everywhere(&small, &small.without_checkpoint());
     }
 }
 
 /// Losing durable data is an error even if the checkpoint can serve all reads, because a snapshot
 /// needs the segments.
 #[test]
-fn a_cut_is_missed_even_where_no_key_lies() {
+fn truncation_is_detected_in_a_segment_without_keys() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_put(&store, "a", &"v".repeat(1000)); // as long as a segment
@@ -276,7 +282,7 @@ fn a_cut_is_missed_even_where_no_key_lies() {
 /// The frame that records a completed compaction must not be treated as torn. The state before it
 /// would claim history that has been removed (etcd #17780).
 #[test]
-fn a_compaction_that_was_carried_out_is_not_cut_off_with_a_damaged_end() {
+fn a_completed_compaction_is_not_treated_as_a_torn_tail() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     for n in 0..9 {
@@ -301,7 +307,7 @@ fn a_compaction_that_was_carried_out_is_not_cut_off_with_a_damaged_end() {
 /// Rewritten segments and checkpoints contain no leases, so the frame that lists all leases must
 /// not be treated as torn.
 #[test]
-fn leases_are_not_cut_off_with_a_damaged_end() {
+fn the_lease_listing_is_not_treated_as_a_torn_tail() {
     for has_checkpoint in [false, true] {
         let disk = SimDisk::new();
         let checkpoint_bytes = if has_checkpoint { 1_500 } else { u64::MAX };
@@ -337,18 +343,18 @@ fn leases_are_not_cut_off_with_a_damaged_end() {
 }
 
 /// Asserts that the store opens at `applied` with this segment, and fails to open without it.
-fn assert_missed(disk: &SimDisk, segment: &Path, applied: (u64, u64)) {
+fn assert_loss_is_detected(disk: &SimDisk, segment: &Path, applied: (u64, u64)) {
     assert_eq!(open(&disk.fork()).unwrap().applied(), applied);
     disk.lose(segment);
     let opened = open(disk).map(|store| store.applied());
-    let is_told = matches!(&opened, Err(OpenError::Damaged { path, .. }) if path == segment);
-    assert!(is_told, "{opened:?}");
+    let is_reported = matches!(&opened, Err(OpenError::Damaged { path, .. }) if path == segment);
+    assert!(is_reported, "{opened:?}");
 }
 
 /// The last segment is never rewritten. A rewritten segment without a successor therefore proves
 /// that a file was lost, even if `STATE` predates that file.
 #[test]
-fn a_copy_that_nothing_follows_tells_of_a_lost_segment() {
+fn a_rewritten_last_segment_reveals_a_lost_successor() {
     for (puts_before, puts_after) in [(7, 0), (1, 2)] {
         let disk = SimDisk::new();
         let store = open(&disk).unwrap();
@@ -368,13 +374,13 @@ fn a_copy_that_nothing_follows_tells_of_a_lost_segment() {
         let segments = files(&disk, "seg");
         let [copy, last] = &segments[..] else { panic!("{segments:?}") };
         assert!(copy.display().to_string().ends_with("-00000001.seg"), "{copy:?}");
-        assert_missed(&disk, last, (puts_before + 1 + puts_after, 1));
+        assert_loss_is_detected(&disk, last, (puts_before + 1 + puts_after, 1));
     }
 }
 
 /// Of two broken frames, the later one may have recorded that the earlier one was durable.
 #[test]
-fn what_cannot_be_read_behind_a_broken_frame_may_prove_that_it_was_durable() {
+fn a_broken_frame_before_an_unreadable_one_is_corruption() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     for _ in 0..3 {
@@ -393,7 +399,7 @@ fn what_cannot_be_read_behind_a_broken_frame_may_prove_that_it_was_durable() {
         }
         let opened = open(&disk).map(|store| store.applied());
         let is_refused =
-            matches!(&opened, Err(OpenError::Damaged { path: said, .. }) if said == path);
+            matches!(&opened, Err(OpenError::Damaged { path: reported, .. }) if reported == path);
         assert!(is_refused, "readable: {is_readable}, {opened:?}");
     }
 }
@@ -401,7 +407,7 @@ fn what_cannot_be_read_behind_a_broken_frame_may_prove_that_it_was_durable() {
 /// A checkpoint is renamed into place before `STATE` is updated. The data that it covers was still
 /// durable, so losing its last segment must be an error and not a silent rollback.
 #[test]
-fn a_lost_segment_is_missed_if_only_a_checkpoint_knows_of_it() {
+fn a_lost_segment_is_detected_through_the_checkpoint() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_put(&store, "a", &"v".repeat(1000)); // as long as a segment
@@ -415,12 +421,12 @@ fn a_lost_segment_is_missed_if_only_a_checkpoint_knows_of_it() {
     disk.overwrite(&state, 0, &before);
     let [_, last] = &files(&disk, "seg")[..] else { panic!("{:?}", disk.files()) };
     assert!(durable_mark(&disk).0 == 1 && files(&disk, "ck").len() == 1);
-    assert_missed(&disk, last, (2, 1));
+    assert_loss_is_detected(&disk, last, (2, 1));
 }
 
 /// Starting a segment records the previous one as complete.
 #[test]
-fn a_segment_that_is_begun_says_how_far_the_one_before_goes() {
+fn starting_a_segment_records_the_end_of_the_previous_one() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     for _ in 0..12 {
@@ -436,7 +442,7 @@ fn a_segment_that_is_begun_says_how_far_the_one_before_goes() {
 /// A power failure during a two-sector write can leave the first sector unwritten and the second
 /// unreadable.
 #[test]
-fn an_unreadable_sector_behind_one_that_was_never_written_is_torn() {
+fn an_unreadable_sector_after_an_unwritten_one_is_torn() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_put(&store, "a", "v");

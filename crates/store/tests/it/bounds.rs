@@ -49,7 +49,7 @@ fn a_step_is_measured_in_bytes() {
 }
 
 #[test]
-fn an_answer_that_has_no_room_says_how_much_it_needs() {
+fn an_oversized_response_reports_the_memory_it_needs() {
     for value_cache_bytes in [0, usize::MAX] {
         let store = large_values(10, value_cache_bytes);
         let bounds = ReadBounds { bytes_max: 3 * LARGE, ..ReadBounds::NONE };
@@ -70,7 +70,7 @@ fn an_answer_that_has_no_room_says_how_much_it_needs() {
 
 /// A canceled read stops after the current step, whether its values are cached or on disk.
 #[test]
-fn nobody_works_for_a_client_that_has_gone() {
+fn a_canceled_read_stops_after_the_current_step() {
     for value_cache_bytes in [0, usize::MAX] {
         let store = large_values(10, value_cache_bytes);
         for last in 1..8 {
@@ -88,7 +88,7 @@ fn nobody_works_for_a_client_that_has_gone() {
 }
 
 #[test]
-fn a_key_is_at_hand_if_its_value_is_in_memory_and_short() {
+fn try_get_serves_only_short_cached_values() {
     let store = store();
     apply_put(&store, "short", "v");
     apply_put(&store, "long", &"v".repeat(LARGE));

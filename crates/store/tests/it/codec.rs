@@ -13,7 +13,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// These bytes are stored in existing logs, so they must never change.
 #[test]
-fn the_encoding_is_as_it_was() {
+fn the_encoding_is_stable() {
     let put = PutRequest { lease: -2, prev_kv: true, ignore_lease: true, ..put("key", "v") };
     let delete = DeleteRangeRequest { prev_kv: true, ..delete("a", "\0") };
     let range = RangeRequest {
@@ -57,7 +57,7 @@ fn the_encoding_is_as_it_was() {
 }
 
 #[test]
-fn what_is_decoded_is_what_was_encoded() {
+fn requests_round_trip() {
     let mut rng = Rng::new(5);
     for current in 1..3000 {
         let request = generate::command(&mut rng, current);
@@ -66,7 +66,7 @@ fn what_is_decoded_is_what_was_encoded() {
 }
 
 #[test]
-fn every_cut_is_an_error() {
+fn every_truncation_is_an_error() {
     let mut rng = Rng::new(6);
     for current in 1..300 {
         let encoded = generate::command(&mut rng, current).encode();
@@ -79,7 +79,7 @@ fn every_cut_is_an_error() {
 /// Pitfall D15, applied to commands: the decoder never panics, and any input that it accepts
 /// re-encodes to the same bytes.
 #[test]
-fn arbitrary_bytes_are_refused_or_canonical() {
+fn arbitrary_bytes_are_rejected_or_canonical() {
     let mut rng = Rng::new(7);
     let mut accepted = 0;
     for round in 0..60_000 {
@@ -103,7 +103,7 @@ fn arbitrary_bytes_are_refused_or_canonical() {
 }
 
 #[test]
-fn claims_of_size_cost_nothing() {
+fn huge_lengths_and_deep_nesting_are_rejected() {
     // A transaction that declares 2^60 comparisons, and a key that declares 2^60 bytes.
     let huge = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x10];
     for head in [&[1, 3][..], &[1, 1, 0]] {
@@ -119,7 +119,7 @@ fn claims_of_size_cost_nothing() {
 }
 
 #[test]
-fn another_version_is_told_from_nonsense() {
+fn an_unsupported_version_is_distinguished_from_malformed_input() {
     assert_eq!(Request::decode(&[2, 1]), Err(DecodeError::Version(2)));
     assert_eq!(Request::decode(&[1, 5]), Err(DecodeError::Malformed("unknown request tag")));
     let mut trailing = Request::Put(put("k", "v")).encode();

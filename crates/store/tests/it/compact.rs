@@ -10,7 +10,7 @@ use crate::support::{
 };
 
 #[test]
-fn revisions_must_rise_and_exist() {
+fn compact_revisions_must_increase_and_exist() {
     let store = store();
     apply_put(&store, "k", "1");
     for (revision, answer) in [
@@ -29,7 +29,7 @@ fn revisions_must_rise_and_exist() {
 }
 
 #[test]
-fn what_is_alive_stays_and_the_rest_goes() {
+fn compaction_keeps_live_versions_and_removes_the_rest() {
     let store = store();
     apply_put(&store, "a", "1"); // 2
     apply_put(&store, "a", "2"); // 3
@@ -38,7 +38,7 @@ fn what_is_alive_stays_and_the_rest_goes() {
     apply_put(&store, "a", "3"); // 6
     let before = store.size_in_use_bytes();
     apply_compact(&store, 5).unwrap();
-    assert_eq!(store.size_in_use_bytes(), before, "compaction waits for its turn");
+    assert_eq!(store.size_in_use_bytes(), before, "compaction is deferred");
     compact_fully(&store);
     // Of the five events, a@3, the tombstone b@5 and a@6 remain.
     assert_eq!(before - store.size_in_use_bytes(), 2 * (52 + 2));
@@ -53,7 +53,7 @@ fn what_is_alive_stays_and_the_rest_goes() {
 /// A scan from the compact revision fails if another compaction overtakes it, instead of silently
 /// skipping events.
 #[test]
-fn a_scan_that_is_overtaken_says_so() {
+fn a_scan_overtaken_by_compaction_fails() {
     let scan = |is_overtaken: bool| {
         let store = store();
         let both = ["a", "b"].map(|key| RequestOp::Put(put(key, "1"))).to_vec();
@@ -89,7 +89,7 @@ fn a_tombstone_exactly_at_the_compact_revision_is_kept() {
         apply_compact(&store, compact_revision).unwrap();
         let hash = store.hash_kv(0).unwrap();
         compact_fully(&store);
-        assert_eq!(store.hash_kv(0).unwrap(), hash, "what is removed was not counted");
+        assert_eq!(store.hash_kv(0).unwrap(), hash, "removal does not change the hash");
         store.size_in_use_bytes()
     });
     let (tombstone, other) = (52 + 1, 52 + 5 + 1);
@@ -98,7 +98,7 @@ fn a_tombstone_exactly_at_the_compact_revision_is_kept() {
 
 /// The revision must not decrease when compaction removes the latest event.
 #[test]
-fn the_revision_survives_the_events() {
+fn the_revision_survives_compaction_of_all_events() {
     let disk = MemoryDisk::default();
     let open = || Store::open_on(Arc::new(disk.clone()), Path::new("/kv"), quiet()).unwrap();
     let store = open();
@@ -122,7 +122,7 @@ fn the_revision_survives_the_events() {
 /// etcd #17780: nothing is removed until the compact revision is durable. Otherwise, a crash would
 /// restore a store that claims history it has lost.
 #[test]
-fn nothing_is_removed_before_the_promise_is_durable() {
+fn nothing_is_removed_before_the_compact_revision_is_durable() {
     let disk = MemoryDisk::default();
     let store = Store::open_on(Arc::new(disk.clone()), Path::new("/kv"), quiet()).unwrap();
     apply_put(&store, "k", "1");
@@ -139,7 +139,7 @@ fn nothing_is_removed_before_the_promise_is_durable() {
 
 /// The space of compacted events is reclaimed even when every segment has live events.
 #[test]
-fn segments_are_rewritten_and_space_is_given_back() {
+fn segments_are_rewritten_and_space_is_reclaimed() {
     let disk = MemoryDisk::default();
     let options = StoreOptions { value_cache_bytes: 0, segment_bytes: 16 << 10, ..quiet() };
     let open =
@@ -175,7 +175,7 @@ fn segments_are_rewritten_and_space_is_given_back() {
 /// A segment that cannot shrink further must not be rewritten again. Frame padding looks like
 /// garbage, but a rewrite would not reclaim it.
 #[test]
-fn compaction_comes_to_an_end_whatever_the_lengths() {
+fn compaction_terminates_for_any_value_length() {
     for len in 0..8 {
         let options = StoreOptions { segment_bytes: 200, ..quiet() };
         let store = Store::in_memory(options).unwrap();
@@ -188,7 +188,7 @@ fn compaction_comes_to_an_end_whatever_the_lengths() {
         apply_compact(&store, store.revision()).unwrap();
         store.flush().unwrap();
         let steps = (0..1000).take_while(|_| store.compact_step().unwrap()).count();
-        assert!(steps < 1000, "values of {len} bytes are copied for ever");
+        assert!(steps < 1000, "values of {len} bytes are rewritten forever");
     }
 }
 
@@ -207,12 +207,12 @@ fn waiting_for_compaction_ends_when_it_is_done() {
     let quiet = crate::support::store();
     apply_put(&quiet, "k", "1");
     apply_compact(&quiet, 2).unwrap();
-    assert!(!quiet.wait_compacted(2, std::time::Duration::from_millis(1)), "nobody does it");
+    assert!(!quiet.wait_compacted(2, std::time::Duration::from_millis(1)), "no background work");
 }
 
 /// The active segment may be as large as a small disk, and no write may follow the last deletion.
 #[test]
-fn a_segment_that_nobody_needs_is_given_back_though_it_still_grows() {
+fn garbage_in_the_active_segment_is_reclaimed() {
     let store = store();
     for key in 0..30 {
         apply_put(&store, &format!("k{key}"), &"v".repeat(100_000));
@@ -223,7 +223,7 @@ fn a_segment_that_nobody_needs_is_given_back_though_it_still_grows() {
     apply_delete(&store, delete("k0", "k:"));
     apply_compact(&store, store.revision()).unwrap();
     compact_fully(&store);
-    compact_fully(&store); // what follows the segment has to be durable
+    compact_fully(&store); // the next segment must be durable first
     assert!(store.size_bytes() < before / 10, "{before} and {} bytes", store.size_bytes());
     assert!(store.wait_compacted(store.compact_revision(), std::time::Duration::ZERO));
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["kept"]);

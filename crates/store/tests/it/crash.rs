@@ -78,7 +78,7 @@ fn apply_atomicity_whenever_the_power_fails() {
         let durable = open(&disk).map_or(0, |store| run(&store, &commands));
         let store = open(&disk.crash_randomly(&mut rng)).unwrap();
         let (applied, _) = store.applied();
-        assert!(durable <= applied, "{durable} was promised, {applied} is there");
+        assert!(durable <= applied, "{durable} was durable, but recovered {applied}");
         let expected = hashes[usize::try_from(applied).unwrap()];
         assert_eq!(store.hash_kv(0).unwrap(), expected, "call {call}, applied {applied}");
     }
@@ -87,7 +87,7 @@ fn apply_atomicity_whenever_the_power_fails() {
 /// Pitfall D4: after a failed sync, the store neither retries nor reports more data as durable,
 /// even if the disk recovers.
 #[test]
-fn a_failed_sync_closes_the_store_for_good() {
+fn a_failed_sync_closes_the_store_permanently() {
     let disk = MemoryDisk::default();
     let store = open(&disk).unwrap();
     apply_put(&store, "a", "1");
@@ -107,7 +107,7 @@ fn a_failed_sync_closes_the_store_for_good() {
 
 /// An error on the writer thread is returned by the next apply.
 #[test]
-fn an_error_of_the_background_reaches_the_next_apply() {
+fn a_background_error_is_returned_by_the_next_apply() {
     let disk = MemoryDisk::default();
     let options =
         StoreOptions { flush_interval: std::time::Duration::from_millis(1), ..Default::default() };
@@ -200,7 +200,7 @@ fn lost_files_are_noticed() {
 }
 
 #[test]
-fn a_store_is_open_once() {
+fn an_open_store_is_locked() {
     let disk = MemoryDisk::default();
     let store = open(&disk).unwrap();
     assert!(matches!(open(&disk), Err(OpenError::Locked { .. })));
@@ -224,7 +224,7 @@ fn a_new_store_survives_the_first_crash() {
 
 /// A crash during creation leaves nothing that could be mistaken for a valid store.
 #[test]
-fn a_store_that_was_never_finished_is_made_again() {
+fn an_interrupted_creation_is_restarted() {
     let reference = MemoryDisk::default();
     drop(open(&reference).unwrap());
     for call in 0..reference.calls() {
@@ -242,7 +242,7 @@ fn a_store_that_was_never_finished_is_made_again() {
 
 /// Dropping a store without closing it is equivalent to a process crash. Uses real files.
 #[test]
-fn a_dropped_store_opens_at_what_was_flushed() {
+fn a_dropped_store_reopens_at_the_last_flush() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Store::open(dir.path(), quiet()).unwrap();
     let store = open();
@@ -283,7 +283,7 @@ fn leases_survive_two_power_failures_with_compaction_between() {
         store.flush().unwrap();
         (0..30).for_each(|_| lease(&store, LeaseCommand::Renew { ids: vec![7] }));
         disk.fail_after(seed % 16);
-        drop(store.flush()); // fails at one call after the other
+        drop(store.flush()); // each seed fails a different call
 
         let mut rng = Rng::new(seed);
         let disk = disk.crash_randomly(&mut rng);

@@ -22,7 +22,7 @@ fn env(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn the_store_answers_as_the_naive_model_and_as_redb() {
+fn the_store_matches_the_naive_model_and_redb() {
     let first = env("KONTIKI_STORE_SEED", 1);
     let steps = env("KONTIKI_STORE_STEPS", 400);
     for seed in first..first + env("KONTIKI_STORE_SEEDS", 12) {

@@ -13,7 +13,7 @@ fn open(disk: &MemoryDisk) -> Store {
 }
 
 #[test]
-fn a_state_comes_back_from_its_keys() {
+fn exported_keys_can_be_restored() {
     let store = open(&MemoryDisk::default());
     for (key, value) in [("b", "1"), ("a", "2"), ("gone", "3"), ("b", "4"), ("", "no client's")] {
         apply_put(&store, key, value);

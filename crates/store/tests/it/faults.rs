@@ -36,7 +36,7 @@ enum Step {
     Apply(u64),
     Flush,
     /// Runs compaction and checkpoints to completion.
-    Upkeep,
+    Maintain,
     Read,
     Snapshot,
     /// Restores a snapshot of another store at this index.
@@ -45,7 +45,7 @@ enum Step {
     Kill,
 }
 
-use Step::{Apply, Close, Flush, Kill, Read, Restore, Snapshot, Upkeep};
+use Step::{Apply, Close, Flush, Kill, Maintain, Read, Restore, Snapshot};
 
 const STEPS: [Step; 36] = [
     Apply(5),
@@ -56,7 +56,7 @@ const STEPS: [Step; 36] = [
     Read,
     Apply(7),
     Flush,
-    Upkeep,
+    Maintain,
     Apply(3),
     Flush,
     Snapshot,
@@ -65,7 +65,7 @@ const STEPS: [Step; 36] = [
     Apply(5),
     Flush,
     Apply(2),
-    Upkeep,
+    Maintain,
     Restore(36),
     Apply(4),
     Flush,
@@ -74,13 +74,13 @@ const STEPS: [Step; 36] = [
     Flush,
     Apply(6),
     Flush,
-    Upkeep,
+    Maintain,
     Read,
     Kill,
     Restore(58),
     Snapshot,
     Apply(4),
-    Upkeep,
+    Maintain,
     Apply(1),
     Flush,
     Close,
@@ -132,7 +132,7 @@ impl Script {
 
 /// The store has failed permanently.
 #[derive(Debug)]
-struct Over;
+struct Failed;
 
 /// A store that is running the workload.
 struct World<'a> {
@@ -140,46 +140,46 @@ struct World<'a> {
     disk: SimDisk,
     store: Option<Store>,
     /// The last index reported as durable. `last` is the highest index that may be durable.
-    promised: u64,
+    durable: u64,
     last: u64,
 }
 
 impl<'a> World<'a> {
     fn new(script: &'a Script, disk: SimDisk) -> Self {
-        Self { script, disk, store: None, promised: 0, last: 0 }
+        Self { script, disk, store: None, durable: 0, last: 0 }
     }
 
     fn store(&self) -> &Store {
         self.store.as_ref().unwrap()
     }
 
-    fn run(&mut self) -> Result<(), Over> {
+    fn run(&mut self) -> Result<(), Failed> {
         self.open()?;
         for step in STEPS {
             self.step(step)?;
             if let Some(store) = &self.store {
-                self.promised = self.promised.max(store.durable_applied());
+                self.durable = self.durable.max(store.durable_applied());
             }
         }
         Ok(())
     }
 
     /// Opens the store. An I/O error ends the run, and a later attempt may succeed.
-    fn open(&mut self) -> Result<(), Over> {
+    fn open(&mut self) -> Result<(), Failed> {
         match open(&self.disk) {
             Ok(store) => self.store = Some(store),
-            Err(OpenError::Io { .. }) => return Err(Over),
-            Err(other) => panic!("nothing is damaged: {other}"),
+            Err(OpenError::Io { .. }) => return Err(Failed),
+            Err(other) => panic!("unexpected error: {other}"),
         }
         self.check();
         Ok(())
     }
 
-    fn step(&mut self, step: Step) -> Result<(), Over> {
+    fn step(&mut self, step: Step) -> Result<(), Failed> {
         let done = match step {
             Apply(count) => self.apply(count),
             Flush => self.store().flush(),
-            Upkeep => self.upkeep(),
+            Maintain => self.maintain(),
             Read => return self.read(),
             Snapshot => copy(self.store(), &Store::in_memory(quiet()).unwrap()),
             Restore(at) => self.restore(at),
@@ -205,9 +205,9 @@ impl<'a> World<'a> {
             }
             Err(Fatal::Io { .. }) => {
                 self.check_closed();
-                Err(Over)
+                Err(Failed)
             }
-            Err(other) => panic!("nothing is damaged: {other}"),
+            Err(other) => panic!("unexpected error: {other}"),
         }
     }
 
@@ -221,15 +221,15 @@ impl<'a> World<'a> {
         self.store().apply(&batch, (upto, 1)).map(|_| ())
     }
 
-    fn upkeep(&self) -> Result<(), Fatal> {
+    fn maintain(&self) -> Result<(), Fatal> {
         while self.store().compact_step()? {}
-        let is_left = |path: &PathBuf| !path.ends_with("STATE.tmp"); // which is tried again
+        let is_left = |path: &PathBuf| !path.ends_with("STATE.tmp"); // its write is retried
         let left: Vec<_> = files(&self.disk, "tmp").into_iter().filter(is_left).collect();
         assert!(left.is_empty(), "{left:?}");
         Ok(())
     }
 
-    fn read(&self) -> Result<(), Over> {
+    fn read(&self) -> Result<(), Failed> {
         assert!(Truth::of(self.store()).unwrap() == *self.script.truth(self.store().applied().0));
         Ok(())
     }
@@ -243,7 +243,7 @@ impl<'a> World<'a> {
                 Ok(())
             }
             Err(RestoreError::Fatal(fatal)) => self.store().check().map_err(|_| fatal),
-            Err(other) => panic!("the snapshot is whole: {other}"),
+            Err(other) => panic!("the snapshot is intact: {other}"),
         }
     }
 
@@ -252,7 +252,7 @@ impl<'a> World<'a> {
         let Some(store) = &self.store else { return };
         store.check().unwrap();
         let applied = store.applied().0;
-        assert!(self.promised <= applied && store.durable_applied() <= applied);
+        assert!(self.durable <= applied && store.durable_applied() <= applied);
         let all = range("\0", "\0");
         assert_eq!(store.range(&all).unwrap(), *self.script.truth(applied).newest());
     }
@@ -263,23 +263,23 @@ impl<'a> World<'a> {
         assert!(store.check().is_err() && store.flush().is_err());
         assert!(matches!(store.range(&range("a", "")), Err(StoreError::Fatal(_))));
         assert!(store.apply(&[], store.applied()).is_err() && store.snapshot().is_err());
-        self.promised = self.promised.max(store.durable_applied());
+        self.durable = self.durable.max(store.durable_applied());
     }
 
     /// Checks that the store reopens with a valid state and accepts further writes.
     fn recovers(&self, disk: &SimDisk, what: &str) {
         let store = open(disk).unwrap_or_else(|error| panic!("{what}: {error}"));
         let applied = store.applied().0;
-        let is_right = self.promised <= applied && applied <= self.last;
-        assert!(is_right, "{what}: {} <= {applied} <= {}", self.promised, self.last);
+        let is_right = self.durable <= applied && applied <= self.last;
+        assert!(is_right, "{what}: {} <= {applied} <= {}", self.durable, self.last);
         assert!(Truth::of(&store).unwrap() == *self.script.truth(applied), "{what} at {applied}");
         let mut world = World {
             store: Some(store),
             disk: disk.clone(),
             ..World::new(self.script, disk.clone())
         };
-        world.promised = world.store().durable_applied();
-        for step in [Apply(2), Flush, Upkeep, Apply(2), Flush] {
+        world.durable = world.store().durable_applied();
+        for step in [Apply(2), Flush, Maintain, Apply(2), Flush] {
             world.step(step).expect("nothing fails any more");
         }
         world.store = None;
@@ -305,7 +305,7 @@ fn sweep(fault: Fault) -> (u64, u64) {
         let mut world = World::new(&script, disk.clone());
         match world.run() {
             Ok(()) => on += 1,
-            Err(Over) => over += 1,
+            Err(Failed) => over += 1,
         }
         world.store = None;
         for seed in 0..2 {
@@ -324,20 +324,20 @@ fn sweep(fault: Fault) -> (u64, u64) {
 #[test]
 fn every_operation_of_the_disk_may_fail() {
     let (over, on) = sweep(Fault::Io);
-    assert!(100 < over && 10 < on, "{over} were the end, after {on} it went on");
+    assert!(100 < over && 10 < on, "{over} fatal, {on} continued");
 }
 
 /// A full disk is fatal only when a sync reports it.
 #[test]
 fn the_disk_may_be_full_at_every_operation() {
     let (over, on) = sweep(Fault::NoSpace);
-    assert!(10 < over && 100 < on, "{over} were the end, after {on} it went on");
+    assert!(10 < over && 100 < on, "{over} fatal, {on} continued");
 }
 
 /// A rewritten segment that was renamed before the disk filled up must not conflict with later
 /// rewrites that merge different segments.
 #[test]
-fn a_copy_that_found_the_disk_full_is_never_in_the_way() {
+fn a_rewrite_interrupted_by_a_full_disk_does_not_block_later_ones() {
     // Each letter fills a segment.
     let keys = |letter: &str, count: usize| -> Vec<String> {
         (0..count).map(|n| format!("{letter}{n}")).collect()

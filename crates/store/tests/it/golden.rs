@@ -178,7 +178,7 @@ fn fixture() -> PathBuf {
 }
 
 #[test]
-fn every_byte_is_what_the_documentation_says() {
+fn the_format_matches_the_documentation() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path());
     let path = root().join("../../docs/store-format.md");

@@ -1,16 +1,14 @@
 //! Integration tests of the store: etcd's semantics, fault injection and differential tests.
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test stops at the first thing that is not as it should be"
-)]
+#![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
 mod bit_flips;
+mod bit_rot;
 mod bounds;
 mod catch_up;
 mod codec;
 mod compact;
+mod corruption;
 mod crash;
-mod damage;
 mod differential;
 mod export;
 mod faults;
@@ -21,7 +19,6 @@ mod large_batches;
 mod metadata;
 mod put_delete;
 mod range;
-mod rot;
 mod snapshot;
 mod support;
 mod threads;

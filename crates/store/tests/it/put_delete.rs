@@ -20,7 +20,7 @@ fn the_same_value_again_is_a_new_revision() {
 }
 
 #[test]
-fn prev_kv_is_what_was_there() {
+fn prev_kv_returns_the_previous_version() {
     let store = store();
     let with_prev = request(PutRequest { prev_kv: true, ..put("k", "2") });
     let Ok(Response::Put(first)) = apply(&store, &with_prev) else { panic!() };
@@ -35,17 +35,17 @@ fn ignore_value_keeps_it_and_needs_a_key() {
     let store = store();
     let keep = request(PutRequest { ignore_value: true, ignore_lease: true, ..put("k", "") });
     assert_eq!(apply(&store, &keep), Err("KeyNotFound"));
-    assert_eq!(store.revision(), 1, "a refusal changes nothing");
+    assert_eq!(store.revision(), 1, "a rejection changes nothing");
     apply_put(&store, "k", "old");
     assert!(apply(&store, &keep).is_ok(), "both flags together are allowed");
     let kv = read(&store, &range("k", "")).kvs.remove(0);
     assert_eq!((kv.value.as_ref(), kv.version, kv.mod_revision), (&b"old"[..], 2, 3));
     apply_delete(&store, delete("k", ""));
-    assert_eq!(apply(&store, &keep), Err("KeyNotFound"), "a tombstone is no key");
+    assert_eq!(apply(&store, &keep), Err("KeyNotFound"), "a tombstone is not a key");
 }
 
 #[test]
-fn an_unknown_lease_is_refused_before_a_missing_key() {
+fn an_unknown_lease_is_reported_before_a_missing_key() {
     let store = store();
     let both = PutRequest { lease: 7, ignore_value: true, ..put("k", "") };
     assert_eq!(apply(&store, &request(both)), Err("LeaseNotFound"));
@@ -53,7 +53,7 @@ fn an_unknown_lease_is_refused_before_a_missing_key() {
 }
 
 #[test]
-fn a_refusal_in_a_batch_stops_nothing_else() {
+fn a_rejected_command_does_not_affect_the_rest_of_its_batch() {
     let store = store();
     let batch = [
         (1, 1, request(put("a", "1"))),
@@ -64,7 +64,7 @@ fn a_refusal_in_a_batch_stops_nothing_else() {
     assert!(responses[0].is_ok() && responses[2].is_ok());
     assert_eq!(refusal(responses[1].as_ref().unwrap_err()), "LeaseNotFound");
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["a", "c"]);
-    assert_eq!((store.applied(), store.revision()), ((6, 2), 3), "blank entries count too");
+    assert_eq!((store.applied(), store.revision()), ((6, 2), 3), "no-op entries count too");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_command_is_not_applied_twice() {
 
 /// The change in the hash covers every write, and does not depend on batching or earlier writes.
 #[test]
-fn changes_are_summed_up() {
+fn the_change_hash_is_independent_of_batching() {
     let added = |store: &Store, values: [&str; 2], is_one_batch: bool| {
         let (first, before) = (store.applied().0 + 1, store.quick_hash().changes);
         let commands = (first..).zip(values).map(|(at, v)| (at, 1, Request::Put(put("k", v))));
@@ -119,5 +119,5 @@ fn changes_are_summed_up() {
     let first = added(&one, ["a", "b"], true);
     assert_ne!(added(&other, ["a", "c"], true), first);
     assert_eq!(added(&one, ["d", "e"], true), added(&other, ["d", "e"], false));
-    assert_eq!(one.quick_hash().state, other.quick_hash().state, "it knows no values");
+    assert_eq!(one.quick_hash().state, other.quick_hash().state, "the state hash omits values");
 }

@@ -31,7 +31,7 @@ fn an_empty_store_has_revision_1_and_no_keys() {
 }
 
 #[test]
-fn range_ends_name_one_key_a_span_the_rest_or_nothing() {
+fn a_range_end_selects_one_key_a_span_a_suffix_or_nothing() {
     let store = four_keys();
     assert_eq!(keys(&read(&store, &range("b", ""))), ["b"]);
     assert_eq!(keys(&read(&store, &range("b", "d"))), ["b", "c"]);
@@ -45,7 +45,7 @@ fn range_ends_name_one_key_a_span_the_rest_or_nothing() {
 }
 
 #[test]
-fn a_key_tells_its_revisions_and_version() {
+fn a_key_reports_its_revisions_and_version() {
     let store = four_keys();
     let response = read(&store, &range("b", ""));
     let kv = &response.kvs[0];
@@ -55,7 +55,7 @@ fn a_key_tells_its_revisions_and_version() {
 }
 
 #[test]
-fn the_limit_cuts_and_the_count_does_not_care() {
+fn the_limit_does_not_affect_the_count() {
     let store = four_keys();
     for (limit, expected, more) in [(2, 2, true), (4, 4, false), (0, 4, false), (-3, 4, false)] {
         let response = read(&store, &RangeRequest { limit, ..all() });
@@ -103,7 +103,7 @@ fn keys_only_leaves_out_the_value_and_nothing_else() {
 }
 
 #[test]
-fn the_whole_range_is_sorted_and_then_cut() {
+fn the_range_is_sorted_before_the_limit_is_applied() {
     let store = four_keys();
     for (target, order, expected) in [
         (SortTarget::Key, SortOrder::None, ["a", "b"]),
@@ -146,14 +146,14 @@ fn the_compacted_revision_itself_is_readable() {
 }
 
 #[test]
-fn a_deleted_key_is_there_before_and_not_after() {
+fn a_deleted_key_is_visible_only_at_earlier_revisions() {
     let store = four_keys();
     apply_delete(&store, delete("c", ""));
     assert_eq!(read(&store, &range("c", "")).count, 0);
     assert_eq!(read(&store, &RangeRequest { revision: 6, ..range("c", "") }).count, 1);
     apply_put(&store, "c", "again");
     let kv = read(&store, &range("c", "")).kvs.remove(0);
-    assert_eq!((kv.create_revision, kv.version), (8, 1), "a new life");
+    assert_eq!((kv.create_revision, kv.version), (8, 1), "the key was recreated");
     assert_eq!(read(&store, &RangeRequest { revision: 7, ..range("c", "") }).count, 0);
 }
 
@@ -181,7 +181,7 @@ fn a_large_range_is_read_in_steps_at_one_revision() {
 
 /// A value read from disk is cached slightly later, by which time it may be stale.
 #[test]
-fn a_value_that_was_fetched_is_not_shown_for_a_later_one() {
+fn a_stale_value_read_from_disk_is_not_cached() {
     let disk = MemoryDisk::default();
     let open = || {
         let options = StoreOptions { value_cache_bytes: 1000, ..quiet() };
@@ -192,7 +192,7 @@ fn a_value_that_was_fetched_is_not_shown_for_a_later_one() {
     store.close().unwrap();
     let store = open(); // with nothing in memory
     assert_eq!(read(&store, &range("k", "")).kvs[0].value, "first");
-    let later = "x".repeat(500); // too long for the memory there is
+    let later = "x".repeat(500); // too large for the cache
     apply_put(&store, "k", &later);
     store.flush().unwrap();
     assert_eq!(read(&store, &range("k", "")).kvs[0].value, later);

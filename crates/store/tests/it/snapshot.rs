@@ -70,7 +70,7 @@ fn a_snapshot_is_frozen_when_it_is_taken() {
     assert_eq!((snapshot.applied(), snapshot.revision()), (applied, hash.revision));
     let mut after = Vec::new();
     snapshot.write_to(&mut after).unwrap();
-    assert!(before == after, "the bytes are those of the moment");
+    assert!(before == after, "the snapshot must not change");
     let other = open(&MemoryDisk::default());
     other.restore(applied, &mut &after[..]).unwrap();
     assert_eq!(other.hash_kv(0).unwrap(), hash);
@@ -78,7 +78,7 @@ fn a_snapshot_is_frozen_when_it_is_taken() {
 
 /// Snapshots are consistent during concurrent writes, flushes and compactions.
 #[test]
-fn snapshots_are_written_beside_writes() {
+fn snapshots_are_consistent_during_concurrent_writes() {
     let options = StoreOptions {
         flush_interval: std::time::Duration::from_millis(1),
         flush_bytes: 4096,
@@ -148,7 +148,7 @@ fn a_crash_leaves_the_old_state_or_the_new() {
         match after.applied() {
             applied if applied == old_at => {
                 assert_eq!(hash, old);
-                assert!(restored.is_err(), "what was restored is durable");
+                assert!(restored.is_err(), "a successful restore must be durable");
                 olds += 1;
             }
             applied => {
@@ -162,7 +162,7 @@ fn a_crash_leaves_the_old_state_or_the_new() {
 
 /// Any missing or corrupt byte causes an error and leaves the old state.
 #[test]
-fn what_is_not_whole_is_refused() {
+fn a_truncated_or_corrupt_snapshot_is_rejected() {
     let source = filled(&MemoryDisk::default(), 4, 30);
     let (bytes, at) = (written(&source), source.applied());
     let store = Store::in_memory(quiet()).unwrap();
@@ -188,7 +188,7 @@ fn what_is_not_whole_is_refused() {
 
 /// An unsupported version and an unknown section kind have specific errors.
 #[test]
-fn a_later_format_is_named() {
+fn an_unsupported_snapshot_format_is_reported() {
     let store = Store::in_memory(quiet()).unwrap();
     apply_put(&store, "k", "v");
     let mut later = written(&store);
@@ -203,7 +203,7 @@ fn a_later_format_is_named() {
 
 /// Numbers that would overflow when incremented are rejected, even with a valid checksum.
 #[test]
-fn the_end_of_the_numbers_is_not_believed() {
+fn out_of_range_segment_numbers_are_rejected() {
     const SEGMENT: usize = 53;
     let source = Store::in_memory(quiet()).unwrap();
     apply_put(&source, "k", "v");
@@ -222,7 +222,7 @@ fn the_end_of_the_numbers_is_not_believed() {
 
 /// An error from the output writer is returned unchanged.
 #[test]
-fn a_full_disk_under_the_snapshot_is_named() {
+fn a_snapshot_write_error_is_returned_unchanged() {
     struct Full(usize);
     impl io::Write for Full {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -245,7 +245,7 @@ fn a_full_disk_under_the_snapshot_is_named() {
 
 /// Reads that run concurrently with a restore see either the old state or the new one.
 #[test]
-fn reads_run_through_a_restore() {
+fn reads_are_consistent_during_a_restore() {
     let source = open(&MemoryDisk::default());
     for n in 0..300 {
         apply_put(&source, &format!("key-{n:03}"), "new");

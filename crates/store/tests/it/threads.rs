@@ -35,7 +35,7 @@ fn pair(n: u64) -> Request {
 }
 
 #[test]
-fn reads_see_whole_transactions_while_everything_moves() {
+fn concurrent_reads_see_transactions_atomically() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), busy()).unwrap();
     let is_done = AtomicBool::new(false);
@@ -87,7 +87,7 @@ fn check_pairs(store: &Store, key: u64, last: i64) -> i64 {
         right.kvs.first().map(|kv| &kv.value),
         "half of a transaction"
     );
-    assert!(last <= response.revision, "the revision fell");
+    assert!(last <= response.revision, "the revision decreased");
 
     let everything = read(store, &range("a", "z"));
     let (lefts, rights): (Vec<_>, Vec<_>) =
@@ -107,7 +107,7 @@ fn check_pairs(store: &Store, key: u64, last: i64) -> i64 {
 
 /// A multi-step range whose revision is compacted midway fails, instead of omitting compacted keys.
 #[test]
-fn a_read_that_compaction_overtakes_starts_again_or_is_refused() {
+fn a_read_overtaken_by_compaction_restarts_or_fails() {
     const KEYS: i64 = 20_000;
     let options = StoreOptions { flush_interval: Duration::ZERO, ..busy() };
     let store = Store::in_memory(options).unwrap();
@@ -144,7 +144,7 @@ fn a_read_that_compaction_overtakes_starts_again_or_is_refused() {
 
 /// Each event is hashed exactly once, even if it is flushed during the scan.
 #[test]
-fn the_hash_at_a_revision_does_not_depend_on_the_moment() {
+fn the_hash_at_a_revision_is_stable_during_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), busy()).unwrap();
     let is_done = AtomicBool::new(false);
@@ -165,7 +165,7 @@ fn the_hash_at_a_revision_does_not_depend_on_the_moment() {
 }
 
 #[test]
-fn the_writer_makes_everything_durable_by_itself() {
+fn the_background_writer_flushes_automatically() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), busy()).unwrap();
     let batch = [(1, 1, Request::Put(put("k", "v")))];
@@ -176,7 +176,7 @@ fn the_writer_makes_everything_durable_by_itself() {
     while store.durable_applied() < 6 {
         std::thread::yield_now();
         spins += 1;
-        assert!(spins < 100_000_000, "the writer sleeps");
+        assert!(spins < 100_000_000, "the writer never flushed");
     }
     drop(store);
     assert_eq!(Store::open(dir.path(), busy()).unwrap().applied(), (6, 2));
@@ -184,7 +184,7 @@ fn the_writer_makes_everything_durable_by_itself() {
 
 /// `apply` blocks on the disk instead of buffering without limit.
 #[test]
-fn what_is_pending_is_bounded() {
+fn pending_writes_are_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { background: false, pending_bytes_max: 50_000, ..busy() };
     let store = Store::open(dir.path(), options).unwrap();

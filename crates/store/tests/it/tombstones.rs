@@ -50,7 +50,7 @@ fn is_copied(disk: &SimDisk) -> bool {
 }
 
 #[test]
-fn what_was_deleted_stays_so_after_a_restart() {
+fn deleted_keys_stay_deleted_after_a_restart() {
     let disk = SimDisk::new();
     let store = compacted(&disk);
     let truth = Truth::of(&store).unwrap();
@@ -65,7 +65,7 @@ fn what_was_deleted_stays_so_after_a_restart() {
 }
 
 #[test]
-fn what_was_deleted_stays_so_in_a_snapshot() {
+fn deleted_keys_stay_deleted_in_a_snapshot() {
     let disk = SimDisk::new();
     let store = compacted(&disk);
     let other = Store::in_memory(quiet()).unwrap();
@@ -75,7 +75,7 @@ fn what_was_deleted_stays_so_in_a_snapshot() {
 
 /// An older checkpoint still contains the key, so the segments must retain its tombstone.
 #[test]
-fn what_was_deleted_stays_so_beside_an_older_checkpoint() {
+fn deleted_keys_stay_deleted_with_an_older_checkpoint() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_batch(&store, &fill, &some("a", 0, 10));
@@ -94,7 +94,7 @@ fn what_was_deleted_stays_so_beside_an_older_checkpoint() {
 
 /// Of the segments before the tombstone's, one has been rewritten and another has not.
 #[test]
-fn a_deletion_is_kept_as_long_as_any_older_segment_may_need_it() {
+fn a_tombstone_is_kept_while_an_older_segment_may_need_it() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_batch(&store, &fill, &some("a", 0, 10));
@@ -108,14 +108,14 @@ fn a_deletion_is_kept_as_long_as_any_older_segment_may_need_it() {
     let truth = Truth::of(&store).unwrap();
     drop(store);
     let copies = files(&disk, "seg").iter().filter(|path| is_copy(path)).count();
-    assert_eq!(copies, 2, "that of b and that of the deletions: {:?}", disk.files());
+    assert_eq!(copies, 2, "the segments of b and of the tombstones: {:?}", disk.files());
     assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth);
 }
 
 /// A put and a deletion of the same key may share a revision. At the compact revision, watchers
 /// receive only the retained events.
 #[test]
-fn of_the_compact_revision_watchers_are_told_what_is_kept() {
+fn watchers_see_only_retained_events_at_the_compact_revision() {
     let store = crate::support::store();
     let ops = vec![RequestOp::Put(put("k", "v")), RequestOp::DeleteRange(delete("a", "z"))];
     apply_txn(&store, &txn(ops)).unwrap();
@@ -138,7 +138,7 @@ fn of_the_compact_revision_watchers_are_told_what_is_kept() {
 /// Tombstones are not retained forever. Once they use enough space, the puts that they delete are
 /// removed, and then the tombstones themselves.
 #[test]
-fn deletions_are_given_back_in_the_end() {
+fn tombstones_are_eventually_reclaimed() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     apply_batch(&store, &fill, &some("static", 0, 10));

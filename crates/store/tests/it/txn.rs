@@ -71,7 +71,7 @@ fn a_missing_key_compares_as_zero() {
 }
 
 #[test]
-fn the_value_of_a_missing_key_compares_with_nothing() {
+fn value_comparisons_on_a_missing_key_are_false() {
     let store = store();
     for result in [Equal, NotEqual, Greater, Less, Unknown] {
         assert!(!holds(&store, vec![guard("k", result, Value(bytes("")))]), "{result:?}");
@@ -87,7 +87,7 @@ fn guards_compare_each_property() {
     for (equal, less) in cases {
         assert!(holds(&store, vec![guard("k", Equal, equal.clone())]));
         assert!(!holds(&store, vec![guard("k", NotEqual, equal)]));
-        assert!(holds(&store, vec![guard("k", Greater, less)]), "the key's is on the left");
+        assert!(holds(&store, vec![guard("k", Greater, less)]), "the field is the left operand");
     }
     assert!(holds(&store, vec![guard("k", Greater, Value(bytes("a")))]));
     assert!(holds(&store, vec![guard("k", Less, Value(bytes("bb")))]));
@@ -95,7 +95,7 @@ fn guards_compare_each_property() {
 }
 
 #[test]
-fn what_the_protocol_does_not_define_compares_as_in_etcd() {
+fn undefined_comparisons_behave_as_in_etcd() {
     let store = store();
     let unknown = |result| vec![guard("k", result, CompareTarget::Unknown)];
     assert!(holds(&store, unknown(Equal)), "an unknown target is equal to anything");
@@ -104,7 +104,7 @@ fn what_the_protocol_does_not_define_compares_as_in_etcd() {
 }
 
 #[test]
-fn all_guards_must_hold_and_none_always_does() {
+fn all_guards_must_hold_and_an_empty_list_succeeds() {
     let store = store();
     assert!(holds(&store, vec![]));
     let (yes, no) = (guard("k", Equal, Version(0)), guard("k", Equal, Version(1)));
@@ -116,7 +116,7 @@ fn all_guards_must_hold_and_none_always_does() {
 fn a_guard_over_a_range_must_hold_for_every_key() {
     let store = store();
     let over = |result, target| Compare { range_end: bytes("z"), ..guard("a", result, target) };
-    assert!(holds(&store, vec![over(Equal, Version(0))]), "no key is as one missing key");
+    assert!(holds(&store, vec![over(Equal, Version(0))]), "an empty range acts as a missing key");
     assert!(!holds(&store, vec![over(Greater, Version(0))]));
     apply_put(&store, "a", "1");
     apply_put(&store, "b", "1");
@@ -124,7 +124,7 @@ fn a_guard_over_a_range_must_hold_for_every_key() {
     apply_put(&store, "b", "2");
     assert!(!holds(&store, vec![over(Equal, Value(bytes("1")))]));
     apply_delete(&store, delete("b", ""));
-    assert!(holds(&store, vec![over(Equal, Value(bytes("1")))]), "a tombstone is no key");
+    assert!(holds(&store, vec![over(Equal, Value(bytes("1")))]), "a tombstone is not a key");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_nested_transaction_has_no_revision_of_its_own() {
 }
 
 #[test]
-fn nested_guards_see_the_state_before_everything() {
+fn nested_guards_see_the_state_before_the_transaction() {
     let store = store();
     let inner = TxnRequest {
         compare: vec![guard("k", Equal, Version(0))],
@@ -200,7 +200,7 @@ fn a_put_of_one_nested_transaction_may_be_deleted_by_a_later_one() {
 }
 
 #[test]
-fn a_deletion_of_the_rest_may_stand_beside_any_put() {
+fn an_open_ended_deletion_never_conflicts_with_a_put() {
     let store = store();
     apply_put(&store, "m", "1");
     let request = txn(vec![delete_op("a", "\0"), put_op("m", "2")]);
@@ -262,11 +262,11 @@ fn puts_are_checked_before_ranges() {
     let request = txn(vec![at("k", 99), lease]);
     assert_eq!(apply_txn(&store, &request), Err("LeaseNotFound"));
     let keep = RequestOp::Put(PutRequest { lease: 7, ignore_value: true, ..put("b", "") });
-    assert_eq!(apply_txn(&store, &txn(vec![keep])), Err("KeyNotFound"), "the key first, here");
+    assert_eq!(apply_txn(&store, &txn(vec![keep])), Err("KeyNotFound"), "the key is checked first");
 }
 
 #[test]
-fn a_negative_revision_is_compacted_but_for_one() {
+fn a_negative_revision_below_the_compact_revision_is_compacted() {
     let store = store();
     assert!(apply_txn(&store, &txn(vec![at("k", -1)])).is_ok(), "nothing was ever compacted");
     assert_eq!(apply_txn(&store, &txn(vec![at("k", -2)])), Err("Compacted"));

@@ -45,7 +45,7 @@ fn keys_must_not_be_empty() {
 }
 
 #[test]
-fn what_is_ignored_must_not_be_given() {
+fn ignored_fields_must_be_empty() {
     let value = PutRequest { ignore_value: true, ..put("k", "v") };
     let lease = PutRequest { ignore_lease: true, lease: 1, ..put("k", "v") };
     let cases = [(value, RequestError::ValueProvided), (lease, RequestError::LeaseProvided)];
@@ -67,12 +67,12 @@ fn sort_options_must_be_defined() {
 }
 
 #[test]
-fn an_operation_must_be_something() {
+fn an_empty_operation_is_rejected() {
     assert_eq!(check(txn(vec![RequestOp::Empty])), Err(RequestError::EmptyOperation));
 }
 
 #[test]
-fn each_list_holds_128_and_nested_ones_what_the_parent_leaves() {
+fn nested_transactions_share_the_operation_limit() {
     let too_many = Err(RequestError::TooManyOperations);
     let ranges = |count: usize| vec![RequestOp::Range(range("a", "")); count];
     assert_eq!(check(txn(ranges(128))), Ok(()));
@@ -122,7 +122,7 @@ fn a_branch_writes_a_key_once() {
 }
 
 #[test]
-fn overlapping_deletions_are_one() {
+fn overlapping_deletions_are_merged() {
     let spans = [("c", "e"), ("a", "b"), ("d", "g"), ("b", "c"), ("x", ""), ("x", "y"), ("p", "")];
     for (key, is_deleted) in [
         ("a", true),

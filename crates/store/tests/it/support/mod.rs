@@ -55,7 +55,7 @@ pub(crate) fn apply_batch(store: &Store, command: &dyn Fn(&str) -> Request, keys
 
 /// Compacts until nothing is left to do.
 pub(crate) fn compact_fully(store: &Store) {
-    store.flush().unwrap(); // what allows it has to be durable
+    store.flush().unwrap(); // the compact revision must be durable
     while store.compact_step().unwrap() {}
 }
 

@@ -120,7 +120,7 @@ impl Oracle {
             for Event { main, sub, key, create_revision, version, value } in new {
                 let row = (create_revision, version, &value[..]);
                 let former = events.insert((&key[..], main, sub), row).unwrap();
-                assert!(former.is_none(), "two events have one place in history");
+                assert!(former.is_none(), "two events have the same revision");
             }
             for event in dead {
                 events.remove((&event.key[..], event.main, event.sub)).unwrap();

@@ -59,7 +59,7 @@ impl Truth {
             Question::Snapshot => {
                 let other = Store::in_memory(quiet()).unwrap();
                 copy(store, &other)?;
-                assert!(Self::of(&other)? == *self, "what a follower gets is another state");
+                assert!(Self::of(&other)? == *self, "the restored state differs");
             }
         }
         Ok(())
@@ -121,6 +121,6 @@ pub(crate) fn copy(from: &Store, to: &Store) -> Result<(), Fatal> {
     match to.restore(from.applied(), &mut &bytes[..]) {
         Ok(()) => Ok(()),
         Err(RestoreError::Fatal(fatal)) => Err(fatal),
-        Err(other) => panic!("a snapshot that was written whole is refused: {other}"),
+        Err(other) => panic!("an intact snapshot was rejected: {other}"),
     }
 }

@@ -16,7 +16,7 @@ use crate::support::{
 };
 
 /// Runs writes, a compaction, a checkpoint and a clean shutdown.
-fn upkeep(store: Store) -> Result<(), Fatal> {
+fn maintain(store: Store) -> Result<(), Fatal> {
     for n in 0..6 {
         apply_put(&store, ["a", "b"][n % 2], &"later".repeat(n));
     }
@@ -27,17 +27,17 @@ fn upkeep(store: Store) -> Result<(), Fatal> {
 }
 
 /// Returns the resulting state of an intact store.
-fn truth_after_upkeep(small: &Small) -> Truth {
+fn state_after_maintenance(small: &Small) -> Truth {
     let disk = small.disk.fork();
-    upkeep(open(&disk).unwrap()).unwrap();
+    maintain(open(&disk).unwrap()).unwrap();
     disk.kill();
     Truth::of(&open(&disk).unwrap()).unwrap()
 }
 
 /// Runs maintenance on a corrupt store and reopens it. Any step may detect the corruption, but must
 /// report the right file, and must neither copy nor hide it.
-fn upkeep_of(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
-    match upkeep(store) {
+fn check_maintenance(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
+    match maintain(store) {
         Ok(()) => {}
         Err(Fatal::Corrupt { file, .. }) => {
             assert_eq!(file, path);
@@ -52,16 +52,16 @@ fn upkeep_of(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
             Err(Fatal::Corrupt { file, .. }) => assert_eq!(file, path),
             Err(error) => panic!("{}: {error}", path.display()),
         },
-        Err(OpenError::Damaged { path: said, .. }) => assert_eq!(said, path),
+        Err(OpenError::Damaged { path: reported, .. }) => assert_eq!(reported, path),
         Err(error) => panic!("{}: {error}", path.display()),
     }
 }
 
 /// No corrupt byte leads to a wrong response or is copied elsewhere.
 #[test]
-fn a_byte_that_rots_under_an_open_store_is_neither_served_nor_copied() {
+fn bit_rot_in_an_open_store_is_neither_served_nor_copied() {
     let small = Small::new(End::KilledLater);
-    let after = truth_after_upkeep(&small);
+    let after = state_after_maintenance(&small);
     let (mut found, mut harmless) = (0, 0);
     for path in small.disk.files() {
         let is_read = path.extension().is_some_and(|extension| extension == "seg");
@@ -71,14 +71,14 @@ fn a_byte_that_rots_under_an_open_store_is_neither_served_nor_copied() {
                 let store = open(&disk).unwrap();
                 disk.flip_bit(&path, (at * 8 + (at + turn) % 8) as u64);
                 let Some(question) = Question::ALL.get(turn) else {
-                    upkeep_of(store, &disk, &path, &after);
+                    check_maintenance(store, &disk, &path, &after);
                     continue;
                 };
                 match small.truth().check(&store, *question) {
                     Ok(()) => harmless += 1,
                     Err(Fatal::Corrupt { file, offset, .. }) if is_read => {
                         assert_eq!(file, path);
-                        assert!(offset <= at as u64, "byte {at}, and it said {offset}");
+                        assert!(offset <= at as u64, "byte {at}, reported at {offset}");
                         found += 1;
                     }
                     Err(error) => panic!("{} byte {at}: {error}", path.display()),
@@ -91,7 +91,7 @@ fn a_byte_that_rots_under_an_open_store_is_neither_served_nor_copied() {
 
 /// Scrubbing reads every byte of every segment, even with a small step size.
 #[test]
-fn scrubbing_finds_every_byte_that_rots() {
+fn scrubbing_detects_every_corrupt_byte() {
     let small = Small::new(End::KilledLater);
     let len = |path: &PathBuf| small.disk.content(path).len() as u64;
     let whole: u64 = files(&small.disk, "seg").iter().map(len).sum();
@@ -114,7 +114,7 @@ fn scrubbing_finds_every_byte_that_rots() {
                 panic!("{} byte {at} is not found", path.display());
             };
             assert_eq!(file, path);
-            assert!(offset <= at as u64, "byte {at}, and it said {offset}");
+            assert!(offset <= at as u64, "byte {at}, reported at {offset}");
             store.check().unwrap();
         }
     }
@@ -122,7 +122,7 @@ fn scrubbing_finds_every_byte_that_rots() {
 
 /// Compaction replaces partially scrubbed segments, and new segments are added.
 #[test]
-fn scrubbing_goes_on_while_segments_are_rewritten() {
+fn scrubbing_continues_while_segments_are_rewritten() {
     let disk = Small::new(End::KilledLater).disk;
     let store = open(&disk).unwrap();
     let (mut cursor, mut read) = (ScrubCursor::default(), 0);
@@ -140,7 +140,7 @@ fn scrubbing_goes_on_while_segments_are_rewritten() {
 
 /// Corruption that only a watcher encounters must also be reported to the store's owner.
 #[test]
-fn damage_that_history_meets_closes_the_store() {
+fn corruption_found_by_a_history_scan_closes_the_store() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
     for value in ["1", "2"] {
@@ -158,9 +158,9 @@ fn damage_that_history_meets_closes_the_store() {
 /// the last segment is therefore truncated unless it is known to be durable, and the log supplies
 /// the rest.
 #[test]
-fn what_cannot_be_read_is_refused_or_found_and_never_left_out() {
+fn unreadable_data_is_reported_and_never_skipped() {
     let small = Small::new(End::KilledLater);
-    let after = truth_after_upkeep(&small);
+    let after = state_after_maintenance(&small);
     let (mut found, mut refused, mut cut) = (0, 0, 0);
     let last = files(&small.disk, "seg").pop().unwrap();
     for path in small.disk.files() {
@@ -171,7 +171,7 @@ fn what_cannot_be_read_is_refused_or_found_and_never_left_out() {
                 let store = open(&disk).unwrap();
                 disk.make_unreadable(&path, start..start + 8);
                 match Question::ALL.get(turn) {
-                    None => upkeep_of(store, &disk, &path, &after),
+                    None => check_maintenance(store, &disk, &path, &after),
                     Some(question) => match small.truth().check(&store, *question) {
                         Ok(()) => {}
                         Err(Fatal::Corrupt { file, .. }) => {
@@ -191,8 +191,8 @@ fn what_cannot_be_read_is_refused_or_found_and_never_left_out() {
                     cut += 1;
                 }
                 Ok(Err(Fatal::Corrupt { file, .. })) => assert_eq!(file, path),
-                Err(OpenError::Damaged { path: said, .. }) => {
-                    assert_eq!(said, path);
+                Err(OpenError::Damaged { path: reported, .. }) => {
+                    assert_eq!(reported, path);
                     refused += 1;
                 }
                 other => panic!("{} at {start}: {other:?}", path.display()),

@@ -58,7 +58,7 @@ fn stopped() -> MemoryDisk {
     disk
 }
 
-fn damage(disk: &MemoryDisk) -> (std::path::PathBuf, u64) {
+fn corruption(disk: &MemoryDisk) -> (std::path::PathBuf, u64) {
     match open(disk) {
         Err(OpenError::Damaged { path, offset, .. }) => (path, offset),
         other => panic!("{other:?}"),
@@ -67,7 +67,7 @@ fn damage(disk: &MemoryDisk) -> (std::path::PathBuf, u64) {
 
 /// A later frame records that the broken one was durable.
 #[test]
-fn a_frame_that_a_later_one_relied_on_is_damaged() {
+fn a_broken_frame_known_to_be_durable_is_corruption() {
     let disk = killed();
     let starts = frames(&disk.bytes(&segment(1)));
     assert_eq!(starts.len(), 4);
@@ -75,7 +75,7 @@ fn a_frame_that_a_later_one_relied_on_is_damaged() {
         // Whether the header or a record is corrupt, recovery finds the next frame.
         for byte in [start + 17, start + 90] {
             disk.flip(&segment(1), byte, 3);
-            assert_eq!(damage(&disk), (segment(1), u64::try_from(start).unwrap()));
+            assert_eq!(corruption(&disk), (segment(1), u64::try_from(start).unwrap()));
             disk.flip(&segment(1), byte, 3);
         }
     }
@@ -91,7 +91,7 @@ fn the_last_frame_of_a_killed_process_may_be_torn() {
     let store = open(&disk).unwrap();
     assert_eq!((store.applied().0, store.durable_applied()), (2, 2));
     assert_eq!(read(&store, &range("a", "z")).count, 2);
-    assert_eq!(disk.bytes(&segment(1)).len(), starts[2], "what was torn is cut");
+    assert_eq!(disk.bytes(&segment(1)).len(), starts[2], "the torn frame is truncated");
     assert_eq!(apply_put(&store, "key-3", "again"), 4);
 }
 
@@ -104,19 +104,19 @@ fn after_a_clean_stop_nothing_can_be_torn() {
     let last = starts[starts.len() - 2];
     for byte in [last + 4, last + 80] {
         disk.flip(&segment(1), byte, 0);
-        assert_eq!(damage(&disk), (segment(1), u64::try_from(last).unwrap()));
+        assert_eq!(corruption(&disk), (segment(1), u64::try_from(last).unwrap()));
         disk.flip(&segment(1), byte, 0);
     }
     // A file that is truncated at a frame boundary looks valid, but must be rejected.
     let file = disk.open(&segment(1)).unwrap();
     file.set_len(u64::try_from(last).unwrap()).unwrap();
-    damage(&disk);
+    corruption(&disk);
 }
 
 /// A checkpoint is renamed into place once everything that it refers to is durable, which extends
 /// beyond the point where replay resumes. A crash may occur before `STATE` records that.
 #[test]
-fn what_a_checkpoint_points_to_cannot_be_torn() {
+fn data_referenced_by_a_checkpoint_cannot_be_torn() {
     let disk = MemoryDisk::default();
     let options = StoreOptions { checkpoint_bytes: 1, ..quiet() };
     let open = || Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options.clone());
@@ -126,12 +126,12 @@ fn what_a_checkpoint_points_to_cannot_be_torn() {
     store.flush().unwrap();
     assert!(store.compact_step().unwrap(), "a checkpoint begins");
     apply_put(&store, "key-2", "value");
-    assert!(store.compact_step().unwrap(), "and ends, after it has written that out");
+    assert!(store.compact_step().unwrap(), "the checkpoint flushes and completes");
     drop(store);
     let names = disk.list(Path::new(DIR)).unwrap();
     assert!(names.iter().any(|name| name.extension().is_some_and(|kind| kind == "ck")));
     disk.open(&Path::new(DIR).join("STATE")).unwrap().write_at(0, &state).unwrap();
-    assert_eq!(open().unwrap().applied().0, 2, "nothing is damaged yet");
+    assert_eq!(open().unwrap().applied().0, 2, "nothing is corrupt yet");
     let starts = frames(&disk.bytes(&segment(1)));
     let last = starts[starts.len() - 2];
     disk.flip(&segment(1), last + 90, 0);
@@ -158,10 +158,10 @@ fn a_complete_segment_cannot_be_torn() {
     let last = starts[starts.len() - 2];
     assert!(disk.bytes(&segment(2)).len() > 64, "another follows");
     disk.flip(&segment(1), last + 90, 3);
-    assert_eq!(damage(&disk), (segment(1), u64::try_from(last).unwrap()));
+    assert_eq!(corruption(&disk), (segment(1), u64::try_from(last).unwrap()));
     disk.flip(&segment(1), last + 90, 3);
     let file = disk.open(&segment(1)).unwrap();
     file.set_len(u64::try_from(last).unwrap()).unwrap();
-    let (path, _) = damage(&disk);
+    let (path, _) = corruption(&disk);
     assert_eq!(path, segment(2), "it follows a frame that is missing");
 }
