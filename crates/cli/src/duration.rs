@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Parses a duration in Go's manner, for clap.
+/// Parses a duration in Go's syntax, for clap.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let bad = || format!("invalid duration `{text}`; expected a value such as 5s, 300ms or 1m30s");
     if let Ok(seconds) = text.parse::<u32>() {

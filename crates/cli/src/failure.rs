@@ -1,39 +1,39 @@
-//! How the program fails: one line on stderr and an exit code.
+//! Fatal errors: one line on stderr and an exit code.
 
 use std::{fmt, io};
 
 pub(crate) use kontiki_server::with_causes;
 
-/// A command did not do what was asked.
+/// The failure of a command.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// What happened and, where it helps, what to do. `None` if it was already told.
+    /// The cause and, where useful, the remedy. `None` if it has already been reported.
     message: Option<String>,
     code: u8,
 }
 
 impl Failure {
-    /// A server refused, or could not be reached, or a result is bad. Exit code 1.
+    /// A server rejected the request or was unreachable, or a check failed. The exit code is 1.
     pub(crate) fn new(message: impl fmt::Display) -> Self {
         Self { message: Some(message.to_string()), code: 1 }
     }
 
-    /// The command line does not make sense. Exit code 2, as clap's own errors.
+    /// The command line is invalid. The exit code is 2, as for clap's errors.
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
         Self { message: Some(message.to_string()), code: 2 }
     }
 
-    /// What was read from stdin does not make sense. Exit code 3, as etcdctl's.
+    /// The input on stdin is invalid. The exit code is 3, as in etcdctl.
     pub(crate) fn input(message: impl fmt::Display) -> Self {
         Self { message: Some(message.to_string()), code: 3 }
     }
 
-    /// Everything has been told; only the exit code 1 is left.
+    /// A failure that has already been reported. The exit code is 1.
     pub(crate) const fn told() -> Self {
         Self { message: None, code: 1 }
     }
 
-    /// Everything has been told, by another command: its exit code is ours.
+    /// Propagates the exit code of another command, which has reported its own error.
     pub(crate) const fn with_code(code: u8) -> Self {
         Self { message: None, code }
     }
@@ -43,7 +43,7 @@ impl Failure {
         Self::with_code(u8::try_from(128 + signal).unwrap_or(1))
     }
 
-    /// The same failure, once its message has been told.
+    /// Keeps the exit code and drops the message, once it has been reported.
     pub(crate) fn into_told(self) -> Self {
         Self { message: None, code: self.code }
     }
@@ -67,7 +67,9 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Writing to stdout failed. A closed pipe (`kontiki get … | head -1`) is no failure to tell of.
+/// A failed write to stdout. A closed pipe, as in `kontiki get …
+///
+/// head -1`, is not reported.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe { Self::told() } else { Self::new(error) }

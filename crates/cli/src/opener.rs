@@ -1,4 +1,4 @@
-//! Opens a page or a file with what the system has for it.
+//! Opens a URL or a file in the system's default application.
 
 use std::{
     env,
@@ -6,11 +6,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Opens a file or an address, and does not wait for it.
+/// Opens a file or a URL, without waiting for the application.
 ///
 /// # Errors
 ///
-/// Why it was not opened: there is no display, or nothing to open it with.
+/// Fails if there is no display, or no program to open it with.
 pub(crate) fn open(target: &OsStr) -> Result<(), String> {
     let is_mac = cfg!(target_os = "macos");
     let has = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -20,6 +20,6 @@ pub(crate) fn open(target: &OsStr) -> Result<(), String> {
     let program = if is_mac { "open" } else { "xdg-open" };
     let mut command = Command::new(program);
     command.arg(target).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // A browser that was not running may stay with the opener for as long as it runs.
+    // If no browser was running, the opener may not exit until the new browser does.
     command.spawn().map(drop).map_err(|error| format!("{program}: {error}"))
 }

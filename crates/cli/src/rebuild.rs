@@ -1,4 +1,4 @@
-//! `kontiki rebuild`: the last resort after a quorum was lost for good.
+//! `kontiki rebuild`: the last resort after a permanent loss of quorum.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -28,7 +28,7 @@ Example:
   kontiki rebuild --data-dir /var/lib/kontiki
   kontiki serve --name n1 --data-dir /var/lib/kontiki …    # with the same flags as before";
 
-/// What has to be typed.
+/// The text that the user must type to confirm.
 const CONFIRMATION: &str = "lose data";
 
 #[derive(Args, Debug)]

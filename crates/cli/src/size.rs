@@ -1,4 +1,4 @@
-//! Numbers of bytes on the command line.
+//! Sizes in bytes on the command line.
 
 use std::str::FromStr;
 

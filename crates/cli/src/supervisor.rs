@@ -1,8 +1,8 @@
-//! What a server tells the service manager that has started it: see `sd_notify(3)`.
+//! Notifications to the service manager that started the server. See `sd_notify(3)`.
 
 use std::{env, io, os::unix::net::UnixDatagram};
 
-/// Says that the server has started. Nothing happens where nobody wants to know.
+/// Reports that the server is ready. Does nothing if `NOTIFY_SOCKET` is not set.
 pub(crate) fn tell_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = notify(&socket.to_string_lossy(), b"READY=1") {
@@ -10,7 +10,7 @@ pub(crate) fn tell_ready() {
     }
 }
 
-/// Sends a state to a socket: a path, or a name that begins with `@`.
+/// Sends a state to a socket, given as a path or as an abstract name that starts with `@`.
 fn notify(socket: &str, state: &[u8]) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
     #[cfg(target_os = "linux")]
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_service_manager_is_told() {
+    fn the_service_manager_is_notified() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();

@@ -1,12 +1,12 @@
-//! Text files as people save them: editors and shells of other systems write other encodings.
+//! Decodes text files, including the encodings that editors and shells on other systems write.
 
 use std::borrow::Cow;
 
-/// The text of a file in UTF-8 or UTF-16, with a byte-order mark or without.
+/// Decodes UTF-8 or UTF-16, with or without a byte-order mark.
 ///
 /// # Errors
 ///
-/// What is wrong, and how to save it.
+/// Fails on any other encoding. The message explains how to save the file.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();
@@ -20,7 +20,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         }
         [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-        // Without a mark: the text begins with a letter of ASCII.
+        // Without a byte-order mark, assume that the text starts with an ASCII character.
         [1..=0x7f, 0, ..] => utf_16(bytes, u16::from_le_bytes),
         [0, 1..=0x7f, ..] => utf_16(bytes, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] => utf_8(rest),
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_editors_write_is_the_same_text() {
+    fn supported_encodings_decode_to_the_same_text() {
         let text = "name: n\u{e4}\r\n";
         let units = |bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
             text.encode_utf16().flat_map(bytes).collect()
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_named() {
+    fn an_unsupported_encoding_is_reported() {
         let error = decode(b"name: a\nx: n\xe4\n").unwrap_err();
         assert!(error.starts_with("line 2 is not valid UTF-8"), "{error}");
         assert!(decode(b"\xff\xfea").unwrap_err().contains("UTF-16"));

@@ -1,5 +1,4 @@
-//! What a benchmark has measured as a picture: latency over time, and how many took how long. As
-//! SVG, and in characters for the terminal.
+//! Charts of benchmark results, as SVG and as text: latency over time, and its distribution.
 
 use std::fmt::Write as _;
 
@@ -8,14 +7,14 @@ use super::{
     timeline::Point,
 };
 
-/// The shares that are drawn, and their names.
+/// The plotted quantiles and their labels.
 const QUANTILES: [(f64, &str); 6] =
     [(0.0, "min"), (0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (1.0, "max")];
 
-/// Steps of the scale, each a little more than twice the one before.
+/// The axis ticks within one decade.
 const STEPS: [u64; 3] = [1, 2, 5];
 
-/// A logarithmic scale between two of the steps, in microseconds.
+/// A logarithmic axis between two ticks, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Scale {
     low: u64,
@@ -23,7 +22,7 @@ struct Scale {
 }
 
 impl Scale {
-    /// One that has room for all of these.
+    /// The smallest scale that covers all `values`.
     fn of(values: impl Iterator<Item = u64> + Clone) -> Self {
         let (low, high) = (values.clone().min().unwrap_or(1), values.max().unwrap_or(1));
         let all = Self::steps();
@@ -36,19 +35,19 @@ impl Scale {
         (0..12).flat_map(|power| STEPS.iter().map(move |step| step * 10_u64.pow(power)))
     }
 
-    /// The steps in it.
+    /// The ticks within the scale.
     fn marks(self) -> impl Iterator<Item = u64> {
         Self::steps().filter(move |step| (self.low..=self.high).contains(step))
     }
 
-    /// From 0 at the lower end to 1 at the upper one.
+    /// The relative position of a value: 0 at the lower end and 1 at the upper end.
     fn place(self, micros: u64) -> f64 {
         let (low, high) = (as_f64(self.low).ln(), as_f64(self.high).ln());
         ((as_f64(micros.max(1)).ln() - low) / (high - low)).clamp(0.0, 1.0)
     }
 }
 
-/// A step of the scale as people write it.
+/// The label of a tick.
 fn mark(micros: u64) -> String {
     match micros {
         0..1_000 => format!("{micros} µs"),
@@ -62,7 +61,7 @@ fn mark(micros: u64) -> String {
 const COLUMNS: usize = 60;
 const ROWS: usize = 8;
 
-/// Latency over time, for the terminal. Nothing if there are too few moments to show.
+/// Plots latency over time for the terminal. The result is empty if there are too few points.
 pub(super) fn text(tally: &Tally) -> String {
     let points = tally.timeline().points(COLUMNS);
     let known = points.iter().flatten();
@@ -71,7 +70,7 @@ pub(super) fn text(tally: &Tally) -> String {
     }
     let scale = Scale::of(known.flat_map(|point| [point.p50, point.max]));
     let row_of = |micros| {
-        // From the top, which is row 0.
+        // Rows are counted from the top.
         let from_below = scale.place(micros) * as_f64(count(ROWS) - 1);
         (0..ROWS).rev().find(|row| from_below <= as_f64(count(ROWS - 1 - row)) + 0.5).unwrap_or(0)
     };
@@ -110,7 +109,7 @@ fn count(number: usize) -> u64 {
 const WIDTH: f64 = 960.0;
 const PANEL: f64 = 230.0;
 const HEAD: f64 = 44.0;
-/// Of a panel: where its plots begin and end.
+/// The bounds of the plots within a panel.
 const TOP: f64 = 34.0;
 const BOTTOM: f64 = 196.0;
 const LEFT: f64 = 64.0;
@@ -127,7 +126,7 @@ svg { background: #14181c; color: #e4e8eb } .quiet { fill: #9aa6b1 } .rule { str
 .band { fill: #7fb0ff } .line { stroke: #7fb0ff } .max { stroke: #f5a15c } }
 ";
 
-/// All that was measured, one panel each, as an SVG file.
+/// Renders an SVG file with one panel per measurement.
 pub(super) fn svg(title: &str, measured: &[(&str, &Tally)]) -> String {
     let height = HEAD + PANEL * as_f64(count(measured.len()));
     let mut svg = format!(
@@ -190,7 +189,8 @@ fn panel(svg: &mut String, name: &str, tally: &Tally) {
     percentiles(&mut put, &quantiles, &y);
 }
 
-/// The median as a line, up to p99 as a band, the longest as dots. Where nothing ended is a gap.
+/// Plots the median as a line, the range up to p99 as a band, and the maximum as dots. An interval
+/// without completed operations leaves a gap.
 fn over_time(
     put: &mut impl FnMut(String),
     points: &[Option<Point>],
@@ -238,7 +238,7 @@ fn percentiles(put: &mut impl FnMut(String), quantiles: &[(&str, u64)], y: &impl
     }
 }
 
-/// In milliseconds, with three digits.
+/// Formats a latency in milliseconds, with about three digits.
 fn short(micros: u64) -> String {
     let millis = as_f64(micros) / 1_000.0;
     match micros {
@@ -257,19 +257,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scale_has_room_for_all_and_round_ends() {
+    fn a_scale_covers_all_values_and_ends_at_ticks() {
         let scale = Scale::of([130, 7_400].into_iter());
         assert_eq!(scale, Scale { low: 100, high: 10_000 });
         assert_eq!(scale.marks().collect::<Vec<_>>(), [100, 200, 500, 1_000, 2_000, 5_000, 10_000]);
         assert!((scale.place(1_000) - 0.5).abs() < 1e-9);
-        // One value alone, and none at all, have a scale, too.
+        // A single value, or none, also has a scale.
         assert_eq!(Scale::of([1_000].into_iter()), Scale { low: 1_000, high: 2_000 });
         assert_eq!(Scale::of([].into_iter()), Scale { low: 1, high: 2 });
         assert_eq!([100, 5_000, 2_000_000].map(mark), ["100 µs", "5 ms", "2 s"]);
     }
 
     #[test]
-    fn a_stall_is_seen_in_both_pictures() {
+    fn a_stall_appears_in_both_charts() {
         let tally = Tally::of_latencies((0..100).map(|at| if at == 50 { 80_000 } else { 1_000 }));
         let text = text(&tally);
         assert!(text.lines().next().unwrap().contains('│'), "{text}");

@@ -1,4 +1,4 @@
-//! What goes on for as long as somebody listens: watchers and leases.
+//! The streaming workloads: watches and lease renewals.
 
 use std::{
     rc::Rc,
@@ -17,13 +17,13 @@ use super::{
 };
 use crate::client::{Connection, describe};
 
-/// For so long a lease lives on if the benchmark is ended.
+/// The TTL in seconds, which limits how long a lease outlives the benchmark.
 const LEASE_TTL: i64 = 60;
 
-/// Digits of the moment at which a value was written, at its beginning.
+/// The length of the timestamp at the start of a value.
 const STAMP_LEN: usize = 16;
 
-/// Writes when it was written into a value: so a watcher knows how old an event is.
+/// Stores the current time in a value, so that a watcher can compute the event's latency.
 pub(super) fn stamp(value: &mut Vec<u8>, origin: Instant) {
     let micros = format!("{:0>STAMP_LEN$}", origin.elapsed().as_micros());
     value.resize(value.len().max(STAMP_LEN), b'.');
@@ -53,7 +53,7 @@ pub(super) fn watch_request(prefix: &[u8], prev_kv: bool, start_revision: i64) -
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// `bench watch`: how long each event takes from the put to every watcher.
+/// `bench watch`: measures the latency from each put to its delivery at every watcher.
 pub(super) async fn measure_watchers(
     args: &BenchArgs,
     workload: &Rc<Workload>,
@@ -105,7 +105,7 @@ async fn follow(
     }
 }
 
-/// `bench lease`: each client renews a lease of its own, again and again.
+/// `bench lease`: each client repeatedly renews its own lease.
 pub(super) async fn measure_leases(args: &BenchArgs, connections: &[Connection]) -> Tally {
     measure(args, |recorder, set| {
         for connection in connections.iter().cycle().take(args.clients) {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_says_when_it_was_written() {
+    fn a_value_carries_its_timestamp() {
         let origin = Instant::now() - Duration::from_secs(7);
         for length in [0, 300] {
             let mut value = vec![b'v'; length];

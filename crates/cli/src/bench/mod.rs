@@ -1,8 +1,8 @@
-//! `kontiki bench`: a closed loop of clients, for any server that speaks etcd's API.
+//! `kontiki bench`: a closed-loop load generator for any server that implements etcd's API.
 //!
-//! Everything runs on one thread with few connections, so that the client takes little of the
-//! machine that it measures. Each client waits for its answer before it asks again; latency is
-//! what one operation took, and the longest gap is the longest time in which none succeeded.
+//! It uses one thread and few connections, to leave most of the machine to the servers. Each client
+//! waits for a response before it sends its next request. Latency is the duration of one operation.
+//! The longest gap is the longest interval in which no operation succeeded.
 
 mod chart;
 mod kubernetes;
@@ -56,10 +56,10 @@ Its rows are node heartbeats (update), their delivery to watchers (event), watch
 (progress), pages of a continuous node list (list page), the same for pods, Kubernetes events (event
 write) and their leases (lease grant), and the client's own lag behind its schedule (send delay).";
 
-/// How long a client waits after a failure, so that a dead server is not hammered.
+/// The backoff after a failure, which avoids flooding an unavailable server.
 const BACK_OFF: Duration = Duration::from_millis(10);
 
-/// How often the progress bar moves.
+/// The refresh interval of the progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
@@ -150,7 +150,7 @@ pub(crate) struct BenchArgs {
     kubernetes: kubernetes::KubernetesArgs,
 }
 
-/// What the clients do. The variants have no docs, so that clap's help stays short.
+/// The workload. The variants have no docs, so that clap's help stays short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Work {
     Put,
@@ -198,11 +198,11 @@ impl BenchArgs {
     }
 }
 
-/// Measures, and returns the text to print.
+/// Runs the benchmark, and returns the text to print.
 pub(crate) async fn run(args: BenchArgs) -> Result<String, Failure> {
     args.validate()?;
     let workload = Rc::new(Workload::new(&args)?);
-    draw(&args, &[])?; // nobody measures for an hour, and hears then that there is no such place
+    draw(&args, &[])?; // report an unwritable path before the run, not after it
     let connections = connect(&args).await?;
     if args.work == Work::Kubernetes {
         return kubernetes::run(&args, connections).await;
@@ -237,7 +237,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<String, Failure> {
     Ok(format!("{}{}", tally.text(&args), chart::text(&tally)))
 }
 
-/// Draws what was measured, if that was asked for.
+/// Writes the chart, if one was requested.
 fn draw(args: &BenchArgs, measured: &[(&str, &Tally)]) -> Result<(), Failure> {
     let Some(path) = &args.svg else { return Ok(()) };
     let what = match args.work {
@@ -249,8 +249,8 @@ fn draw(args: &BenchArgs, measured: &[(&str, &Tally)]) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("cannot write {}: {error}", path.display())))
 }
 
-/// The connections, spread over the endpoints. An endpoint that cannot be reached is an error:
-/// the figures would not be those of the cluster that was named.
+/// Opens the connections, spread over the endpoints. An unreachable endpoint is an error, because
+/// the results would not describe the requested cluster.
 async fn connect(args: &BenchArgs) -> Result<Vec<Connection>, Failure> {
     let mut connections = Vec::new();
     for endpoint in args.endpoints.iter().cycle().take(args.conns.max(args.endpoints.len())) {
@@ -301,7 +301,7 @@ async fn load(
     loaded
 }
 
-/// Where clients say what they have done.
+/// Collects the outcomes of all clients.
 #[derive(Clone)]
 struct Recorder {
     tally: Rc<RefCell<Tally>>,
@@ -316,7 +316,7 @@ impl Recorder {
     }
 }
 
-/// A client that does one operation after the other.
+/// Runs one client, which performs operations sequentially.
 async fn work(mut kv: Connection, workload: Rc<Workload>, timeout: Duration, recorder: Recorder) {
     loop {
         let started = Instant::now();
@@ -330,7 +330,7 @@ async fn work(mut kv: Connection, workload: Rc<Workload>, timeout: Duration, rec
     }
 }
 
-/// Has clients work for as long as is measured.
+/// Runs the clients until the measurement ends.
 async fn measure(args: &BenchArgs, start: impl FnOnce(&Recorder, &LocalSet)) -> Tally {
     let measured_from = Instant::now() + args.warmup;
     let tally = Rc::new(RefCell::new(Tally::new(measured_from, args.total)));
@@ -364,12 +364,13 @@ async fn measure(args: &BenchArgs, start: impl FnOnce(&Recorder, &LocalSet)) -> 
             tally.borrow_mut().finish(Instant::now());
         })
         .await;
-    // The clients go with their set; what they had in flight does not count.
+    // Dropping the set cancels the clients. Operations in flight are not counted.
     drop(clients);
     Rc::try_unwrap(tally).map_or_else(|shared| shared.borrow().clone(), RefCell::into_inner)
 }
 
-/// Moves the bar until the future is dropped: by the time since `since`, or by operations.
+/// Updates the progress bar until cancelled. It shows the time since `since`, or else the number of
+/// operations.
 async fn show(bar: &ProgressBar, tally: &RefCell<Tally>, since: Option<Instant>) {
     let mut shown = 0;
     loop {
@@ -387,7 +388,7 @@ async fn show(bar: &ProgressBar, tally: &RefCell<Tally>, since: Option<Instant>)
     }
 }
 
-/// A bar on stderr; nothing is shown if that is no terminal.
+/// Creates a progress bar on stderr. It is hidden if stderr is not a terminal.
 fn progress(title: &str, length: u64) -> ProgressBar {
     let bar = ProgressBar::new(length);
     let style = ProgressStyle::with_template("{prefix} {wide_bar} {percent:>3} % {msg}");

@@ -1,4 +1,4 @@
-//! What a benchmark has seen, and how it is told.
+//! Accumulates and formats benchmark results.
 
 use std::{
     collections::BTreeMap,
@@ -12,15 +12,15 @@ use serde_json::json;
 
 use super::{BenchArgs, timeline::Timeline, work::Done};
 
-/// Latencies are recorded to a thousandth, in microseconds up to an hour.
+/// Latencies are recorded in microseconds, up to an hour, with three significant digits.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
 
-/// Counts of one run.
+/// The statistics of one run.
 #[derive(Clone)]
 pub(super) struct Tally {
     measured_from: Instant,
     total: Option<u64>,
-    /// All successes, those of the warm-up too.
+    /// The number of successful operations, including those of the warm-up.
     done: u64,
     conflicts: u64,
     errors: BTreeMap<String, u64>,
@@ -29,7 +29,7 @@ pub(super) struct Tally {
     /// When the last operation succeeded.
     last_success: Instant,
     longest_gap: Duration,
-    /// How long was measured.
+    /// The duration of the measurement.
     measured_for: Duration,
     cpu_at_start: Option<Duration>,
     cpu_used: Option<Duration>,
@@ -54,7 +54,7 @@ impl Tally {
         }
     }
 
-    /// The commonest error, if there were errors and nothing else.
+    /// The most frequent error, if every operation failed.
     pub(super) fn why_nothing_succeeded(&self) -> Option<&str> {
         if self.done != 0 {
             return None;
@@ -62,7 +62,7 @@ impl Tally {
         self.errors.iter().max_by_key(|(_, count)| **count).map(|(error, _)| error.as_str())
     }
 
-    /// Adds an operation; true when the wanted number has been measured.
+    /// Records an operation. Returns `true` when the requested number of operations is reached.
     pub(super) fn add(
         &mut self,
         started: Instant,
@@ -119,12 +119,12 @@ impl Tally {
         &self.timeline
     }
 
-    /// How long was measured.
+    /// The duration of the measurement.
     pub(super) fn seconds(&self) -> f64 {
         self.measured_for.as_secs_f64()
     }
 
-    /// What this share of the operations took at most, in microseconds.
+    /// The latency at `quantile`, in microseconds.
     pub(super) fn at(&self, quantile: f64) -> u64 {
         self.latencies.value_at_quantile(quantile).min(self.latencies.max())
     }
@@ -133,13 +133,13 @@ impl Tally {
         as_f64(self.latencies.len()) / self.measured_for.as_secs_f64().max(1e-9)
     }
 
-    /// CPU of this program in microseconds an operation.
+    /// The client's CPU time per operation, in microseconds.
     pub(super) fn cpu_us(&self) -> Option<f64> {
         let operations = as_f64(self.latencies.len().max(1));
         self.cpu_used.map(|used| used.as_secs_f64() * 1e6 / operations)
     }
 
-    /// For people.
+    /// Formats the results as text.
     pub(super) fn text(&self, args: &BenchArgs) -> String {
         let mut text = String::new();
         let mut line = |name: &str, value: String| {
@@ -187,7 +187,7 @@ impl Tally {
         text
     }
 
-    /// For programs: one line.
+    /// Formats the results as one line of JSON.
     pub(super) fn json(&self, args: &BenchArgs) -> String {
         let mut value = json!({
             "work": args.work.name(),
@@ -209,7 +209,7 @@ impl Tally {
         format!("{value}\n")
     }
 
-    /// What every measurement has.
+    /// The JSON fields that all measurements share.
     fn figures(&self) -> serde_json::Value {
         let at = |quantile: f64| self.latencies.value_at_quantile(quantile);
         json!({
@@ -230,7 +230,7 @@ impl Tally {
     }
 }
 
-/// A row for each of several things that were measured at once.
+/// Formats concurrent measurements as a table, with one row each.
 pub(super) fn table<'a>(rows: impl Iterator<Item = (&'static str, &'a Tally)>) -> String {
     let heads = ["", "count", "/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms", "failed"];
     let mut text = String::new();
@@ -268,7 +268,7 @@ pub(super) fn millis(micros: u64) -> String {
     format!("{:.2}", as_f64(micros) / 1000.0)
 }
 
-/// Exact up to 2^32; counts and latencies here are smaller, or need no more digits.
+/// Exact up to 2^32. Larger counts and latencies do not need full precision.
 pub(super) fn as_f64(number: u64) -> f64 {
     u32::try_from(number).map_or_else(
         |_| f64::from(u32::try_from(number >> 32).unwrap_or(u32::MAX)) * 4_294_967_296.0,
@@ -276,8 +276,8 @@ pub(super) fn as_f64(number: u64) -> f64 {
     )
 }
 
-/// The program has one thread, so its CPU time is that of the program. `None` where the system
-/// does not tell (it is read from Linux's procfs).
+/// The benchmark is single-threaded, so this is its total CPU time. Returns `None` without Linux's
+/// procfs.
 fn cpu_of_this_thread() -> Option<Duration> {
     let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     text.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     impl Tally {
-        /// Ten operations a second, one after the other.
+        /// Simulates ten sequential operations per second.
         pub(in super::super) fn of_latencies(micros: impl Iterator<Item = u64>) -> Self {
             let start = Instant::now();
             let mut tally = Self::new(start, None);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_ends_after_the_warm_up_is_measured() {
+    fn only_operations_that_end_after_the_warm_up_are_measured() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut tally = Tally::new(at(100), Some(3));

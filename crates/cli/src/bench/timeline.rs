@@ -1,20 +1,21 @@
-//! Latency over time: a small histogram for each of a few hundred stretches of a measurement.
+//! Latency over time: a small histogram for each of a few hundred intervals of a measurement.
 
 use std::time::Duration;
 
-/// A stretch is at first so long.
+/// The initial length of an interval.
 const STRETCH_MIN: Duration = Duration::from_millis(50);
 
-/// When there are more, two become one.
+/// When this number of intervals is exceeded, adjacent pairs are merged.
 const STRETCHES_MAX: usize = 240;
 
-/// Buckets for each doubling of the latency: their edges are at most a tenth apart.
+/// The number of buckets per doubling of the latency. A bucket's width is at most an eighth of its
+/// lower bound.
 const STEPS: u64 = 8;
 
-/// Enough for a minute in microseconds, and more.
+/// Covers latencies of more than a minute, in microseconds.
 const BUCKETS: usize = 27 * 8;
 
-/// What was seen in one stretch of time.
+/// The latency histogram of one interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stretch {
     buckets: Vec<u32>,
@@ -22,17 +23,17 @@ struct Stretch {
     max: u64,
 }
 
-/// Latencies, by when an operation ended.
+/// Latencies, grouped by the time at which each operation ended.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline {
     length: Duration,
     stretches: Vec<Stretch>,
 }
 
-/// A part of the time, and its latencies in microseconds.
+/// The latencies of one time span, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Point {
-    /// The middle of the part, in seconds.
+    /// The midpoint of the span, in seconds.
     pub(super) at: f64,
     pub(super) p50: u64,
     pub(super) p99: u64,
@@ -46,7 +47,7 @@ impl Default for Timeline {
 }
 
 impl Timeline {
-    /// An operation ended so long after the beginning, and took so many microseconds.
+    /// Records an operation that ended `since` after the start and took `micros`.
     pub(super) fn add(&mut self, since: Duration, micros: u64) {
         while STRETCHES_MAX <= self.place(since) {
             self.length *= 2;
@@ -70,7 +71,7 @@ impl Timeline {
         self.stretches.chunks(count).map(merge).collect()
     }
 
-    /// At most so many points. In a part where nothing ended there is none.
+    /// Returns at most `points_max` points. A span without completed operations is `None`.
     pub(super) fn points(&self, points_max: usize) -> Vec<Option<Point>> {
         let each = self.stretches.len().div_ceil(points_max.max(1)).max(1);
         let length = self.length.as_secs_f64() * f64::from(u32::try_from(each).unwrap_or(u32::MAX));
@@ -107,7 +108,7 @@ impl Stretch {
         self
     }
 
-    /// At least so many in a hundred took no longer.
+    /// The latency that at least `percent` percent of the operations did not exceed.
     fn quantile(&self, percent: u64) -> u64 {
         let wanted = (self.count * percent).div_ceil(100);
         let mut seen = 0;
@@ -119,7 +120,7 @@ impl Stretch {
     }
 }
 
-/// Values up to [`STEPS`] have a bucket each, then each doubling has as many.
+/// Each value up to [`STEPS`] has its own bucket. Each further doubling has [`STEPS`] buckets.
 fn bucket(micros: u64) -> usize {
     let doublings = u64::from(micros.max(STEPS).ilog2() - STEPS.ilog2());
     let place = doublings * STEPS + (micros >> doublings);
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_is_a_tenth_wide_and_knows_its_edge() {
+    fn buckets_are_narrow_and_have_the_right_upper_edge() {
         let mut last = 0;
         for micros in (0..10_000).chain([59_999_999, 60_000_000]) {
             let (bucket, edge) = (bucket(micros), upper_edge(bucket(micros)));
@@ -149,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn a_long_measurement_has_as_many_points_and_forgets_nothing() {
+    fn a_long_measurement_is_downsampled_without_losing_operations() {
         let mut timeline = Timeline::default();
         for second in 0..3_600 {
-            // In the second half everything takes ten times as long.
+            // Latency is ten times higher in the second half.
             let micros = if second < 1_800 { 1_000 } else { 10_000 };
             timeline.add(Duration::from_secs(second), micros);
         }
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_a_gap() {
+    fn a_stall_leaves_a_gap() {
         let mut timeline = Timeline::default();
         timeline.add(Duration::ZERO, 5);
         timeline.add(STRETCH_MIN * 3, 7);

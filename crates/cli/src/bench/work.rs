@@ -15,24 +15,24 @@ use crate::{
     failure::Failure,
 };
 
-/// Before each key, if there is room for it.
+/// The key prefix, which is omitted if `--key-size` is too small for it.
 const PREFIX: &str = "bench/";
 
-/// What a successful operation was.
+/// The outcome of a successful operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Done {
-    /// As intended.
+    /// The operation had no conflict.
     Plainly,
     /// A compare-and-swap that lost against another client.
     AfterConflict,
 }
 
-/// Keys, values and what to do with them.
+/// The keys, the value and the operation of a benchmark.
 pub(super) struct Workload {
     work: Work,
     keys: Vec<Vec<u8>>,
     value: Vec<u8>,
-    /// Of each key the newest revision that was heard of, for compare-and-swap.
+    /// The latest known revision of each key, for compare-and-swap.
     revisions: Vec<Cell<i64>>,
     range_limit: usize,
     reads_percent: u8,
@@ -76,8 +76,8 @@ impl Workload {
         self.keys.len()
     }
 
-    /// Does one operation on a random key. The error is the server's text, or what is wrong
-    /// with its answer.
+    /// Performs one operation on a random key. The error is the server's message, or describes an
+    /// invalid response.
     pub(super) async fn operate(&self, kv: &mut Connection) -> Result<Done, String> {
         let index = fastrand::usize(..self.keys.len());
         match self.work {
@@ -93,12 +93,12 @@ impl Workload {
         }
     }
 
-    /// What the keys of `watch` begin with.
+    /// The key prefix of the `watch` workload.
     pub(super) const fn prefix(&self) -> &'static [u8] {
         PREFIX.as_bytes()
     }
 
-    /// Puts a key that is watched, with the time in its value.
+    /// Puts a watched key, with a timestamp in its value.
     pub(super) async fn put_stamped(
         &self,
         kv: &mut Connection,
@@ -125,7 +125,7 @@ impl Workload {
         let answer = kv.range(self.read(index)).await.map_err(|status| describe(&status))?;
         match answer.kvs.as_slice() {
             [pair] if pair.value.len() == self.value.len() => Ok(Done::Plainly),
-            // A server that lags behind may not have the newest keys yet.
+            // A lagging server may not have the latest keys yet.
             [] if self.is_serializable => Ok(Done::Plainly),
             _ => Err("invalid response: the value differs from the one written".to_owned()),
         }
@@ -143,7 +143,7 @@ impl Workload {
         }
     }
 
-    /// Puts the key if nobody has since we last heard of it; otherwise learns who did.
+    /// Puts the key if its known revision is still current. Otherwise, records its new revision.
     async fn swap(&self, kv: &mut Connection, index: usize) -> Result<Done, String> {
         let known = self.revisions.get(index).map_or(0, Cell::get);
         let is_unchanged = Compare {

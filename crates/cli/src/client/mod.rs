@@ -88,7 +88,7 @@ impl ClientArgs {
         Output { stdout, format: self.write_out, hex: self.hex }
     }
 
-    /// The same for another cluster.
+    /// Returns these settings, adapted to another cluster.
     fn for_cluster(
         &self,
         endpoints: Vec<String>,

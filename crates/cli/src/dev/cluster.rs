@@ -21,41 +21,41 @@ use crate::{
     serve::trouble,
 };
 
-/// Tells, in the data directory, how the cluster was made.
+/// The file in the data directory that records the cluster's layout.
 const DESCRIPTION: &str = "dev.json";
 
-/// How long servers may take to stop in order.
+/// The time limit for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to do about a program on a port that cannot be another.
+/// The advice for a conflict on a port that cannot be changed.
 const END_IT: &str = "free the port and retry";
 
-/// Leaders are replaced sooner than by default, for all servers share one machine and its
-/// network cannot be slow; and segments are shorter, so that a start does not wait for the disk.
+/// The election timeout is shorter than the default, because all servers share one machine and have
+/// no network delay. Segments are smaller, so that preallocation does not delay startup.
 const SETTINGS: [&str; 6] =
     ["--heartbeat-interval", "50", "--election-timeout", "500", "--log-segment-bytes", "16777216"];
 
-/// What must stay as it is while the data lives, and who has come and gone since.
+/// The settings that are fixed at bootstrap, and the membership changes since then.
 #[derive(Debug, Deserialize, Serialize)]
 struct Description {
     nodes: u16,
     base_port: u16,
-    /// Numbers of servers that were added, or have taken the place of one that was lost.
+    /// The numbers of the servers that were added or replaced.
     #[serde(default)]
     joiners: Vec<u16>,
-    /// Numbers of founders that were removed.
+    /// The numbers of the initial members that were removed.
     #[serde(default)]
     removed: Vec<u16>,
-    /// The highest number that was ever given.
+    /// The highest server number ever assigned.
     #[serde(default)]
     highest: u16,
-    /// Of this run: the flag of each server.
+    /// The `--cache-bytes` of each server. Not persisted.
     #[serde(skip)]
     cache_bytes: Option<usize>,
-    /// Of this run, too: the origin of the page, which may use the servers.
+    /// The origin of the web UI, which the servers allow through CORS. Not persisted.
     #[serde(skip)]
     page: Option<String>,
-    /// Of this run, too.
+    /// The certificates for `--tls`. Not persisted.
     #[serde(skip)]
     certificates: Option<SelfMade>,
 }
@@ -74,38 +74,38 @@ pub(super) struct Server {
     number: u16,
     pub(super) client_port: u16,
     peer_port: u16,
-    /// Of its URLs.
+    /// The scheme of the server's URLs.
     scheme: &'static str,
     pub(super) command: Vec<String>,
     log: PathBuf,
     process: Option<Process>,
 }
 
-/// What another process is told of a server.
+/// A server's state, as reported over the control socket.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Seat {
     pub(super) name: String,
-    /// Where clients reach it.
+    /// The client endpoint.
     pub(super) endpoint: String,
     pub(super) peer_url: String,
     pub(super) is_running: bool,
-    /// How its process ended, if it has.
+    /// Describes how the process exited, if it has.
     #[serde(default)]
     pub(super) ended: Option<String>,
-    /// What it was given on purpose.
+    /// The injected faults.
     #[serde(default)]
     pub(super) troubles: Vec<Trouble>,
 }
 
-/// What a server that runs can be given on purpose, until it is started again.
+/// A fault that can be injected into a running server. `kontiki dev start` clears it.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Trouble {
-    /// It stands still, as a machine does that is suspended.
+    /// The process is suspended.
     Paused,
-    /// The other servers and this one do not hear each other.
+    /// The server is partitioned from its peers.
     CutOff,
-    /// It takes its disk for full.
+    /// The server behaves as if its disk were full.
     DiskFull,
 }
 
@@ -117,7 +117,7 @@ struct Process {
 }
 
 impl Cluster {
-    /// Starts all servers. Nothing is started if a port is taken or the directory holds another
+    /// Starts all servers. Starts none if a port is in use or the directory contains a different
     /// cluster.
     pub(super) fn start(
         data_dir: &Path,
@@ -143,7 +143,7 @@ impl Cluster {
         let numbers = description.numbers();
         let servers = numbers.iter().map(|&number| description.plan(data_dir, number));
         let mut servers = servers.collect::<Result<Vec<_>, _>>()?;
-        // The ports of a cluster that is there stay what they are.
+        // The ports of an existing cluster cannot be changed.
         let advice = if is_new {
             "choose different ports with --base-port"
         } else {
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(Self { servers, description, program, data_dir: data_dir.to_path_buf(), is_new })
     }
 
-    /// The server that is to be added: it is not started and not remembered yet.
+    /// Describes the server that would be added next, without starting or recording it.
     pub(super) fn planned(&self) -> Result<Seat, Failure> {
         let number = self.description.highest + 1;
         let server = self.description.plan(&self.data_dir, number)?;
@@ -169,7 +169,7 @@ impl Cluster {
         Ok(server.seat())
     }
 
-    /// All servers.
+    /// The state of all servers.
     pub(super) fn seats(&mut self) -> Vec<Seat> {
         self.servers
             .iter_mut()
@@ -183,7 +183,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Brings a server back: starts it, or takes its troubles away.
+    /// Starts a stopped server, or clears the faults of a running one.
     pub(super) fn start_one(&mut self, name: &str) -> Result<(), Failure> {
         let program = self.program.clone();
         let server = self.find(name)?;
@@ -197,8 +197,8 @@ impl Cluster {
         server.start(&program)
     }
 
-    /// Starts a server that the members know already, with an empty data directory: a new one,
-    /// or one of this name that has to give way.
+    /// Starts a server that is already a member, with an empty data directory. An existing server
+    /// of that name is killed, and its data is deleted.
     pub(super) fn join(&mut self, name: &str) -> Result<(), Failure> {
         let number = name.strip_prefix('n').and_then(|number| number.parse().ok());
         let highest = self.description.highest;
@@ -221,7 +221,7 @@ impl Cluster {
         self.start_one(name)
     }
 
-    /// Gives a server trouble on purpose.
+    /// Injects a fault into a server.
     pub(super) fn trouble(&mut self, name: &str, trouble: Trouble) -> Result<(), Failure> {
         let server = self.find(name)?;
         if !server.is_running() {
@@ -234,14 +234,14 @@ impl Cluster {
         process.suffer(trouble).map_err(|error| unheard(name, &error))
     }
 
-    /// Ends a server at once, if it runs.
+    /// Kills a server if it is running.
     pub(super) fn end(&mut self, name: &str) -> Result<(), Failure> {
         let servers = self.servers.iter_mut().filter(|server| server.name == name);
         servers.filter_map(|server| server.process.as_mut()).for_each(Process::kill);
         Ok(())
     }
 
-    /// Asks a server to stop.
+    /// Requests a graceful shutdown of a server.
     pub(super) fn stop_one(&mut self, name: &str) -> Result<(), Failure> {
         if let Some(process) = &mut self.find(name)?.process {
             process.stop();
@@ -249,7 +249,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a server that is no member any more, and forgets it.
+    /// Kills a server that is no longer a member, and removes it from the layout.
     pub(super) fn forget(&mut self, name: &str) -> Result<(), Failure> {
         let number = self.find(name)?.number;
         self.end(name)?;
@@ -276,18 +276,18 @@ impl Cluster {
         )
     }
 
-    /// The address of a server for clients.
+    /// The client endpoint of a server.
     pub(super) fn endpoint(&self, index: usize) -> String {
         self.servers.get(index).map_or_else(String::new, |server| server.seat().endpoint)
     }
 
-    /// What clients need to know beside the endpoint.
+    /// The flags that clients need in addition to the endpoint.
     pub(super) fn client_flags(&self) -> String {
         let ca_file = self.description.certificates.as_ref().map(|made| &made.ca_file);
         ca_file.map_or_else(String::new, |path| format!(" --cacert {}", path.display()))
     }
 
-    /// Asks all servers to stop and waits for them; kills those that do not.
+    /// Shuts down all servers gracefully, and kills those that exceed the time limit.
     pub(super) async fn stop(&mut self) -> Result<(), Failure> {
         self.processes().for_each(Process::stop);
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -300,7 +300,7 @@ impl Cluster {
         self.kill()
     }
 
-    /// Ends all servers at once.
+    /// Kills all servers.
     pub(super) fn kill(&mut self) -> Result<(), Failure> {
         let running: Vec<String> = self
             .servers
@@ -333,9 +333,9 @@ impl Drop for Cluster {
 }
 
 impl Process {
-    /// Asks it to stop in order. It has to run to hear that.
+    /// Requests a graceful shutdown. A suspended process must be resumed to notice the request.
     fn stop(&mut self) {
-        self.signal(Signal::CONT).unwrap_or_default(); // it is gone already
+        self.signal(Signal::CONT).unwrap_or_default(); // it may have exited
         self.lifeline = None;
     }
 
@@ -349,7 +349,7 @@ impl Process {
         Ok(())
     }
 
-    /// Takes all its troubles away.
+    /// Clears all injected faults.
     fn recover(&mut self) -> io::Result<()> {
         self.tell(trouble::NONE)?;
         self.signal(Signal::CONT)?;
@@ -357,15 +357,15 @@ impl Process {
         Ok(())
     }
 
-    /// A few bytes, for which the pipe has room even if nobody reads.
+    /// Does not block: the line fits into the pipe buffer even if the server is not reading.
     fn tell(&mut self, line: &str) -> io::Result<()> {
         match &mut self.lifeline {
             Some(lifeline) => writeln!(lifeline, "{line}"),
-            None => Ok(()), // it stops
+            None => Ok(()), // the server is shutting down
         }
     }
 
-    /// Only while the process is ours: its number may be another's afterwards.
+    /// Does nothing once the process has been reaped, because its ID may have been reused.
     fn signal(&mut self, signal: Signal) -> io::Result<()> {
         if self.child.try_wait()?.is_none() {
             let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
@@ -375,7 +375,7 @@ impl Process {
     }
 
     fn kill(&mut self) {
-        // Errors mean that it is gone already.
+        // An error means that the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
@@ -412,7 +412,7 @@ impl Server {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)
-            // Ctrl-C reaches us alone, and we stop the servers.
+            // Only this process receives Ctrl-C, and it then stops the servers.
             .process_group(0)
             .spawn()
             .map_err(|error| Failure::new(format!("cannot start {}: {error}", self.name)))?;
@@ -421,7 +421,7 @@ impl Server {
         Ok(())
     }
 
-    /// The process ID, and how it ended if it has.
+    /// The process ID, and the exit status if the process has exited.
     pub(super) fn process(&mut self) -> (u32, Option<ExitStatus>) {
         match &mut self.process {
             Some(process) => (process.child.id(), process.child.try_wait().ok().flatten()),
@@ -429,7 +429,7 @@ impl Server {
         }
     }
 
-    /// How the process ended, and the last words of its log if it ended by itself.
+    /// Describes an exit. Includes the last log message unless a signal killed the process.
     pub(super) fn obituary(&self, status: ExitStatus) -> String {
         match status.signal() {
             Some(signal) => format!("{} was killed by signal {signal}", self.name),
@@ -440,7 +440,7 @@ impl Server {
         }
     }
 
-    /// The last line of the log that says anything.
+    /// The message of the last nonempty log line.
     fn last_words(&self) -> String {
         let text = end_of(&self.log).unwrap_or_default();
         let line = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
@@ -482,7 +482,7 @@ impl Description {
         }
     }
 
-    /// What the directory holds, if anything.
+    /// Reads the layout of an existing cluster, if the directory contains one.
     fn read(data_dir: &Path) -> Result<Option<Self>, Failure> {
         let path = data_dir.join(DESCRIPTION);
         let bytes = match fs::read(&path) {
@@ -496,7 +496,7 @@ impl Description {
         Ok(Some(found))
     }
 
-    /// Refuses a directory that holds another cluster.
+    /// Rejects a directory that contains a different cluster.
     fn check(&self, data_dir: &Path, nodes: u16, base_port: u16) -> Result<(), Failure> {
         if (self.nodes, self.base_port) == (nodes, base_port) {
             return Ok(());
@@ -540,7 +540,7 @@ impl Description {
         }
     }
 
-    /// The ports of a server, for clients and for the others.
+    /// The client port and the peer port of a server.
     fn ports(&self, number: u16) -> Result<(u16, u16), Failure> {
         let port = |extra: u16| self.base_port.checked_add(10 * (number - 1) + extra);
         port(0).zip(port(1)).ok_or_else(|| {
@@ -551,13 +551,13 @@ impl Description {
         })
     }
 
-    /// Address and command of a server.
+    /// Builds the addresses and the command line of a server.
     fn plan(&self, data_dir: &Path, number: u16) -> Result<Server, Failure> {
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let joins = self.joiners.contains(&number) || self.nodes < number;
-        // The founders tell each other by who they were at the birth; whoever joins asks those
-        // that are there.
+        // Initial members must all have the original `--initial-cluster`. A joining member needs
+        // the current members, to discover the cluster through them.
         let mut numbers = if joins { self.numbers() } else { (1..=self.nodes).collect() };
         if !numbers.contains(&number) {
             numbers.push(number);
@@ -599,7 +599,7 @@ impl Description {
     }
 }
 
-/// The end of a file, which may be long: enough for a few lines.
+/// Reads the end of a possibly large file, which is enough for a few lines.
 fn end_of(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
@@ -617,12 +617,12 @@ fn cannot_use(data_dir: &Path, why: &dyn fmt::Display) -> Failure {
     Failure::new(format!("cannot use --data-dir {}: {why}", data_dir.display()))
 }
 
-/// This program as a person would type it.
+/// The name of this program, for commands that the user can run.
 pub(super) fn shown_program() -> String {
     let typed = env::args().next().unwrap_or_else(|| "kontiki".to_owned());
     let here = env::current_dir().unwrap_or_default();
     match Path::new(&typed).strip_prefix(here) {
-        // Without a slash a shell would look for it elsewhere.
+        // Without a slash, a shell would search `PATH`.
         Ok(relative) if relative.components().count() == 1 => format!("./{}", relative.display()),
         Ok(relative) => relative.display().to_string(),
         Err(_) => typed,

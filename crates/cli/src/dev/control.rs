@@ -1,8 +1,9 @@
-//! How a second `kontiki dev …` has the first one do something: over a socket in the data
-//! directory, one line of JSON each way.
+//! The control socket, through which subcommands reach the running `kontiki dev`. It is in the data
+//! directory. A request and its response are one line of JSON each.
 //!
-//! The first one owns the processes and does only what is done at once: start, stop, end, tell.
-//! What takes time, to change the members and to wait, the second one does by itself.
+//! The running process owns the servers, and performs only immediate actions: starting, stopping,
+//! killing and injecting faults. The subcommand performs the slow steps, such as membership changes
+//! and waiting.
 
 use std::{
     io,
@@ -20,47 +21,47 @@ use crate::failure::Failure;
 
 const SOCKET: &str = "dev.sock";
 
-/// What is asked for.
+/// A request on the control socket.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum Order {
-    /// Which servers there are.
+    /// Lists the servers.
     List,
-    /// Which one would be added next.
+    /// Describes the server that would be added next.
     Plan,
-    /// Start it, or take its troubles away.
+    /// Starts a server, or clears its faults.
     Start(String),
-    /// Start it with an empty directory, as a member that joins.
+    /// Starts a server as a joining member, with an empty data directory.
     Join(String),
-    /// Ask it to stop.
+    /// Shuts down a server gracefully.
     Stop(String),
-    /// End it at once.
+    /// Kills a server.
     Kill(String),
-    /// Give it trouble on purpose.
+    /// Injects a fault into a server.
     Trouble(String, Trouble),
-    /// End it, and know it no more.
+    /// Kills a server and removes it from the layout.
     Forget(String),
 }
 
-/// The answer: servers, or why not.
+/// The state of the servers, or an error message.
 type Answer = Result<Vec<Seat>, String>;
 
-/// Takes orders.
+/// The listening end of the control socket.
 pub(super) struct Desk {
     listener: UnixListener,
     path: PathBuf,
-    /// Who has connected, and what has come of the order.
+    /// The current connection, and the part of its request that has been received.
     waiting: Option<(BufReader<UnixStream>, Vec<u8>)>,
 }
 
 impl Drop for Desk {
     fn drop(&mut self) {
-        // What is left behind is replaced by the next one.
+        // If this fails, the next run replaces the socket.
         drop(std::fs::remove_file(&self.path));
     }
 }
 
 impl Desk {
-    /// Listens in `data_dir`, whose ports this process holds: nobody else does.
+    /// Listens in `data_dir`. No other process uses it, because this one holds the cluster's ports.
     pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(SOCKET);
         match std::fs::remove_file(&path) {
@@ -71,11 +72,11 @@ impl Desk {
         Ok(Self { listener, path, waiting: None })
     }
 
-    /// The next order, and where its answer goes.
+    /// Returns the next request, and the connection for its response.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped nothing is lost: the next one goes on with what has come.
+    /// This method is cancel safe. The next call continues a partially received request.
     pub(super) async fn next(&mut self) -> io::Result<(Order, UnixStream)> {
         loop {
             let (stream, line) = match &mut self.waiting {
@@ -95,7 +96,7 @@ impl Desk {
     }
 }
 
-/// Refuses a directory on which another `kontiki dev` runs.
+/// Rejects a directory in which another `kontiki dev` is running.
 pub(super) async fn refuse_used(data_dir: &Path) -> Result<(), Failure> {
     match UnixStream::connect(data_dir.join(SOCKET)).await {
         Ok(_) => Err(Failure::new(format!(
@@ -104,12 +105,12 @@ pub(super) async fn refuse_used(data_dir: &Path) -> Result<(), Failure> {
              --data-dir and --base-port",
             data_dir.display()
         ))),
-        // One that was killed leaves its socket behind.
+        // A killed process leaves a stale socket.
         Err(_) => Ok(()),
     }
 }
 
-/// Carries out an order and answers it. Returns what is to be said of it.
+/// Executes a request and sends the response. Returns a message to print, if any.
 pub(super) async fn obey(
     cluster: &mut Cluster,
     order: &Order,
@@ -138,7 +139,7 @@ pub(super) async fn obey(
     let said = said.filter(|_| answer.is_ok()).map(|(what, name)| format!("{what} {name}"));
     let mut line = serde_json::to_string(&answer).unwrap_or_default();
     line.push('\n');
-    // Whoever asked may have gone.
+    // The client may have disconnected.
     drop(to.write_all(line.as_bytes()).await);
     said
 }
@@ -151,7 +152,7 @@ fn changed(
     Ok(cluster.seats())
 }
 
-/// Has the `kontiki dev` that runs on `data_dir` do something.
+/// Sends a request to the `kontiki dev` that is running in `data_dir`.
 pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Failure> {
     let path = data_dir.join(SOCKET);
     let mut stream = UnixStream::connect(&path).await.map_err(|error| {
@@ -163,7 +164,8 @@ pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Fai
     })?;
     let mut line = serde_json::to_string(order).map_err(Failure::new)?;
     line.push('\n');
-    // An error of this connection is none of the terminal, which may be closed without a word.
+    // Convert errors explicitly, because the default conversion treats a broken pipe as a closed
+    // stdout and prints nothing.
     let lost =
         |error: io::Error| Failure::new(format!("lost the connection to `kontiki dev`: {error}"));
     stream.write_all(line.as_bytes()).await.map_err(lost)?;
@@ -178,9 +180,9 @@ pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Fai
 mod tests {
     use super::*;
 
-    /// `dev` looks at its servers between two orders, whatever it is waiting for.
+    /// `dev` cancels the wait for a request whenever it polls its servers.
     #[tokio::test]
-    async fn an_order_is_not_lost_when_something_else_comes_first() {
+    async fn a_partial_request_survives_cancellation() {
         let dir = tempfile::tempdir().unwrap();
         let mut desk = Desk::open(dir.path()).unwrap();
         let mut client = UnixStream::connect(dir.path().join(SOCKET)).await.unwrap();
@@ -190,7 +192,7 @@ mod tests {
         while desk.waiting.as_ref().is_none_or(|(_, line)| line.len() < first.len()) {
             tokio::select! {
                 biased;
-                next = desk.next() => panic!("half an order: {next:?}"),
+                next = desk.next() => panic!("returned a partial request: {next:?}"),
                 () = tokio::task::yield_now() => {}
             }
         }

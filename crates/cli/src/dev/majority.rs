@@ -1,4 +1,4 @@
-//! Whether a majority of the voters remains, which each order asks before it changes anything.
+//! The quorum check that subcommands perform before they change the cluster.
 
 use std::fmt;
 
@@ -11,21 +11,21 @@ use super::{
 };
 use crate::{client::Connection, failure::Failure};
 
-/// The voters of the cluster: their names, and whether they answer.
+/// The name of each voter, and whether it responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Voters(Vec<(String, bool)>);
 
-/// Too few voters are up, or would be.
+/// Too few voters are available for a quorum, now or after a change.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Shortage {
     up: usize,
     count: usize,
-    /// Who would make the difference.
+    /// An unavailable voter to suggest starting.
     down: Option<String>,
 }
 
 impl Voters {
-    /// Asks the servers that run. Those that say nothing are down.
+    /// Queries the servers. One that does not respond counts as unavailable.
     pub(super) async fn ask(seats: &[Seat]) -> Self {
         let mut members = None;
         let mut answering = Vec::new();
@@ -52,18 +52,19 @@ impl Voters {
         Self(voters.collect())
     }
 
-    /// As they are once `name` is dead.
+    /// The voters after `name` has stopped.
     pub(super) fn with_dead(&self, name: &str) -> Self {
         let voters = self.0.iter().map(|(other, is_up)| (other.clone(), *is_up && other != name));
         Self(voters.collect())
     }
 
-    /// As they are once `name` is no member.
+    /// The voters after `name` has been removed.
     pub(super) fn without(&self, name: &str) -> Self {
         Self(self.0.iter().filter(|(other, _)| other != name).cloned().collect())
     }
 
-    /// Fails if the cluster stands still with these voters. `name` is who the order is about.
+    /// Fails if these voters have no quorum. `name` is the target of the command, and is never
+    /// suggested for a restart.
     pub(super) fn check(&self, name: &str) -> Result<(), Shortage> {
         let (count, up) = (self.0.len(), self.0.iter().filter(|(_, is_up)| *is_up).count());
         if count / 2 < up {
@@ -75,7 +76,7 @@ impl Voters {
 }
 
 impl Shortage {
-    /// The command that helps.
+    /// The command that makes another voter available.
     pub(super) fn advice(&self, data_dir_flag: &str) -> String {
         let program = shown_program();
         match &self.down {
@@ -92,7 +93,7 @@ impl fmt::Display for Shortage {
     }
 }
 
-/// Which member answers there, if one does.
+/// Returns the ID of the member at `endpoint` and a connection to it, if it responds.
 async fn member_at(endpoint: &str) -> Option<(u64, Connection)> {
     let question = async {
         let mut server = super::connect(endpoint, DIAL_TIMEOUT).await?;
@@ -113,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn what_an_order_leaves_is_a_majority_or_named() {
+    fn a_change_that_loses_quorum_is_reported_with_a_remedy() {
         let four = voters(&["n2", "n3", "n4"], &["n1"]);
         assert_eq!(four.check("n2"), Ok(()));
         let shortage = four.with_dead("n2").check("n2").unwrap_err();
         assert_eq!(shortage.to_string(), "2 of 4 voters available, 3 required for quorum");
         assert!(shortage.advice(" --data-dir x").ends_with(" dev start n1 --data-dir x"));
-        // Whoever is dead already can be replaced, and removed.
+        // A server that is already down can be replaced or removed.
         assert_eq!(four.with_dead("n1").check("n1"), Ok(()));
         assert_eq!(four.without("n1").check("n1"), Ok(()));
 

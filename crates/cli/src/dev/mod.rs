@@ -1,10 +1,10 @@
-//! `kontiki dev`: a cluster on this machine, as real processes.
+//! `kontiki dev`: a local cluster of real processes.
 //!
-//! `kontiki dev add` and its like, from another terminal, change a cluster that runs.
+//! Subcommands such as `kontiki dev add` change a running cluster from another terminal.
 //!
-//! Nothing is started again by itself: a server that was killed is shown as dead, with the
-//! command that starts it. Servers cannot outlive this process: each reads a pipe whose other
-//! end only we hold, and stops when it ends, however we end.
+//! Servers are never restarted automatically. A killed server is shown as dead, with the command
+//! that restarts it. Servers cannot outlive this process: each reads a pipe whose write end only
+//! this process holds, and stops at EOF, however this process exits.
 
 mod cluster;
 mod control;
@@ -56,10 +56,10 @@ The kill, stop, replace and remove commands are rejected if the cluster would lo
 
 const DATA_DIR: &str = "./kontiki-data";
 
-/// The page is so far above the first port: no server is there.
+/// The offset of the web UI's port from the base port. No server uses it.
 const PAGE_PORT: u16 = 8;
 
-/// How often the servers are looked at.
+/// The interval for polling the servers.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
@@ -111,7 +111,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
 async fn serve(args: DevArgs) -> Result<(), Failure> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::new)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::new)?;
-    // Held until the end: the directory goes when it is dropped.
+    // Held until the end, because dropping it deletes the directory.
     let create = || tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
     let temporary =
         args.ephemeral.then(create).transpose().map_err(|error| {
@@ -181,7 +181,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     stopped
 }
 
-/// Has the system open an address.
+/// Opens a URL in the default browser.
 fn open(url: &str, screen: &mut Screen) -> io::Result<()> {
     let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let silent = Stdio::null;
@@ -193,14 +193,14 @@ fn open(url: &str, screen: &mut Screen) -> io::Result<()> {
     }
 }
 
-/// Connects to a server that `dev` has started. Only with `--tls` has its endpoint a scheme.
+/// Connects to a server that `dev` has started. Its endpoint has a scheme only with `--tls`.
 async fn connect(endpoint: &str, dial_timeout: Duration) -> Result<Connection, Failure> {
     let plain = format!("http://{endpoint}");
     let url = if endpoint.contains("://") { endpoint } else { &plain };
     client::connect(url, dial_timeout, &TlsArgs::unverified()).await
 }
 
-/// What an order needs to find the cluster in `data_dir`: nothing, where that is the default.
+/// The flag with which a subcommand finds the cluster. It is empty for the default directory.
 fn data_dir_flag(data_dir: &Path) -> String {
     if data_dir == Path::new(DATA_DIR) {
         return String::new();
@@ -208,7 +208,7 @@ fn data_dir_flag(data_dir: &Path) -> String {
     format!(" --data-dir {}", shell::quote(&data_dir.display().to_string()))
 }
 
-/// The next order, if there can be any.
+/// Waits for the next request. Never completes if there is no control socket.
 async fn next_order(desk: Option<&mut Desk>) -> io::Result<(control::Order, UnixStream)> {
     match desk {
         Some(desk) => desk.next().await,

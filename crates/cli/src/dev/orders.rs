@@ -1,5 +1,4 @@
-//! `kontiki dev add`, `replace`, `remove`, `kill`, `stop`, `start`: from another terminal, to a
-//! cluster that `kontiki dev` runs.
+//! The subcommands of `kontiki dev`, which control a running cluster from another terminal.
 
 use std::{
     io::{self, Write as _},
@@ -29,14 +28,14 @@ use crate::{
     failure::Failure,
 };
 
-/// How long a server may take to catch up, or to stop. Long: there may be much to copy.
+/// The time limit for a server to catch up or to stop. It allows for copying a large store.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// How long a server may take to serve before the one who started it is not kept any longer. A
-/// guess: most take less than a second.
+/// How long `start` waits for a server to respond. The value is an estimate: most servers need less
+/// than a second.
 const START_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long a server that was removed may take to end.
+/// The time limit for a removed server to exit.
 const PARTING: Duration = Duration::from_secs(5);
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,7 +93,7 @@ pub(super) enum DevOrder {
     },
 }
 
-/// Carries out an order on the cluster in `data_dir`.
+/// Runs a subcommand against the cluster in `data_dir`.
 pub(super) async fn run(order: DevOrder, data_dir: &Path) -> Result<(), Failure> {
     let mut steps = Steps { data_dir, seats: ask(data_dir, &Order::List).await? };
     match order {
@@ -154,7 +153,7 @@ impl Steps<'_> {
         format!("{} dev start {name}{}", shown_program(), data_dir_flag(self.data_dir))
     }
 
-    /// Fails if a server is unknown, or if the cluster would stand still without it.
+    /// Fails if a server is unknown or, unless forced, if stopping it would lose quorum.
     async fn may_go(&self, name: &str, is_forced: bool) -> Result<(), Failure> {
         self.known(name)?;
         if is_forced {
@@ -227,7 +226,8 @@ impl Steps<'_> {
     async fn remove(&mut self, name: &str) -> Result<(), Failure> {
         let url = self.known(name)?.peer_url.clone();
         let voters = Voters::ask(&self.seats).await;
-        // The old majority decides, and the new one goes on.
+        // Both configurations need a quorum: the old one to commit the change, and the new one to
+        // continue.
         voters.check("").and_then(|()| voters.without(name).check(name)).map_err(|shortage| {
             let advice = self.advice(&shortage);
             Failure::new(format!("cannot remove {name}: {shortage}; run {advice} first"))
@@ -236,14 +236,14 @@ impl Steps<'_> {
         if let Some(id) = id_at(&list, &url) {
             let mut client = self.client(Some(name)).await?;
             client.member_remove(MemberRemoveRequest { id }).await.map_err(refused)?;
-            // It hands over what it leads, and ends by itself. One that does not is killed.
+            // The server transfers leadership and exits. If it does not, the next step kills it.
             drop(time::timeout(PARTING, self.until_stopped(name)).await);
         }
         self.order(Order::Forget(name.to_owned())).await?;
         say(&format!("{name} was removed; its data remains in {}/{name}", self.data_dir.display()))
     }
 
-    /// A client of a server that answers, other than `except`.
+    /// Connects to any reachable server other than `except`.
     async fn client(&self, except: Option<&str>) -> Result<Connection, Failure> {
         let mut last = Failure::new("no other server is running");
         for seat in self.seats.iter().filter(|seat| Some(seat.name.as_str()) != except) {
@@ -278,7 +278,7 @@ impl Steps<'_> {
         )))
     }
 
-    /// Waits until a server that was started serves, or has ended.
+    /// Waits until a started server responds or exits.
     async fn until_started(&mut self, name: &str) -> Result<(), Failure> {
         let endpoint = self.known(name)?.endpoint.clone();
         let deadline = Instant::now() + START_PATIENCE;
@@ -293,7 +293,7 @@ impl Steps<'_> {
         say(&format!("{name} is running but not ready yet; see {}", log.display()))
     }
 
-    /// Fails with the last words of a server that has ended.
+    /// Fails with the server's last log message if it has exited.
     async fn check_running(&mut self, name: &str) -> Result<(), Failure> {
         self.order(Order::List).await?;
         let seat = self.known(name)?;
@@ -320,11 +320,11 @@ impl Steps<'_> {
 
 fn id_at(list: &MemberListResponse, url: &str) -> Option<u64> {
     let has_url = |member: &&Member| member.peer_ur_ls.iter().any(|at| at == url);
-    // Of two at one place the first is the one that goes.
+    // If two members share the URL during a replacement, the first is the one being replaced.
     list.members.iter().find(has_url).map(|member| member.id)
 }
 
-/// Has a new server take the place of the member `old`, at the same URLs, and returns its id.
+/// Replaces the member `old` with a new one at the same URLs, and returns the new ID.
 async fn replace(endpoint: &str, old: u64) -> Result<u64, Failure> {
     let mut client = super::connect(endpoint, DIAL_TIMEOUT).await?;
     let request = MemberReplaceRequest::new(old, Vec::new());

@@ -1,9 +1,8 @@
-//! The page of `kontiki dev`: the live page that every server has, and buttons that give the
-//! servers trouble.
+//! The web UI of `kontiki dev`: the servers' web UI, with buttons that inject faults.
 //!
-//! It has an address of its own, so that it outlives every server. Only this machine can reach it,
-//! and only who knows its token: that is the first part of each path, and `dev` prints it. What is
-//! ordered has to come from the page itself, so that no other web page can have it done.
+//! It has its own port, so it stays available when any server is down. It listens only on loopback.
+//! Every path must start with a random token, which `dev` prints. A request that changes the
+//! cluster must have the web UI's own origin, which prevents cross-site request forgery.
 
 use std::{
     convert::Infallible,
@@ -28,17 +27,17 @@ use super::{
     control::{Order, ask},
 };
 
-/// The page may connect to servers on this machine, whichever there will be.
+/// The content security policy allows all loopback ports, because servers can be added later.
 const SERVERS: [&str; 2] = ["http://127.0.0.1:*", "https://127.0.0.1:*"];
 
-/// How the page says who has served it.
+/// The meta tag attributes that identify what serves the web UI.
 const OF_MEMBER: &str = "name=\"served-by\" content=\"member\"";
 const OF_DEV: &str = "name=\"served-by\" content=\"dev\"";
 
-/// How long to wait when the system has no socket to give.
+/// The backoff after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Where the page is.
+/// The port and the access token of the web UI.
 #[derive(Clone, Debug)]
 pub(super) struct Address {
     port: u16,
@@ -46,7 +45,7 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// What a browser calls the page. It may use the servers.
+    /// The web UI's origin, which the servers allow through CORS.
     pub(super) fn origin(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
@@ -56,7 +55,7 @@ impl Address {
     }
 }
 
-/// Finds a place for the page: this port, or another if it is taken.
+/// Listens on `port`, or on a free port if that fails.
 pub(super) async fn listen(port: u16) -> io::Result<(TcpListener, Address)> {
     let listener = match TcpListener::bind(("127.0.0.1", port)).await {
         Ok(listener) => listener,
@@ -69,7 +68,7 @@ pub(super) async fn listen(port: u16) -> io::Result<(TcpListener, Address)> {
     Ok((listener, Address { port, token }))
 }
 
-/// Serves the page of the cluster in `data_dir`, for as long as it is polled.
+/// Serves the web UI for the cluster in `data_dir`, until cancelled.
 pub(super) async fn serve(listener: TcpListener, address: Address, data_dir: PathBuf) {
     let of = Arc::new((address, data_dir));
     loop {
@@ -83,7 +82,7 @@ pub(super) async fn serve(listener: TcpListener, address: Address, data_dir: Pat
             async move { Ok::<_, Infallible>(answer(&of.0, &of.1, &request).await) }
         });
         tokio::spawn(async move {
-            // A browser that goes away is nobody's trouble.
+            // A browser that disconnects is not an error.
             drop(http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await);
         });
     }
@@ -122,13 +121,13 @@ async fn answer(
     seats(data_dir, &order).await
 }
 
-/// Whether the request names this address. A name of somebody else's that leads here does not count.
+/// Whether the `Host` header matches this address, which prevents DNS rebinding.
 fn is_for(address: &Address, headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     host.is_some_and(|host| address.origin().strip_prefix("http://") == Some(host))
 }
 
-/// `kill/n1`, for example.
+/// Parses a path such as `kill/n1`.
 fn order_of(text: &str) -> Option<Order> {
     let (order, name) = text.split_once('/')?;
     let name = name.to_owned();
@@ -142,7 +141,7 @@ fn order_of(text: &str) -> Option<Order> {
     })
 }
 
-/// Has the order carried out as one from another terminal, and tells of the servers.
+/// Forwards a request to the control socket, and responds with the state of the servers.
 async fn seats(data_dir: &Path, order: &Order) -> Response<String> {
     match ask(data_dir, order).await {
         Ok(seats) => {

@@ -1,5 +1,5 @@
-//! What `kontiki dev` prints: on a terminal a table that stays current below what was said, and
-//! otherwise one line for each change.
+//! The output of `kontiki dev`. A terminal shows a live table below the messages. Otherwise, each
+//! change is printed as one line.
 
 use std::{collections::BTreeMap, fmt::Write as _, io};
 
@@ -13,19 +13,19 @@ use super::{
 pub(super) struct Screen {
     stdout: Term,
     is_terminal: bool,
-    /// What stands at the end of the terminal now.
+    /// The table that is currently displayed.
     drawn: String,
-    /// By the name of the server.
+    /// The previous view of each server, by name.
     last: BTreeMap<String, View>,
-    /// What `kontiki dev add` and its like need to find this cluster.
+    /// The flag with which subcommands find this cluster.
     data_dir_flag: String,
-    /// Where the page of the cluster is.
+    /// The URL of the web UI.
     page: Option<String>,
     has_invited: bool,
 }
 
 impl Screen {
-    /// `data_dir_flag` goes into the commands that are shown, `page` is where the cluster has its page.
+    /// `data_dir_flag` is added to the suggested commands. `page` is the URL of the web UI.
     pub(super) fn new(data_dir_flag: String, page: Option<String>) -> Self {
         let stdout = Term::stdout();
         Self {
@@ -39,7 +39,7 @@ impl Screen {
         }
     }
 
-    /// Prints text that stays.
+    /// Prints a permanent message above the table.
     pub(super) fn say(&mut self, text: &str) -> io::Result<()> {
         let drawn = std::mem::take(&mut self.drawn);
         self.erase(&drawn)?;
@@ -47,7 +47,7 @@ impl Screen {
         self.draw(drawn)
     }
 
-    /// Shows the servers as they are.
+    /// Displays the current state of the servers.
     pub(super) fn show(&mut self, cluster: &Cluster, views: &[View]) -> io::Result<()> {
         for index in 0..views.len() {
             if let Some(text) = self.news(cluster, views, index) {
@@ -72,7 +72,7 @@ impl Screen {
         Ok(())
     }
 
-    /// Removes the table: from now on nobody looks at the servers.
+    /// Erases the table, once the servers are no longer polled.
     pub(super) fn close(&mut self) -> io::Result<()> {
         let drawn = std::mem::take(&mut self.drawn);
         self.erase(&drawn)
@@ -82,15 +82,15 @@ impl Screen {
         usize::from(self.stdout.size().1)
     }
 
-    /// What there is to say about a server that has changed. A terminal shows most of it in
-    /// the table; how to start a dead server again is said there too.
+    /// Describes a change of a server. On a terminal, the table shows state changes, so only an
+    /// exit is reported. After a failure, the message includes the restart command.
     fn news(&self, cluster: &Cluster, views: &[View], index: usize) -> Option<String> {
         let (server, view) = (cluster.servers.get(index)?, views.get(index)?);
         let before = self.last.get(&server.name).cloned().unwrap_or_default();
         if let (Some(status), None) = (view.ended, before.ended) {
             let obituary = server.obituary(status);
             if status.success() {
-                return Some(obituary); // it was stopped or removed: whoever did that knows
+                return Some(obituary); // the user stopped or removed it
             }
             let again = format!("restart it with: kontiki dev start {}", server.name);
             return Some(format!("{obituary}; {again}"));
@@ -145,10 +145,10 @@ fn rows(cluster: &Cluster, views: &[View]) -> Vec<Row> {
     servers.map(row).collect()
 }
 
-/// A column: its title, its width, and what it shows of a server.
+/// A column's title, its width, and the function that formats a cell.
 type Column = (&'static str, usize, fn(&Row, u64) -> String);
 
-/// The most important first: as many are shown as there is room for.
+/// The columns, most important first. Those that do not fit are omitted.
 const COLUMNS: [Column; 9] = [
     ("NAME", 5, |row, _| row.name.clone()),
     ("ROLE", 9, |row, _| row.view.state.name().to_owned()),
@@ -169,7 +169,7 @@ const COLUMNS: [Column; 9] = [
     }),
 ];
 
-/// No line is longer than `width`, for a wrapped one leaves a part behind when it is erased.
+/// No line exceeds `width`, because erasing a wrapped line would leave part of it behind.
 fn table(rows: &[Row], width: usize) -> String {
     let last = rows.iter().map(|row| row.view.last).max().unwrap_or_default();
     let mut room = width.saturating_sub(1);
@@ -200,20 +200,21 @@ fn table(rows: &[Row], width: usize) -> String {
     text
 }
 
-/// Words stand left and numbers right.
+/// Aligns text to the left and numbers to the right.
 fn padded(title: &str, text: &str, width: usize) -> String {
     let is_word = ["NAME", "ROLE", "CLIENT ADDRESS"].contains(&title);
     let alignment = if is_word { Alignment::Left } else { Alignment::Right };
     console::pad_str(text, width, alignment, Some("")).into_owned()
 }
 
-/// How many lines of a terminal a text takes: it may have become narrower since.
+/// The number of terminal rows that `text` occupies. It may have wrapped since it was printed, if
+/// the terminal became narrower.
 fn height(text: &str, width: usize) -> usize {
     let rows = |line| console::measure_text_width(line).div_ceil(width.max(1)).max(1);
     text.lines().map(rows).sum()
 }
 
-/// The lines to type next.
+/// The commands to suggest once the cluster is ready.
 fn invitation(
     cluster: &Cluster,
     views: &[View],
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_that_has_become_narrower_is_erased_as_it_wraps() {
+    fn the_height_counts_wrapped_lines() {
         assert_eq!(height("\n12345678\n1234\n", 4), 4);
         assert_eq!(height("\n12345678\n1234\n", 0), 13);
     }

@@ -1,4 +1,4 @@
-//! What the servers of a development cluster are doing, by asking them.
+//! Polls the status of the servers of a development cluster.
 
 use std::{
     process::ExitStatus,
@@ -11,42 +11,42 @@ use tokio::{task::JoinSet, time};
 use super::cluster::Cluster;
 use crate::client::Connection;
 
-/// How long a server may take to tell how it is.
+/// The timeout of a status request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Over how long a rate is computed.
+/// The minimum interval over which a rate is computed.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One server at one moment.
+/// The state of one server at the latest poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
     pub(super) state: State,
-    /// 0 if it was not started by us.
+    /// 0 if the process was not started by `dev`.
     pub(super) pid: u32,
     pub(super) term: u64,
     pub(super) applied: u64,
-    /// The last entry of its log.
+    /// The index of its last log entry.
     pub(super) last: u64,
-    /// How many entries it applies in a second.
+    /// The number of entries applied per second.
     pub(super) rate: u64,
-    /// Nothing is known before its first answer.
+    /// Whether it is a voter. `None` until its first response.
     pub(super) votes: Option<bool>,
-    /// How our process ended, even if another has taken its place.
+    /// The exit status of the process that `dev` started, even if another one now serves its port.
     pub(super) ended: Option<ExitStatus>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
-    /// It runs and has not answered yet.
+    /// Running, but has not responded yet.
     #[default]
     Starting,
     Leader,
     Follower,
-    /// It receives everything, and does not vote yet.
+    /// Receives the log, but does not vote yet.
     Learner,
-    /// It answers and knows no leader.
+    /// Responds, but knows no leader.
     NoLeader,
-    /// It runs, has answered before, and does not answer.
+    /// Running, but has stopped responding.
     Silent,
     Dead,
 }
@@ -70,7 +70,7 @@ pub(super) struct Watcher {
     endpoints: Vec<String>,
     clients: Vec<Option<Connection>>,
     last: Vec<View>,
-    /// When the rates were computed, and what was applied then.
+    /// When the rates were last computed, and each server's applied index at that time.
     measured: (Instant, Vec<u64>),
 }
 
@@ -85,7 +85,7 @@ impl Watcher {
         }
     }
 
-    /// The servers are others from now on, or the same.
+    /// Updates the list of servers, keeping the connections and views of those that remain.
     pub(super) fn follow(&mut self, cluster: &Cluster) {
         let before = std::mem::replace(self, Self::new(cluster));
         let known = before.endpoints.iter().zip(before.clients).zip(before.last);
@@ -99,7 +99,7 @@ impl Watcher {
         }
     }
 
-    /// Looks at all servers at once.
+    /// Polls all servers concurrently.
     pub(super) async fn look(&mut self, cluster: &mut Cluster) -> Vec<View> {
         let mut asked = JoinSet::new();
         for (index, endpoint) in self.endpoints.iter().enumerate() {
@@ -128,7 +128,7 @@ impl Watcher {
         self.last.clone()
     }
 
-    /// Computes the rates anew, if enough time has passed for a number that can be read.
+    /// Recomputes the rates, if enough time has passed for a stable value.
     fn measure(&mut self) {
         let (then, before) = &self.measured;
         let elapsed = then.elapsed();
@@ -144,7 +144,7 @@ impl Watcher {
     }
 }
 
-/// Asks a server how it is. Nothing if it does not say so in time.
+/// Requests a server's status. Returns `None` on an error or a timeout.
 pub(super) async fn ask(
     endpoint: &str,
     client: Option<Connection>,
@@ -161,7 +161,7 @@ pub(super) async fn ask(
 }
 
 fn view(last: &View, answer: Option<StatusResponse>, pid: u32, ended: Option<ExitStatus>) -> View {
-    // A server that was started by hand has a process that is not ours.
+    // If the process has exited but the port responds, the user has started the server manually.
     let pid = if ended.is_some() && answer.is_some() { 0 } else { pid };
     match answer {
         Some(status) => {

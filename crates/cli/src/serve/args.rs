@@ -1,4 +1,4 @@
-//! The flags of `kontiki serve`: etcd's, where the meaning is the same.
+//! The flags of `kontiki serve`. They have etcd's names where the meaning is the same.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -359,13 +359,13 @@ fn threads(text: &str) -> Result<usize, String> {
 }
 
 impl ServeArgs {
-    /// The settings of the server; not yet checked.
+    /// The server's configuration, not yet validated.
     pub(super) fn config(&self) -> ServerConfig {
         let or = |urls: &[String], other: &[String]| {
             let is_empty = urls.iter().all(|url| url.trim().is_empty());
             if is_empty { other.to_vec() } else { urls.to_vec() }
         };
-        // Empty is the default, as in etcd.
+        // As in etcd, an empty list selects the default.
         let default = |port: u16| [format!("http://localhost:{port}")];
         let listen_client_urls = or(&self.listen_client_urls, &default(2379));
         let listen_peer_urls = or(&self.listen_peer_urls, &default(2380));
@@ -395,7 +395,7 @@ impl ServeArgs {
         }
     }
 
-    /// What else the server is told.
+    /// The server's remaining options.
     pub(super) fn options(&self) -> Result<ServerOptions, String> {
         let mut options = ServerOptions::default();
         options.feature_level_max = self.feature_level_max;
@@ -440,7 +440,7 @@ impl ServeArgs {
         rotation.transpose().map_err(|why| format!("--log-rotation-config-json: {why}"))
     }
 
-    /// Begins to log, until the guard is dropped.
+    /// Starts logging, until the guard is dropped.
     pub(super) fn log(&self) -> Result<WorkerGuard, String> {
         let outputs = Outputs::open(&self.log_outputs, self.rotation()?)?;
         Ok(log::to(outputs, self.log_level(), self.log_format))
@@ -478,7 +478,7 @@ impl ServeArgs {
     }
 }
 
-/// Those that are not empty.
+/// Removes empty entries.
 fn named(urls: &[String]) -> Vec<String> {
     urls.iter().filter(|url| !url.trim().is_empty()).cloned().collect()
 }
@@ -492,7 +492,7 @@ fn web_page(text: &str) -> Result<WebPage, String> {
     }
 }
 
-/// As a browser names it: one that it would never send matches nothing.
+/// Parses an origin. Rejects forms that a browser never sends, because they would never match.
 fn origin(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/');
     let rest = text.split_once("://").map(|(_, rest)| rest);
@@ -502,7 +502,7 @@ fn origin(text: &str) -> Result<String, String> {
     if text == "*" || is_origin { Ok(text.to_owned()) } else { Err(refused()) }
 }
 
-/// A name or an address, without a port.
+/// Parses a host name or IP address without a port.
 fn host(text: &str) -> Result<String, String> {
     let text = text.trim();
     let has_port = text.matches(':').count() == 1; // an IPv6 address has more
@@ -521,7 +521,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_address_is_the_default_one() {
+    fn an_empty_url_list_selects_the_default() {
         let args = ["serve", "--listen-client-urls", "", "--listen-peer-urls=", "--name=a"];
         let matches = ServeArgs::augment_args(Command::new("serve")).get_matches_from(args);
         let config = ServeArgs::from_arg_matches(&matches).unwrap().config();

@@ -1,4 +1,4 @@
-//! `--auth-token`: how users show who they are, in etcd's form.
+//! `--auth-token`: selects the type of authentication token, in etcd's syntax.
 
 use kontiki_server::JwtOptions;
 

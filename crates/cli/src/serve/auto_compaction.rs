@@ -7,14 +7,14 @@ use kontiki_server::AutoCompaction;
 
 use crate::duration;
 
-/// What the retention counts.
+/// The unit of the retention.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Mode {
     Periodic,
     Revision,
 }
 
-/// How much history is kept. `None` if it is all.
+/// Parses how much history to retain. `None` disables automatic compaction.
 pub(super) fn parse(mode: Mode, retention: &str) -> Result<Option<AutoCompaction>, String> {
     let wrong =
         |examples| format!("--auto-compaction-retention: invalid value {retention:?}; {examples}");

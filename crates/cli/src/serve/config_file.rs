@@ -1,6 +1,6 @@
-//! `--config-file`: the settings of a server as YAML, in the form of etcd's file.
+//! `--config-file`: a server's settings in etcd's YAML format.
 //!
-//! As in etcd, a server that is given one looks at no other flag and no variable.
+//! As in etcd, a server with a configuration file ignores other flags and environment variables.
 
 use std::{fmt, fs, path::Path};
 
@@ -12,10 +12,10 @@ use yaml_serde::Value;
 
 use crate::text_file;
 
-/// Names and values, as flags have them.
+/// Flag names and their values.
 type Settings = Vec<(String, String)>;
 
-/// What etcd groups in its file, and what the flags in it begin with.
+/// The sections of etcd's file, and the prefix of the flags in each.
 const GROUPS: [(&str, &str); 4] = [
     ("discovery-config", "discovery-"),
     ("client-transport-security", ""),
@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 4] = [
     ("socket-options", "socket-"),
 ];
 
-/// Members of groups whose flags are called otherwise.
+/// The keys within sections whose flags have a different name.
 const RENAMED: [(&str, &str); 4] = [
     ("allowed-cn", "client-cert-allowed-cn"),
     ("allowed-hostname", "client-cert-allowed-hostname"),
@@ -57,7 +57,7 @@ impl<'de> Visitor<'de> for Entries {
     }
 }
 
-/// All settings of the file that say something.
+/// Reads all settings of the file that have a value.
 pub(super) fn read(path: &Path) -> Result<Settings, String> {
     let wrong = |why: String| format!("--config-file {}: {why}", path.display());
     let bytes = fs::read(path).map_err(|error| wrong(error.to_string()))?;
@@ -96,7 +96,7 @@ fn parse(text: &str) -> Result<Settings, String> {
         }
     }
     settings.retain(|(_, value)| !value.is_empty());
-    // Passed over, it would let in clients that were to be kept out.
+    // Ignoring this setting would admit clients that it was meant to exclude.
     if settings.iter().any(|(name, _)| name == "client-cert-allowed-cn") {
         return Err(
             "client-transport-security: allowed-cn is not supported; use allowed-hostname, or \
@@ -107,7 +107,7 @@ fn parse(text: &str) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// A value as its flag has it. A list is joined by commas.
+/// Converts a value to the syntax of its flag. A list is joined by commas.
 fn text_of(value: &Value) -> Result<String, String> {
     match value {
         Value::Null => Ok(String::new()),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_of_an_etcd_is_understood() {
+    fn an_etcd_config_file_is_parsed() {
         let text = "# This is the configuration file for the etcd server.\r\n\
                     name: overridden\r\n\
                     name: 'n1'\r\n\
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_their_cause() {
         for (text, why) in [
             (
                 "name: a\npeer-transport-security:\n\tcert-file: c\n",

@@ -1,15 +1,15 @@
-//! Flags of etcd that this server has no use for. They are taken, so that command lines, unit files and
-//! manifests start unchanged, and each says in one line of the log why it does nothing. What must not be
-//! ignored is refused, with what to do instead.
+//! The etcd flags that do not apply to Kontiki. They are accepted, so that existing command lines,
+//! unit files and manifests work unchanged. Each logs one line that explains why it has no effect.
+//! A flag that is unsafe to ignore is rejected, with an alternative.
 
 use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
 
-/// What becomes of a flag.
+/// How a flag is handled.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
-    /// It does nothing, for this reason.
+    /// The flag is ignored, for this reason.
     Nothing(&'static str),
-    /// It is refused with this advice, unless it has one of these values, which change nothing.
+    /// The flag is rejected with this advice, unless it has one of these harmless values.
     Refused(&'static str, &'static [&'static str]),
 }
 
@@ -49,7 +49,7 @@ const TRACING: Fate = Nothing(
     "distributed tracing is not supported; slow requests are logged with a timing breakdown",
 );
 
-/// In the order of `etcd --help`, then those that only older versions have.
+/// In the order of `etcd --help`, followed by the flags of older versions.
 const FLAGS: &[EtcdFlag] = &[
     value("snapshot-count", BYTES),
     switch(
@@ -116,7 +116,7 @@ const FLAGS: &[EtcdFlag] = &[
         "unsafe-no-fsync",
         Nothing("writes are always synced to disk before they are acknowledged"),
     ),
-    // Until 3.6, by the names that have become feature gates.
+    // Flags up to etcd 3.6 that have since become feature gates.
     switch("experimental-initial-corrupt-check", COMPARED),
     switch("experimental-compact-hash-check-enabled", COMPARED),
     switch("experimental-enable-lease-checkpoint", ALWAYS),
@@ -127,7 +127,7 @@ const FLAGS: &[EtcdFlag] = &[
         "experimental-set-member-localaddr",
         Nothing("the operating system selects the source address of peer connections"),
     ),
-    // Until 3.5.
+    // Flags up to etcd 3.5.
     switch("enable-v2", Refused("the v2 API is not supported", OFF)),
     value("experimental-enable-v2v3", Refused("the v2 API is not supported", &[""])),
     value(
@@ -147,7 +147,7 @@ const FLAGS: &[EtcdFlag] = &[
     switch("debug", Nothing("use `--log-level debug` instead")),
 ];
 
-/// Flags that were experimental once, and have a name without that now. Both are taken.
+/// Flags that used to have the prefix `experimental-`. Both names are accepted.
 const RENAMED: [&str; 13] = [
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
@@ -164,12 +164,12 @@ const RENAMED: [&str; 13] = [
     "snapshot-catchup-entries",
 ];
 
-/// What is given of them, with its value.
+/// The flags that were specified, with their values.
 #[derive(Debug, Default)]
 pub(super) struct EtcdArgs(Vec<(&'static EtcdFlag, String)>);
 
 impl EtcdArgs {
-    /// Those that do nothing, and why.
+    /// The ignored flags, each with its reason.
     pub(super) fn ignored(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.0.iter().filter_map(|(flag, _)| match flag.fate {
             Nothing(why) => Some((flag.name, why)),
@@ -177,7 +177,7 @@ impl EtcdArgs {
         })
     }
 
-    /// What to do instead of the first that must not be ignored.
+    /// The error message for the first rejected flag.
     pub(super) fn refusal(&self) -> Option<String> {
         self.0.iter().find_map(|(flag, value)| match flag.fate {
             Refused(advice, harmless) if !harmless.contains(&value.trim()) => {
@@ -217,7 +217,7 @@ impl Args for EtcdArgs {
             if flag.is_switch {
                 arg = arg.num_args(0..=1).require_equals(true).default_missing_value("true");
             } else {
-                arg = arg.allow_hyphen_values(true); // -1 stands for none
+                arg = arg.allow_hyphen_values(true); // -1 means no limit
             }
             if RENAMED.contains(&flag.name) {
                 arg = arg.alias(format!("experimental-{}", flag.name));
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_nothing_says_why() {
+    fn an_ignored_flag_has_a_reason() {
         let args =
             parse(&["--max-wals", "-1", "--pre-vote", "--experimental-compaction-batch-limit=2"]);
         let named: Vec<_> = args.ignored().map(|(name, _)| name).collect();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_not_be_ignored_is_refused() {
+    fn a_flag_that_is_unsafe_to_ignore_is_rejected() {
         for (arg, advice) in [
             ("--force-new-cluster", "kontiki rebuild"),
             ("--discovery-srv=example.com", "--initial-cluster"),
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_is_there_once() {
+    fn flag_names_are_unique() {
         for (at, flag) in FLAGS.iter().enumerate() {
             assert!(FLAGS[at + 1..].iter().all(|other| other.name != flag.name), "{}", flag.name);
         }

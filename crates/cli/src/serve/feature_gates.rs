@@ -1,7 +1,7 @@
-//! `--feature-gates`: etcd's switches for what is new in it. None of them changes anything here, but one
-//! that etcd does not know is a mistake that it would refuse.
+//! `--feature-gates`: etcd's switches for new features. None has an effect in Kontiki. As in etcd,
+//! an unknown gate is rejected.
 
-/// Names, and what stands for them here.
+/// The name of each gate, and why it has no effect.
 const GATES: [(&str, &str); 11] = [
     ("AllAlpha", NONE),
     ("AllBeta", NONE),
@@ -19,7 +19,7 @@ const GATES: [(&str, &str); 11] = [
 const NONE: &str = "Kontiki has no feature gates of its own";
 const COMPARED: &str = "members continuously check for divergence and repair it automatically";
 
-/// The gates that are named, and why each does nothing.
+/// Returns the specified gates, each with the reason why it has no effect.
 pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, String> {
     let gates = text.split(',').map(str::trim).filter(|gate| !gate.is_empty());
     gates
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_that_etcd_does_not_know_is_refused() {
+    fn an_unknown_gate_is_rejected() {
         let told = read("InitialCorruptCheck=true, LeaseCheckpoint=false,").unwrap();
         assert_eq!(
             told.iter().map(|(name, _)| *name).collect::<Vec<_>>(),

@@ -1,8 +1,8 @@
-//! Memory that is free goes back to the system, also from a server that has nothing to do.
+//! Returns freed memory to the operating system, even while the server is idle.
 //!
-//! mimalloc keeps what was freed for a second, in case that it is needed again, and looks at what is
-//! older when it frees more, or when a thread ends. An idle server does neither, and would keep what
-//! its last requests had taken.
+//! mimalloc retains freed memory for one second, for reuse. It purges older memory only when more
+//! is freed or a thread exits. An idle server does neither, and would retain the memory of its last
+//! requests.
 
 use std::{hint, thread, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::time;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Gives it back now and then, for as long as the server runs.
+/// Triggers a purge periodically, for as long as the server runs.
 pub(super) async fn give_back() {
     let mut interval = time::interval(INTERVAL);
     loop {
@@ -19,9 +19,10 @@ pub(super) async fn give_back() {
     }
 }
 
-/// Lets the allocator look at what is free.
+/// Makes the allocator purge freed memory, by running a short-lived thread.
 fn look() {
-    // Only a thread that has allocated something counts. Without a thread it is done next time.
+    // The thread must allocate, or its exit has no effect. If spawning fails, the next tick
+    // retries.
     let thread = thread::Builder::new().name("free-memory".into());
     drop(thread.spawn(|| drop(hint::black_box(Box::new(0)))));
 }
@@ -38,14 +39,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_free_goes_back() {
+    fn freed_memory_is_returned_to_the_system() {
         let before = resident_pages();
         let taken: Vec<Vec<u8>> = (0..200_000).map(|_| vec![1; 1_000]).collect();
         let most = resident_pages() - before;
         drop(taken);
         let deadline = Instant::now() + Duration::from_secs(30);
         while before + most / 4 < resident_pages() {
-            assert!(Instant::now() < deadline, "it is kept");
+            assert!(Instant::now() < deadline, "freed memory is still resident");
             look();
             thread::sleep(Duration::from_millis(100));
         }

@@ -1,5 +1,5 @@
-//! Log lines in the shape of etcd's (zap): one JSON object each, or fields between tabs with
-//! `--log-format console`
+//! Log lines in the format of zap, which etcd uses: one JSON object each, or tab-separated fields
+//! with `--log-format console`.
 //!
 //! ```text
 //! {"level":"info","ts":"2026-11-22T09:35:53.684153Z","caller":"src/server.rs:231","msg":"…","name":"n1"}
@@ -30,18 +30,19 @@ use tracing_subscriber::{
 
 use super::log_outputs::Outputs;
 
-/// So many lines wait for whoever reads them. More are left out: a server must not wait for that.
+/// The capacity of the log queue. Further lines are dropped, so that a slow reader cannot block the
+/// server.
 const WAITING_MAX: usize = 10_000;
 
-/// How a line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum LogFormat {
     Json,
     Console,
 }
 
-/// Sends our own events up to `level`, and warnings of everything else, there. What waits is written when
-/// the guard is dropped, unless nobody takes it.
+/// Logs Kontiki's events up to `level`, and the warnings of other crates, to `outputs`. Dropping
+/// the guard flushes the queue, unless the output is blocked.
 pub(super) fn to(outputs: Outputs, level: LevelFilter, format: LogFormat) -> WorkerGuard {
     let filter =
         Targets::new().with_target("kontiki", level).with_default(level.min(LevelFilter::WARN));
@@ -82,7 +83,7 @@ where
             }
             return writeln!(writer);
         }
-        // By hand, so that the fields stand in zap's order.
+        // Written manually, to keep zap's field order.
         write!(writer, "{{\"level\":\"{}\",\"ts\":\"{time}\"", level_name(*metadata.level()))?;
         if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
             let caller = Value::from(format!("{file}:{line}"));

@@ -1,4 +1,4 @@
-//! Where log lines go: `--log-outputs`, and files that begin anew when they are large.
+//! The destinations in `--log-outputs`, and log file rotation.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -16,15 +16,16 @@ const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 const MIB: u64 = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// `--log-rotation-config-json`, as etcd has it. What is not given, or 0, has no limit; but for the size.
+/// etcd's `--log-rotation-config-json`. A missing or zero field means no limit, except that the
+/// size defaults to 100 MiB.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Rotation {
-    /// In MiB.
+    /// The maximum size of the current file, in MiB.
     maxsize: u64,
-    /// In days.
+    /// The maximum age of a rotated file, in days.
     maxage: u32,
-    /// Files beside the one that is written.
+    /// The maximum number of rotated files.
     maxbackups: usize,
 }
 
@@ -35,7 +36,7 @@ impl Rotation {
     }
 }
 
-/// All places at once.
+/// Writes each line to all outputs.
 pub(super) struct Outputs(Vec<Output>);
 
 enum Output {
@@ -78,7 +79,7 @@ impl Outputs {
 }
 
 impl Write for Outputs {
-    /// A place that takes nothing any more keeps no line from the others.
+    /// A failing output does not affect the others.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         for output in &mut self.0 {
             drop(match output {
@@ -139,7 +140,7 @@ impl LogFile {
             && 0 < self.bytes
             && rotation.maxsize * MIB < self.bytes + length
         {
-            // If it cannot be moved away it grows on.
+            // If the rename fails, the current file keeps growing.
             if fs::rename(&self.path, backup(&self.path, SystemTime::now())).is_ok() {
                 self.file = append_to(&self.path)?;
                 self.bytes = 0;
@@ -152,19 +153,20 @@ impl LogFile {
     }
 }
 
-/// Lines name keys and clients, so not everybody may read them.
+/// Log lines contain keys and client addresses, so the file is not world-readable.
 fn append_to(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o640).open(path)
 }
 
-/// `server.log` becomes `server-1766221200123.log`: milliseconds, so that names are in order.
+/// `server.log` becomes `server-1766221200123.log`. The timestamp is in milliseconds, and sorts the
+/// names chronologically.
 fn backup(path: &Path, now: SystemTime) -> PathBuf {
     let millis = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
     let (stem, extension) = parts(path);
     path.with_file_name(format!("{stem}-{millis:013}{extension}"))
 }
 
-/// The name of a file before its extension, and that with its dot.
+/// Splits a file name into its stem and its extension, which includes the dot.
 fn parts(path: &Path) -> (String, String) {
     let text =
         |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
@@ -172,7 +174,7 @@ fn parts(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension)
 }
 
-/// Removes the files that are too many, or too old.
+/// Removes the rotated files that exceed the count or age limit.
 fn remove_old(path: &Path, Rotation { maxage, maxbackups, .. }: Rotation) {
     let (stem, extension) = parts(path);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -192,7 +194,7 @@ fn remove_old(path: &Path, Rotation { maxage, maxbackups, .. }: Rotation) {
         let age = fs::metadata(&path).and_then(|found| found.modified()).map(|at| at.elapsed());
         let is_old = maxage != 0 && matches!(age, Ok(Ok(age)) if DAY * maxage < age);
         if is_old || (maxbackups != 0 && maxbackups <= at) {
-            // Somebody else may have been faster.
+            // Another process may have removed it already.
             drop(fs::remove_file(path));
         }
     }
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_begins_anew_when_it_is_full() {
+    fn a_full_file_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("server.log");
         let rotation = Rotation::parse(r#"{"maxsize": 1, "maxbackups": 2, "compress": false}"#);
@@ -212,12 +214,12 @@ mod tests {
         let line = vec![b'x'; 600 << 10];
         for _ in 0..5 {
             outputs.write_all(&line).unwrap();
-            // Two in one millisecond would have one name.
+            // Two rotations in the same millisecond would use the same name.
             let before = SystemTime::now();
             while backup(&path, before) == backup(&path, SystemTime::now()) {}
         }
         let count = fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(count, 3, "two backups, and what is written");
+        assert_eq!(count, 3, "expected two rotated files and the current one");
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
     }
 
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_to_is_named() {
+    fn the_error_names_an_unwritable_output() {
         let open = |names: &[&str], rotates| {
             let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
             Outputs::open(&names, rotates).map(|outputs| outputs.0.len())

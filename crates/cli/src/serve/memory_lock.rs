@@ -1,4 +1,4 @@
-//! `--memory-mlock`: the memory of the server is never swapped out.
+//! `--memory-mlock`: prevents the server's memory from being swapped out.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-/// Locks what there is, and what comes.
+/// Locks all current and future memory.
 pub(super) fn lock() {
     if let Err(error) = try_lock() {
         tracing::warn!(
@@ -19,12 +19,12 @@ pub(super) fn lock() {
 }
 
 fn try_lock() -> io::Result<()> {
-    // With a limit it would work now, and the server run out of memory later.
+    // Under a finite limit, locking could succeed now and make later allocations fail.
     if getrlimit(Resource::Memlock).current.is_some() {
         setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None })?;
     }
     let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE;
-    // A page is not taken before it is used.
+    // Lock each page on first use, instead of populating all mappings.
     #[cfg(target_os = "linux")]
     let all = all | MlockAllFlags::ONFAULT;
     Ok(mlockall(all)?)

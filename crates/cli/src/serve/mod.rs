@@ -1,4 +1,4 @@
-//! `kontiki serve`: one server, until a signal or a fault ends it.
+//! `kontiki serve`: runs one server until a signal or a fatal error stops it.
 
 mod args;
 mod auth_token;
@@ -40,7 +40,7 @@ pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
 pub(crate) use values::parse_bool;
 
-/// Runs a server until it has been stopped in order, or cannot go on.
+/// Runs a server until it shuts down gracefully or fails.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let config = args.config();
     config
@@ -61,7 +61,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         let mut stop = Stop::new(parent).map_err(Failure::new)?;
         let name = config.name.as_str();
         tracing::info!(name, data_dir = %config.data_dir.display(), "starting");
-        // One that joins may wait for a while until it is known.
+        // A joining server may wait a long time to be added, so startup must be interruptible.
         let server = tokio::select! {
             started = Server::start_with(config.clone(), options) => {
                 started.map_err(|error| cannot_start(&error))?
@@ -75,16 +75,16 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         tokio::spawn(free_memory::give_back());
         Box::pin(until_stopped(server, stop)).await
     });
-    // A task that hangs must not keep a stopped server alive.
+    // A hung task must not keep a stopped server's process alive.
     runtime.shutdown_background();
     outcome.map_err(|failure| {
-        // The last line of the log says it, and nothing else does.
+        // Report the failure only once, as the last log line.
         tracing::error!("{failure}");
         failure.into_told()
     })
 }
 
-/// Signals that come this close after each other are one wish to stop.
+/// Signals within this interval count as one request to stop.
 const SAME_SIGNAL: Duration = Duration::from_secs(1);
 
 async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), Failure> {
@@ -93,11 +93,12 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
             fault = server.failed() => fault,
             reason = stop.asked() => break reason,
         };
-        // A damaged store is fetched anew; anything else ends the process.
+        // A corrupt store is resynchronized from the peers. Any other fault ends the process.
         server = tokio::select! {
             recovered = server.recover(fault) => match recovered {
                 Ok(server) => server,
-                // As it was asked to: whoever supervises it must not start it again and again.
+                // The removal was requested. Exit successfully, so that a supervisor does not keep
+                // restarting the server.
                 Err(RecoverError::Fault(fault @ ServerFault::Removed)) => {
                     tracing::warn!("{fault}");
                     return Ok(());
@@ -112,7 +113,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
     };
     tracing::info!(reason, "stopping");
     let second = async {
-        // What signals a process and its group asks once, and is heard twice.
+        // A tool that signals both a process and its group delivers one request twice.
         drop(tokio::time::timeout(SAME_SIGNAL, stop.asked()).await);
         stop.asked().await
     };
@@ -134,7 +135,7 @@ fn cannot_start(error: &StartError) -> Failure {
     }
 }
 
-/// What asks a server to stop.
+/// The sources of a request to stop.
 struct Stop {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
@@ -142,7 +143,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// With `faults` a parent holds the other end of stdin.
+    /// `faults` is set if a parent process controls the server through stdin.
     fn new(faults: Option<Faults>) -> io::Result<Self> {
         let stdin_closed = faults.map(watch_stdin).transpose()?;
         Ok(Self {
@@ -152,12 +153,12 @@ impl Stop {
         })
     }
 
-    /// Waits for the next request to stop, and names it. Can be dropped and asked again.
+    /// Waits for the next request to stop, and returns its name. Cancel safe.
     async fn asked(&mut self) -> &'static str {
         let stdin_closed = &mut self.stdin_closed;
         let closed = async {
             match stdin_closed {
-                // Its sender is dropped, and never sends: this is the end.
+                // The sender never sends. It is dropped at EOF.
                 Some(closed) => drop(closed.await),
                 None => std::future::pending().await,
             }
@@ -171,15 +172,15 @@ impl Stop {
     }
 }
 
-/// The lines with which `kontiki dev` gives a server trouble, and takes it away again.
+/// The lines on stdin with which `kontiki dev` injects and clears faults.
 pub(crate) mod trouble {
     pub(crate) const CUT_OFF: &str = "cut-off";
     pub(crate) const DISK_FULL: &str = "disk-full";
     pub(crate) const NONE: &str = "none";
 }
 
-/// Does what its lines say. Its receiver ends when stdin does: whoever started this server is gone
-/// then, however it died.
+/// Applies the fault commands on stdin. The returned receiver completes at EOF, which means that
+/// the parent has closed the pipe or died.
 fn watch_stdin(faults: Faults) -> io::Result<oneshot::Receiver<()>> {
     let (closed, is_closed) = oneshot::channel::<()>();
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {
@@ -191,7 +192,7 @@ fn watch_stdin(faults: Faults) -> io::Result<oneshot::Receiver<()>> {
                     faults.cut_off(false);
                     faults.fill_disk(false);
                 }
-                _ => {} // of a parent that knows more
+                _ => {} // a command from a newer parent
             }
         }
         drop(closed);

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_yield_to_flags_and_unknown_ones_are_reported() {
+    fn flags_override_variables_and_unknown_variables_are_reported() {
         let variables = [
             ("ETCD_NAME", "etcd"),
             ("KONTIKI_NAME", "kontiki"),

@@ -1,4 +1,4 @@
-//! The flags of `kontiki serve` about TLS: etcd's, for clients and for the other servers.
+//! The TLS flags of `kontiki serve`, for client and peer connections. They follow etcd.
 
 use std::path::PathBuf;
 
@@ -112,7 +112,7 @@ pub(super) struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// Adds them to what the server is told.
+    /// Validates the flags and stores them in `options`.
     pub(super) fn apply(&self, options: &mut ServerOptions) -> Result<(), String> {
         for (asks, ca, flag, side) in [
             (self.client_cert_auth == Some(true), &self.trusted_ca_file, "client-cert-auth", ""),

@@ -95,9 +95,9 @@ pub(crate) fn run(mut args: LabsArgs, stdout: &mut dyn io::Write) -> Result<(), 
     }
     let picture_name = picture_name(&args);
     let options = Options { runs: args.runs, jobs: args.jobs, seed: args.seed, names: args.names };
-    options.check().map_err(Failure::usage)?; // before any file is made
+    options.check().map_err(Failure::usage)?; // before any file is created
     if let Some(path) = &args.report {
-        write_page(path, "")?; // nobody runs them all, and hears then that there is no such place
+        write_page(path, "")?; // report an unwritable path before the runs, not after them
     }
     if let Some(dir) = &args.out {
         make_dir(dir)?;

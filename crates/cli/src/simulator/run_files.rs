@@ -43,7 +43,7 @@ fn tell(line: &str) {
 
 type Closing = Box<dyn FnOnce() -> io::Result<()>>;
 
-/// Files that are being written while a run goes on.
+/// The files that are written during a run.
 pub(crate) struct RunFiles {
     pub(crate) listeners: Listeners,
     files: Vec<(PathBuf, Closing)>,
@@ -62,8 +62,8 @@ impl RunFileArgs {
         matches!(self.trace, Some(None))
     }
 
-    /// `--trace 2A`: what was taken for a file is a word without a dot or a slash. Then it names a
-    /// scenario, and the events are printed.
+    /// Handles `--trace 2A`. A value without a dot or a slash is a scenario name instead of a file.
+    /// Returns that name, and makes the trace go to the terminal.
     pub(crate) fn take_name(&mut self) -> Option<String> {
         let path = self.trace.as_mut()?;
         let name = path.as_ref()?.to_str()?.to_owned();

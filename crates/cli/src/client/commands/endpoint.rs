@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_looks_as_go_prints_it() {
+    fn durations_are_formatted_as_in_go() {
         for (nanos, text) in [
             (7, "7ns"),
             (1_500, "1.5µs"),

@@ -231,7 +231,7 @@ fn split(urls: &str) -> Vec<String> {
     urls.split(',').map(str::to_owned).collect()
 }
 
-/// The member that is called `name`, or has this id in hexadecimal.
+/// Finds a member by its name or its hexadecimal ID.
 fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Failure> {
     let mut named = list.members.iter().filter(|member| member.name == name);
     match (named.next(), named.next()) {
@@ -398,7 +398,7 @@ pub(super) async fn move_leader(
     Ok(writeln!(stdout, "Leadership transferred from {from:x} to {to:x}")?)
 }
 
-/// A connection to the leader, and its id.
+/// Returns a connection to the leader, and the leader's ID.
 async fn leader(
     list: &MemberListResponse,
     client: &ClientArgs,

@@ -114,7 +114,7 @@ pub(crate) struct Call<T: Args> {
 }
 
 impl ClientCommand {
-    /// Runs the command; what it prints goes to `stdout`.
+    /// Runs the command, and writes its output to `stdout`.
     pub(crate) async fn run(self, stdout: &mut dyn io::Write) -> Result<(), Failure> {
         match self {
             Self::Put(Call { call, client }) => kv::put(&call, &client, stdout).await,

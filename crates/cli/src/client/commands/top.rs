@@ -93,7 +93,7 @@ struct Rate {
 }
 
 impl Rate {
-    #[expect(clippy::cast_precision_loss, reason = "an average is looked at, not calculated with")]
+    #[expect(clippy::cast_precision_loss, reason = "the average is only displayed")]
     fn of(entry: &TopEntry, microseconds: u64) -> Self {
         let seconds = (microseconds as f64 / 1e6).max(1e-3);
         Self {
@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_has_just_begun_to_count_is_asked_again() {
+    fn a_short_sampling_window_causes_another_query() {
         let after = |microseconds| {
             let mut answer = TopResponse::default();
             answer.microseconds = microseconds;
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_abbreviated() {
         assert_eq!(
             [0.04, 9.94, 10.4, 99_999.0, 123_456.0].map(number),
             ["0.0", "9.9", "10", "99999", "123k"]

@@ -1,4 +1,4 @@
-//! txn: reads a transaction in etcdctl's text form and sends it.
+//! The `txn` command: reads a transaction in etcdctl's text format and sends it.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 

@@ -1,5 +1,5 @@
-//! The text form of a transaction, as etcdctl reads it: comparisons, requests for success,
-//! requests for failure; each list ends with an empty line.
+//! Parses etcdctl's text format for transactions. It has three lists: comparisons, success requests
+//! and failure requests. Each list ends with an empty line.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
@@ -274,13 +274,13 @@ del 'k x'
     }
 
     #[test]
-    fn half_a_transaction_is_refused() {
+    fn an_incomplete_transaction_is_rejected() {
         for text in ["", "\n", "\nput a b\n", "value(\"a\") = \"b\"\n\nput a b\n"] {
             let error = parse(text).unwrap_err();
             assert!(error.contains("unexpected end of input"), "{text:?}: {error}");
         }
         for text in ["\n\n", "\n\nput a b", "\n\nput a b\n"] {
-            assert_eq!(parse(text), parse(&format!("{text}\n\n")), "the last list may end so");
+            assert_eq!(parse(text), parse(&format!("{text}\n\n")), "EOF may end the last list");
         }
     }
 
@@ -292,7 +292,7 @@ del 'k x'
     }
 
     #[test]
-    fn a_bad_line_is_named_with_its_reason() {
+    fn an_error_names_the_invalid_line_and_the_cause() {
         for (line, reason) in [
             ("vale(\"k\") = \"1\"", "the target must be"),
             ("ver(k) = \"1\"", "the key must be in quotes"),

@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn a_line_has_the_flags_of_the_command() {
         let Ok(Line::Watch(args)) = parse("watch --prefix 'a b' --rev 7 -- echo \"x y\"") else {
-            panic!("it is a watch");
+            panic!("expected a watch command");
         };
         assert_eq!(args.key, Some("a b".into()));
         assert!(args.prefix && args.rev == 7 && args.command == ["echo", "x y"]);

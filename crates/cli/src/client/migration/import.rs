@@ -190,7 +190,7 @@ fn what_users_need(users: &Users) -> String {
 }
 
 struct Done {
-    /// Of the destination.
+    /// The destination's response header.
     header: pb::ResponseHeader,
     compared: Compared,
     leases: usize,

@@ -1,4 +1,4 @@
-//! Answers that are a few words, names or numbers.
+//! Output for responses that consist of a short message, names or numbers.
 
 use std::{fmt::Display, io};
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{Format, Output, fields, json};
 
-/// What a command prints of such an answer.
+/// A response, prepared for each output format.
 #[derive(Debug)]
 pub(in crate::client) struct Answer {
     header: Option<ResponseHeader>,
@@ -22,7 +22,7 @@ pub(in crate::client) struct Answer {
 }
 
 impl Answer {
-    /// `words`: for people.
+    /// `words` is the human-readable output.
     pub(in crate::client) fn new(header: Option<ResponseHeader>, words: impl Into<String>) -> Self {
         // The header has the same field number in every response.
         let encoded = CompactionResponse { header }.encode_to_vec();
@@ -34,7 +34,7 @@ impl Answer {
         Self { encoded: response.encode_to_vec(), ..self }
     }
 
-    /// What is empty is left out, as Go's encoder does.
+    /// Adds a JSON field. As in Go's encoder, an empty value is omitted.
     pub(in crate::client) fn with(mut self, name: &str, value: &impl Serialize) -> Self {
         let text = serde_json::to_string(value).unwrap_or_default();
         if !["", "[]", "0", "false"].contains(&text.as_str()) {
@@ -50,7 +50,7 @@ impl Answer {
 }
 
 impl Output<'_> {
-    /// `table` has no shape of its own here, in etcdctl neither.
+    /// As in etcdctl, `table` falls back to the simple format.
     pub(in crate::client) fn answer(&mut self, answer: &Answer) -> io::Result<()> {
         let Answer { header, words, json: values, lines, encoded } = answer;
         match self.format {

@@ -1,4 +1,4 @@
-//! What `endpoint` prints: the columns of etcdctl 3.7, in its order.
+//! The output of the `endpoint` command, with the columns and order of etcdctl 3.7.
 
 use std::io::{self, Write as _};
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{Format, Output, fields, json, no_protobuf, table, text};
 
-/// Whether a server can write.
+/// The result of one server's health check.
 #[derive(Debug, Serialize)]
 pub(in crate::client) struct Health {
     pub(in crate::client) endpoint: String,
@@ -137,7 +137,7 @@ impl Output<'_> {
     }
 }
 
-/// What `status` shows, which has the newer columns at its end.
+/// Reorders the columns of `status`, which puts the newer ones last.
 fn in_etcdctls_order<T>(columns: [T; 16]) -> [T; 16] {
     let [endpoint, id, version, size, leader, learner, term, index, applied, errors, rest @ ..] =
         columns;

@@ -1,4 +1,4 @@
-//! `-w fields`: one `"Name" : value` a line.
+//! `-w fields`: one `"Name" : value` pair per line.
 
 use std::io::{self, Write};
 

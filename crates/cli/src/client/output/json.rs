@@ -1,5 +1,5 @@
-//! `-w json`: etcd's protobuf messages as Go's encoder writes them: its field names in its
-//! order, fields with the zero value left out, bytes in base64.
+//! `-w json`: etcd's protobuf messages, encoded as in Go. Field names and order are the same, zero
+//! values are omitted, and bytes are in base64.
 
 use std::io::{self, Write};
 
@@ -52,7 +52,7 @@ impl Header {
     }
 }
 
-/// A header, and fields that are JSON already.
+/// Writes a header, followed by fields that are already encoded as JSON.
 pub(super) fn headed(
     out: &mut dyn Write,
     header: Option<&ResponseHeader>,
@@ -153,7 +153,7 @@ impl From<&DeleteRangeResponse> for Delete {
     }
 }
 
-/// A structure of Go's client, which shows all of its fields.
+/// Mirrors a struct of the Go client, which does not omit empty fields.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Watch {
@@ -276,7 +276,7 @@ pub(super) struct Txn {
     responses: Vec<TxnResponseOp>,
 }
 
-/// Go's encoder shows the wrapper that protobuf's `oneof` becomes there.
+/// Go's encoder includes the wrapper type of a protobuf `oneof`.
 #[derive(Serialize)]
 struct TxnResponseOp {
     #[serde(rename = "Response")]

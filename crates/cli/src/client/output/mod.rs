@@ -1,5 +1,5 @@
-//! How answers are printed: byte for byte as etcdctl does for all formats.
-//! `table` also works for keys, where etcdctl has none.
+//! Prints responses. Every format matches etcdctl byte for byte. Unlike in etcdctl, `table` also
+//! supports keys.
 
 mod answer;
 mod endpoint;
@@ -29,12 +29,12 @@ pub(super) use endpoint::Health;
 pub(super) use json::OnePermission;
 pub(super) use text::{quoted, visible};
 
-/// The name of an event's kind.
+/// The name of an event's type.
 fn event_name(event: &Event) -> &'static str {
     if event.r#type() == EventType::Put { "PUT" } else { "DELETE" }
 }
 
-/// What a command that is run for an event is told of it, as etcdctl does.
+/// The environment variables that describe an event to a command, as in etcdctl.
 pub(super) fn event_variables(
     answer: &WatchResponse,
     event: &Event,
@@ -49,12 +49,12 @@ pub(super) fn event_variables(
     ]
 }
 
-/// What the requests of a transaction were answered, in order.
+/// The responses to a transaction's requests, in order.
 fn responses(answer: &TxnResponse) -> impl Iterator<Item = &Response> {
     answer.responses.iter().filter_map(|one| one.response.as_ref())
 }
 
-/// The shape of the output. The variants have no docs, so that clap's help stays short.
+/// The output format. The variants have no docs, so that clap's help stays short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     Simple,
@@ -64,7 +64,7 @@ pub(crate) enum Format {
     Protobuf,
 }
 
-/// Where and how a command prints its answer.
+/// The destination and format of a command's output.
 pub(super) struct Output<'a> {
     pub(super) stdout: &'a mut dyn io::Write,
     pub(super) format: Format,
@@ -102,7 +102,7 @@ impl Output<'_> {
         }
     }
 
-    /// For `--count-only`, which etcdctl prints in no shape but `fields`.
+    /// For `--count-only`, which etcdctl supports only with `fields`.
     pub(super) fn count(&mut self, answer: &RangeResponse) -> io::Result<()> {
         if self.format == Format::Simple {
             writeln!(self.stdout, "{}", answer.count)
@@ -140,7 +140,7 @@ impl Output<'_> {
         }
     }
 
-    /// `table` has no shape of its own here, in etcdctl neither; the same holds for leases.
+    /// As in etcdctl, `table` falls back to the simple format. The same applies to leases.
     pub(super) fn watch(&mut self, answer: &WatchResponse) -> io::Result<()> {
         match self.format {
             Format::Simple | Format::Table => simple::watch(self.stdout, answer, self.hex),
@@ -198,7 +198,7 @@ impl Output<'_> {
         }
     }
 
-    /// The answers of the endpoints that answered.
+    /// Prints the status of each endpoint that responded.
     pub(super) fn status(&mut self, rows: &[(String, StatusResponse)]) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::status(self.stdout, rows),
@@ -212,7 +212,7 @@ impl Output<'_> {
         }
     }
 
-    /// `table` has no shape of its own here, in etcdctl neither.
+    /// As in etcdctl, `table` falls back to the simple format.
     pub(super) fn alarms(&mut self, answer: &AlarmResponse) -> io::Result<()> {
         match self.format {
             Format::Simple | Format::Table => simple::alarms(self.stdout, answer),
@@ -222,7 +222,7 @@ impl Output<'_> {
         }
     }
 
-    /// As etcdutl tells of a backup.
+    /// Prints a backup summary as etcdutl does.
     pub(super) fn backup(&mut self, summary: &BackupSummary) -> io::Result<()> {
         let BackupSummary { hash, revision, total_keys, total_size, version, .. } = summary;
         match self.format {

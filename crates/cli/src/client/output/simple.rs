@@ -93,7 +93,7 @@ pub(super) fn members(out: &mut dyn Write, answer: &MemberListResponse) -> io::R
         .try_for_each(|member| writeln!(out, "{}", text::member_cells(member).join(", ")))
 }
 
-/// A space at the end, as Go prints a message.
+/// Each line has a trailing space, because Go prints a protobuf message that way.
 pub(super) fn alarms(out: &mut dyn Write, answer: &AlarmResponse) -> io::Result<()> {
     answer.alarms.iter().try_for_each(|alarm| {
         writeln!(out, "memberID:{} alarm:{} ", alarm.member_id, text::alarm_name(alarm.alarm()))

@@ -1,4 +1,4 @@
-//! `-w table`: boxes as etcdctl draws them, headings centred and cells to the right.
+//! `-w table`: etcdctl's table layout, with centered headings and right-aligned cells.
 
 use std::io::{self, Write};
 
@@ -49,7 +49,7 @@ pub(super) fn txn(out: &mut dyn Write, answer: &TxnResponse) -> io::Result<()> {
     Ok(())
 }
 
-/// Above the cells of `status`, which has the newer ones at its end.
+/// The headings of `status`, which puts the newer columns last.
 pub(super) const STATUS: [&str; 16] = [
     "ENDPOINT",
     "ID",
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_looks_as_etcdctls() {
+    fn a_table_matches_etcdctl() {
         let mut out = Vec::new();
         let rows = [["c5fb703d".to_owned(), "started".to_owned()]];
         draw(&mut out, ["ID", "STATUS"], &rows).unwrap();

@@ -1,8 +1,8 @@
-//! Small pieces of text that several formats print alike.
+//! Text formatting that several output formats share.
 
 use kontiki_server::proto::etcdserverpb::{AlarmType, Member, StatusResponse};
 
-/// An alarm by its name in the protocol.
+/// The protocol's name for an alarm.
 pub(super) fn alarm_name(alarm: AlarmType) -> &'static str {
     match alarm {
         AlarmType::None => "NONE",
@@ -11,7 +11,7 @@ pub(super) fn alarm_name(alarm: AlarmType) -> &'static str {
     }
 }
 
-/// A number of bytes for people, as etcdctl shows it: powers of 1,000, two digits, `20 kB`.
+/// Formats a size as etcdctl does: in powers of 1,000, with at least two digits, as in `20 kB`.
 pub(super) fn size(bytes: i64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut tenths = i128::from(bytes.max(0)) * 10;
@@ -24,7 +24,7 @@ pub(super) fn size(bytes: i64) -> String {
         scale *= 1000;
         unit += 1;
     }
-    // Rounded to a tenth first and then, from ten up, to the even whole: so Go does it.
+    // As in Go, round to tenths first. From ten upward, then round half to even.
     tenths = (tenths + scale / 2) / scale;
     let unit = UNITS.get(unit).copied().unwrap_or_default();
     if tenths < 100 {
@@ -35,8 +35,9 @@ pub(super) fn size(bytes: i64) -> String {
     format!("{rounded} {unit}")
 }
 
-/// The columns of a server's status. The ID is the server's own. The last six are those that etcdctl
-/// has since 3.6, elsewhere in the row: scripts count the columns from the first.
+/// The columns of a server's status. The ID is the server's own. The last six columns were added in
+/// etcdctl 3.6, which inserts them elsewhere. They come last here because scripts select columns by
+/// position.
 pub(super) fn status_cells(endpoint: &str, status: &StatusResponse) -> [String; 16] {
     let id = status.header.map_or(0, |header| header.member_id);
     let in_use = i128::from(status.db_size_in_use) * 100;
@@ -62,7 +63,7 @@ pub(super) fn status_cells(endpoint: &str, status: &StatusResponse) -> [String; 
     ]
 }
 
-/// The columns of a member. One without a name has never started.
+/// The columns of a member. A member without a name has never started.
 pub(super) fn member_cells(member: &Member) -> [String; 6] {
     [
         format!("{:x}", member.id),
@@ -102,19 +103,18 @@ pub(in crate::client) fn quoted(bytes: &[u8]) -> String {
     out
 }
 
-/// Whether a terminal does something with a character instead of showing it, or shows the next ones in
-/// another order.
+/// Whether a character is a terminal control character, or changes the text direction.
 fn is_invisible(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
-/// The name of a user, a role or a member: as it is, unless it could mislead whoever reads it.
+/// Returns the name of a user, role or member, escaped if it could mislead the reader.
 pub(in crate::client) fn visible(name: &str) -> String {
     if name.contains(is_invisible) { shown(name.as_bytes()) } else { name.to_owned() }
 }
 
-/// Bytes as text for a table: what cannot be shown is escaped.
+/// Formats bytes for a table cell, escaping those that are not printable.
 pub(super) fn shown(bytes: &[u8]) -> String {
     let quoted = quoted(bytes);
     let inner = quoted.strip_prefix('"').and_then(|text| text.strip_suffix('"'));

@@ -11,7 +11,7 @@ use tokio::{
 use super::locate;
 use crate::{client::ClientArgs, failure::Failure};
 
-/// Asks the server at `endpoint` for the first series of this name.
+/// Fetches the first series with this name from the server at `endpoint`.
 pub(in crate::client) async fn metric(
     endpoint: &str,
     name: &str,
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_is_found_by_its_whole_name() {
+    fn a_metric_is_matched_by_its_full_name() {
         let text = "HTTP/1.0 200 OK\r\n\r\n# HELP a b\na_max 7\na 1.5e+06\n";
         assert_eq!(value(text, "a"), Some(1_500_000.0));
         assert_eq!(value(text, "b"), None);

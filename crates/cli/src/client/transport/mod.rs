@@ -175,7 +175,7 @@ impl ClientArgs {
             .await
     }
 
-    /// As [`with_timeout`](Self::with_timeout), for a call that changes nothing.
+    /// Like [`with_timeout`](Self::with_timeout), for a read-only request.
     pub(super) async fn read_with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,
@@ -279,7 +279,7 @@ async fn connect_with(
         let channel = patient(uri.into()).connect().await;
         return Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?));
     }
-    // tonic is given a connection that has TLS already, and the URL that the server is asked for.
+    // The connector performs the TLS handshake, so tonic must treat the URL as plaintext.
     let plain = uri.to_string().replacen("https", "http", 1);
     let plain = plain.parse::<Uri>().map_err(Failure::usage)?;
     let (connector, answered) = tls.connector(uses_tls, socket)?;

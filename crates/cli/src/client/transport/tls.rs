@@ -48,12 +48,12 @@ pub(crate) struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// For servers that this program has started on this machine.
+    /// Skips verification, for local servers that this program has started.
     pub(crate) fn unverified() -> Self {
         Self { insecure_skip_tls_verify: true, ..Self::default() }
     }
 
-    /// For a cluster that has flags of its own.
+    /// Creates the options for a second cluster, which has its own flags.
     pub(in crate::client) fn new(
         cacert: Option<PathBuf>,
         cert: Option<PathBuf>,
@@ -87,7 +87,7 @@ impl TlsArgs {
         Ok((Connector { tls, socket, first: Some(first) }, answered))
     }
 
-    /// For connections that negotiate this protocol.
+    /// Loads the files, for connections that negotiate `protocol` through ALPN.
     pub(in crate::client) fn load(&self, protocol: &str) -> Result<Tls, Failure> {
         let mut options = TlsOptions::default();
         options.trusted_ca_file.clone_from(&self.cacert);

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_is_not_divided_if_it_fits() {
+    fn a_revision_is_not_split_if_it_fits() {
         let mut batch = Batch::new(3);
         for (key, revision) in [("a", 1), ("b", 2), ("c", 2)] {
             assert!(batch.add(put(key), revision).is_none());

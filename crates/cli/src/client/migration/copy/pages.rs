@@ -16,7 +16,7 @@ const PAGE_BYTES: usize = 4 << 20;
 /// too much memory, because value sizes are not known in advance.
 const PAGE_KEYS: i64 = 2000;
 
-/// Keys of the first page.
+/// The number of keys in the first page.
 const FIRST_KEYS: i64 = 100;
 
 pub(super) struct Pages {
@@ -86,7 +86,7 @@ impl Pages {
 
 type Sender = mpsc::Sender<Result<Vec<KeyValue>, Status>>;
 
-/// Sends all pages. A server of etcd 3.7 streams them.
+/// Sends all pages. An etcd 3.7 server streams them.
 async fn read(side: &Side, mut request: pb::RangeRequest, to: &Sender) -> Result<(), Status> {
     let mut began = Instant::now();
     loop {
@@ -119,7 +119,7 @@ async fn stream(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Res
     Ok(())
 }
 
-/// False after the last page.
+/// Sends one page. Returns `false` after the last one.
 async fn page(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Result<bool, Status> {
     let read = side.ask(async |server| server.with_small_answers().range(request.clone()).await);
     let answer = match read.await {

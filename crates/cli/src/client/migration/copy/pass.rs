@@ -31,13 +31,13 @@ pub(in crate::client) enum Task {
 /// The result of a pass.
 #[derive(Debug)]
 pub(in crate::client) struct Compared {
-    /// Of the source.
+    /// The source's revision.
     pub(in crate::client) revision: i64,
-    /// Of the source.
+    /// The number of keys at the source.
     pub(in crate::client) keys: u64,
     /// SHA-256 of the source's keys, values and leases.
     pub(in crate::client) sum: String,
-    /// Keys that were not equal, and the first of them.
+    /// The number of keys that differ, and the first of them.
     pub(in crate::client) different: u64,
     /// How many of them the source does not have.
     pub(in crate::client) surplus: u64,
