@@ -29,7 +29,7 @@ impl Failure {
     }
 
     /// A failure that has already been reported. The exit code is 1.
-    pub(crate) const fn told() -> Self {
+    pub(crate) const fn reported() -> Self {
         Self { message: None, code: 1 }
     }
 
@@ -44,7 +44,7 @@ impl Failure {
     }
 
     /// Keeps the exit code and drops the message, once it has been reported.
-    pub(crate) fn into_told(self) -> Self {
+    pub(crate) fn into_reported(self) -> Self {
         Self { message: None, code: self.code }
     }
 
@@ -72,6 +72,6 @@ impl fmt::Display for Failure {
 /// head -1`, is not reported.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::BrokenPipe { Self::told() } else { Self::new(error) }
+        if error.kind() == io::ErrorKind::BrokenPipe { Self::reported() } else { Self::new(error) }
     }
 }

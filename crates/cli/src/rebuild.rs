@@ -55,8 +55,8 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
     let mut rebuild = Rebuild::new(args.data_dir);
     rebuild.peer_url = args.peer_url;
     rebuild.accept_damage = args.accept_damaged_log;
-    let told = |error| Failure::new(with_causes(&error));
-    let survivor = rebuild.survivor().map_err(told)?;
+    let to_failure = |error| Failure::new(with_causes(&error));
+    let survivor = rebuild.survivor().map_err(to_failure)?;
     writeln!(
         stdout,
         "The data directory belongs to {survivor}.\n\
@@ -70,7 +70,7 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
     if !args.i_accept_data_loss {
         confirm(stdout)?;
     }
-    let rebuilt = rebuild.run().map_err(told)?;
+    let rebuilt = rebuild.run().map_err(to_failure)?;
     writeln!(
         stdout,
         "{rebuilt}\n\

@@ -3,7 +3,7 @@
 use std::{env, io, os::unix::net::UnixDatagram};
 
 /// Reports that the server is ready. Does nothing if `NOTIFY_SOCKET` is not set.
-pub(crate) fn tell_ready() {
+pub(crate) fn notify_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = notify(&socket.to_string_lossy(), b"READY=1") {
         tracing::warn!(%error, "failed to send the readiness notification to the service manager");

@@ -202,7 +202,7 @@ impl Tally {
             "conflicts": self.conflicts,
         });
         if let (Some(value), Some(figures)) =
-            (value.as_object_mut(), self.figures().as_object_mut())
+            (value.as_object_mut(), self.json_fields().as_object_mut())
         {
             value.append(figures);
         }
@@ -210,7 +210,7 @@ impl Tally {
     }
 
     /// The JSON fields that all measurements share.
-    fn figures(&self) -> serde_json::Value {
+    fn json_fields(&self) -> serde_json::Value {
         let at = |quantile: f64| self.latencies.value_at_quantile(quantile);
         json!({
             "seconds": self.measured_for.as_secs_f64(),
@@ -260,7 +260,7 @@ pub(super) fn json_of_all<'a>(
     rows: impl Iterator<Item = (&'static str, &'a Tally)>,
 ) -> serde_json::Value {
     let rows: serde_json::Map<String, serde_json::Value> =
-        rows.map(|(name, tally)| (name.replace(' ', "_"), tally.figures())).collect();
+        rows.map(|(name, tally)| (name.replace(' ', "_"), tally.json_fields())).collect();
     rows.into()
 }
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 /// The initial length of an interval.
-const STRETCH_MIN: Duration = Duration::from_millis(50);
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// When this number of intervals is exceeded, adjacent pairs are merged.
-const STRETCHES_MAX: usize = 240;
+const INTERVALS_MAX: usize = 240;
 
 /// The number of buckets per doubling of the latency. A bucket's width is at most an eighth of its
 /// lower bound.
@@ -17,7 +17,7 @@ const BUCKETS: usize = 27 * 8;
 
 /// The latency histogram of one interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Stretch {
+struct Interval {
     buckets: Vec<u32>,
     count: u64,
     max: u64,
@@ -27,7 +27,7 @@ struct Stretch {
 #[derive(Clone, Debug)]
 pub(super) struct Timeline {
     length: Duration,
-    stretches: Vec<Stretch>,
+    intervals: Vec<Interval>,
 }
 
 /// The latencies of one time span, in microseconds.
@@ -42,53 +42,53 @@ pub(super) struct Point {
 
 impl Default for Timeline {
     fn default() -> Self {
-        Self { length: STRETCH_MIN, stretches: Vec::new() }
+        Self { length: INTERVAL_MIN, intervals: Vec::new() }
     }
 }
 
 impl Timeline {
     /// Records an operation that ended `since` after the start and took `micros`.
     pub(super) fn add(&mut self, since: Duration, micros: u64) {
-        while STRETCHES_MAX <= self.place(since) {
+        while INTERVALS_MAX <= self.index(since) {
             self.length *= 2;
-            self.stretches = self.merged(2);
+            self.intervals = self.merged(2);
         }
-        let place = self.place(since);
-        if self.stretches.len() <= place {
-            self.stretches.resize(place + 1, Stretch::new());
+        let index = self.index(since);
+        if self.intervals.len() <= index {
+            self.intervals.resize(index + 1, Interval::new());
         }
-        self.stretches[place].add(micros);
+        self.intervals[index].add(micros);
     }
 
-    fn place(&self, since: Duration) -> usize {
+    fn index(&self, since: Duration) -> usize {
         usize::try_from(since.as_nanos() / self.length.as_nanos()).unwrap_or(usize::MAX)
     }
 
-    fn merged(&self, count: usize) -> Vec<Stretch> {
-        let merge = |stretches: &[Stretch]| {
-            stretches.iter().fold(Stretch::new(), |sum, stretch| sum.and(stretch))
+    fn merged(&self, count: usize) -> Vec<Interval> {
+        let merge = |intervals: &[Interval]| {
+            intervals.iter().fold(Interval::new(), |sum, interval| sum.and(interval))
         };
-        self.stretches.chunks(count).map(merge).collect()
+        self.intervals.chunks(count).map(merge).collect()
     }
 
     /// Returns at most `points_max` points. A span without completed operations is `None`.
     pub(super) fn points(&self, points_max: usize) -> Vec<Option<Point>> {
-        let each = self.stretches.len().div_ceil(points_max.max(1)).max(1);
+        let each = self.intervals.len().div_ceil(points_max.max(1)).max(1);
         let length = self.length.as_secs_f64() * f64::from(u32::try_from(each).unwrap_or(u32::MAX));
         let merged = self.merged(each);
-        let points = merged.iter().zip(0_u32..).map(|(stretch, place)| {
-            (0 < stretch.count).then(|| Point {
-                at: (f64::from(place) + 0.5) * length,
-                p50: stretch.quantile(50),
-                p99: stretch.quantile(99),
-                max: stretch.max,
+        let points = merged.iter().zip(0_u32..).map(|(interval, index)| {
+            (0 < interval.count).then(|| Point {
+                at: (f64::from(index) + 0.5) * length,
+                p50: interval.quantile(50),
+                p99: interval.quantile(99),
+                max: interval.max,
             })
         });
         points.collect()
     }
 }
 
-impl Stretch {
+impl Interval {
     fn new() -> Self {
         Self { buckets: vec![0; BUCKETS], count: 0, max: 0 }
     }
@@ -116,22 +116,22 @@ impl Stretch {
             seen += u64::from(count);
             wanted <= seen
         });
-        found.map_or(self.max, |place| upper_edge(place).min(self.max))
+        found.map_or(self.max, |index| upper_edge(index).min(self.max))
     }
 }
 
 /// Each value up to [`STEPS`] has its own bucket. Each further doubling has [`STEPS`] buckets.
 fn bucket(micros: u64) -> usize {
     let doublings = u64::from(micros.max(STEPS).ilog2() - STEPS.ilog2());
-    let place = doublings * STEPS + (micros >> doublings);
-    usize::try_from(place).unwrap_or(usize::MAX).min(BUCKETS - 1)
+    let index = doublings * STEPS + (micros >> doublings);
+    usize::try_from(index).unwrap_or(usize::MAX).min(BUCKETS - 1)
 }
 
 /// The largest value of a bucket.
 fn upper_edge(bucket: usize) -> u64 {
-    let place = u64::try_from(bucket).unwrap_or(u64::MAX);
-    let doublings = (place / STEPS).saturating_sub(1);
-    ((place - doublings * STEPS + 1) << doublings) - 1
+    let index = u64::try_from(bucket).unwrap_or(u64::MAX);
+    let doublings = (index / STEPS).saturating_sub(1);
+    ((index - doublings * STEPS + 1) << doublings) - 1
 }
 
 #[cfg(test)]
@@ -157,8 +157,8 @@ mod tests {
             let micros = if second < 1_800 { 1_000 } else { 10_000 };
             timeline.add(Duration::from_secs(second), micros);
         }
-        assert!(timeline.stretches.len() <= STRETCHES_MAX);
-        assert_eq!(timeline.stretches.iter().map(|stretch| stretch.count).sum::<u64>(), 3_600);
+        assert!(timeline.intervals.len() <= INTERVALS_MAX);
+        assert_eq!(timeline.intervals.iter().map(|interval| interval.count).sum::<u64>(), 3_600);
         let points: Vec<Point> = timeline.points(10).into_iter().flatten().collect();
         assert!((8..=10).contains(&points.len()), "{points:?}");
         let (first, last) = (points[0], points[points.len() - 1]);
@@ -171,7 +171,7 @@ mod tests {
     fn a_stall_leaves_a_gap() {
         let mut timeline = Timeline::default();
         timeline.add(Duration::ZERO, 5);
-        timeline.add(STRETCH_MIN * 3, 7);
+        timeline.add(INTERVAL_MIN * 3, 7);
         let points = timeline.points(100);
         assert_eq!(
             points.iter().map(Option::is_some).collect::<Vec<_>>(),

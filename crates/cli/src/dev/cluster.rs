@@ -18,7 +18,7 @@ use tokio::time;
 
 use crate::{
     failure::{Failure, with_causes},
-    serve::trouble,
+    serve::fault_command,
 };
 
 /// The file in the data directory that records the cluster's layout.
@@ -28,7 +28,7 @@ const DESCRIPTION: &str = "dev.json";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The advice for a conflict on a port that cannot be changed.
-const END_IT: &str = "free the port and retry";
+const FREE_THE_PORT: &str = "free the port and retry";
 
 /// The election timeout is shorter than the default, because all servers share one machine and have
 /// no network delay. Segments are smaller, so that preallocation does not delay startup.
@@ -83,7 +83,7 @@ pub(super) struct Server {
 
 /// A server's state, as reported over the control socket.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Seat {
+pub(super) struct ServerInfo {
     pub(super) name: String,
     /// The client endpoint.
     pub(super) endpoint: String,
@@ -93,14 +93,14 @@ pub(super) struct Seat {
     #[serde(default)]
     pub(super) ended: Option<String>,
     /// The injected faults.
-    #[serde(default)]
-    pub(super) troubles: Vec<Trouble>,
+    #[serde(default, rename = "troubles")]
+    pub(super) faults: Vec<Fault>,
 }
 
 /// A fault that can be injected into a running server. `kontiki dev start` clears it.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Trouble {
+pub(super) enum Fault {
     /// The process is suspended.
     Paused,
     /// The server is partitioned from its peers.
@@ -111,9 +111,9 @@ pub(super) enum Trouble {
 
 struct Process {
     child: Child,
-    troubles: Vec<Trouble>,
+    faults: Vec<Fault>,
     /// The server stops when this is closed.
-    lifeline: Option<ChildStdin>,
+    stdin: Option<ChildStdin>,
 }
 
 impl Cluster {
@@ -162,23 +162,23 @@ impl Cluster {
     }
 
     /// Describes the server that would be added next, without starting or recording it.
-    pub(super) fn planned(&self) -> Result<Seat, Failure> {
+    pub(super) fn planned(&self) -> Result<ServerInfo, Failure> {
         let number = self.description.highest + 1;
         let server = self.description.plan(&self.data_dir, number)?;
-        server.check_ports(END_IT)?;
-        Ok(server.seat())
+        server.check_ports(FREE_THE_PORT)?;
+        Ok(server.info())
     }
 
     /// The state of all servers.
-    pub(super) fn seats(&mut self) -> Vec<Seat> {
+    pub(super) fn describe_servers(&mut self) -> Vec<ServerInfo> {
         self.servers
             .iter_mut()
             .map(|server| {
                 let is_running = server.is_running();
-                let ended = server.process().1.map(|status| server.obituary(status));
+                let ended = server.process().1.map(|status| server.describe_exit(status));
                 let process = server.process.as_ref().filter(|_| is_running);
-                let troubles = process.map_or_else(Vec::new, |process| process.troubles.clone());
-                Seat { is_running, ended, troubles, ..server.seat() }
+                let faults = process.map_or_else(Vec::new, |process| process.faults.clone());
+                ServerInfo { is_running, ended, faults, ..server.info() }
             })
             .collect()
     }
@@ -188,12 +188,12 @@ impl Cluster {
         let program = self.program.clone();
         let server = self.find(name)?;
         if server.is_running() {
-            let process = server.process.as_mut().filter(|process| !process.troubles.is_empty());
+            let process = server.process.as_mut().filter(|process| !process.faults.is_empty());
             let process =
                 process.ok_or_else(|| Failure::new(format!("{name} is already running")))?;
-            return process.recover().map_err(|error| unheard(name, &error));
+            return process.recover().map_err(|error| cannot_send(name, &error));
         }
-        server.check_ports(END_IT)?;
+        server.check_ports(FREE_THE_PORT)?;
         server.start(&program)
     }
 
@@ -222,16 +222,16 @@ impl Cluster {
     }
 
     /// Injects a fault into a server.
-    pub(super) fn trouble(&mut self, name: &str, trouble: Trouble) -> Result<(), Failure> {
+    pub(super) fn inject_fault(&mut self, name: &str, fault: Fault) -> Result<(), Failure> {
         let server = self.find(name)?;
         if !server.is_running() {
             return Err(Failure::new(format!("{name} is not running")));
         }
         let Some(process) = &mut server.process else { return Ok(()) };
-        if process.troubles.contains(&trouble) {
+        if process.faults.contains(&fault) {
             return Ok(());
         }
-        process.suffer(trouble).map_err(|error| unheard(name, &error))
+        process.inject(fault).map_err(|error| cannot_send(name, &error))
     }
 
     /// Kills a server if it is running.
@@ -278,7 +278,7 @@ impl Cluster {
 
     /// The client endpoint of a server.
     pub(super) fn endpoint(&self, index: usize) -> String {
-        self.servers.get(index).map_or_else(String::new, |server| server.seat().endpoint)
+        self.servers.get(index).map_or_else(String::new, |server| server.info().endpoint)
     }
 
     /// The flags that clients need in addition to the endpoint.
@@ -336,31 +336,31 @@ impl Process {
     /// Requests a graceful shutdown. A suspended process must be resumed to notice the request.
     fn stop(&mut self) {
         self.signal(Signal::CONT).unwrap_or_default(); // it may have exited
-        self.lifeline = None;
+        self.stdin = None;
     }
 
-    fn suffer(&mut self, trouble: Trouble) -> io::Result<()> {
-        match trouble {
-            Trouble::Paused => self.signal(Signal::STOP)?,
-            Trouble::CutOff => self.tell(trouble::CUT_OFF)?,
-            Trouble::DiskFull => self.tell(trouble::DISK_FULL)?,
+    fn inject(&mut self, fault: Fault) -> io::Result<()> {
+        match fault {
+            Fault::Paused => self.signal(Signal::STOP)?,
+            Fault::CutOff => self.send(fault_command::CUT_OFF)?,
+            Fault::DiskFull => self.send(fault_command::DISK_FULL)?,
         }
-        self.troubles.push(trouble);
+        self.faults.push(fault);
         Ok(())
     }
 
     /// Clears all injected faults.
     fn recover(&mut self) -> io::Result<()> {
-        self.tell(trouble::NONE)?;
+        self.send(fault_command::NONE)?;
         self.signal(Signal::CONT)?;
-        self.troubles.clear();
+        self.faults.clear();
         Ok(())
     }
 
     /// Does not block: the line fits into the pipe buffer even if the server is not reading.
-    fn tell(&mut self, line: &str) -> io::Result<()> {
-        match &mut self.lifeline {
-            Some(lifeline) => writeln!(lifeline, "{line}"),
+    fn send(&mut self, line: &str) -> io::Result<()> {
+        match &mut self.stdin {
+            Some(stdin) => writeln!(stdin, "{line}"),
             None => Ok(()), // the server is shutting down
         }
     }
@@ -382,8 +382,8 @@ impl Process {
 }
 
 impl Server {
-    fn seat(&self) -> Seat {
-        Seat {
+    fn info(&self) -> ServerInfo {
+        ServerInfo {
             name: self.name.clone(),
             endpoint: match self.scheme {
                 "http" => format!("127.0.0.1:{}", self.client_port),
@@ -392,7 +392,7 @@ impl Server {
             peer_url: format!("{}://127.0.0.1:{}", self.scheme, self.peer_port),
             is_running: false,
             ended: None,
-            troubles: Vec::new(),
+            faults: Vec::new(),
         }
     }
 
@@ -416,8 +416,8 @@ impl Server {
             .process_group(0)
             .spawn()
             .map_err(|error| Failure::new(format!("cannot start {}: {error}", self.name)))?;
-        let lifeline = child.stdin.take();
-        self.process = Some(Process { child, lifeline, troubles: Vec::new() });
+        let stdin = child.stdin.take();
+        self.process = Some(Process { child, stdin, faults: Vec::new() });
         Ok(())
     }
 
@@ -430,18 +430,18 @@ impl Server {
     }
 
     /// Describes an exit. Includes the last log message unless a signal killed the process.
-    pub(super) fn obituary(&self, status: ExitStatus) -> String {
+    pub(super) fn describe_exit(&self, status: ExitStatus) -> String {
         match status.signal() {
             Some(signal) => format!("{} was killed by signal {signal}", self.name),
             None => {
                 let code = status.code().unwrap_or_default();
-                format!("{} exited with code {code}: {}", self.name, self.last_words())
+                format!("{} exited with code {code}: {}", self.name, self.last_log_message())
             }
         }
     }
 
     /// The message of the last nonempty log line.
-    fn last_words(&self) -> String {
+    fn last_log_message(&self) -> String {
         let text = end_of(&self.log).unwrap_or_default();
         let line = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
         serde_json::from_str::<serde_json::Value>(line)
@@ -518,8 +518,8 @@ impl Description {
 
     /// The numbers of all servers.
     fn numbers(&self) -> Vec<u16> {
-        let founders = (1..=self.nodes).filter(|number| !self.removed.contains(number));
-        let mut numbers: Vec<u16> = founders.chain(self.joiners.iter().copied()).collect();
+        let initial = (1..=self.nodes).filter(|number| !self.removed.contains(number));
+        let mut numbers: Vec<u16> = initial.chain(self.joiners.iter().copied()).collect();
         numbers.sort_unstable();
         numbers.dedup();
         numbers
@@ -568,7 +568,7 @@ impl Description {
         }
         let (client_port, peer_port) = self.ports(number)?;
         let name = format!("n{number}");
-        let mut command = vec![shown_program(), "serve".to_owned()];
+        let mut command = vec![program_name(), "serve".to_owned()];
         let mut flag = |flag: &str, value: String| command.extend([flag.to_owned(), value]);
         flag("--name", name.clone());
         flag("--data-dir", data_dir.join(&name).display().to_string());
@@ -609,7 +609,7 @@ fn end_of(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&end).into_owned())
 }
 
-fn unheard(name: &str, error: &io::Error) -> Failure {
+fn cannot_send(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("cannot send the command to {name}: {error}"))
 }
 
@@ -618,7 +618,7 @@ fn cannot_use(data_dir: &Path, why: &dyn fmt::Display) -> Failure {
 }
 
 /// The name of this program, for commands that the user can run.
-pub(super) fn shown_program() -> String {
+pub(super) fn program_name() -> String {
     let typed = env::args().next().unwrap_or_else(|| "kontiki".to_owned());
     let here = env::current_dir().unwrap_or_default();
     match Path::new(&typed).strip_prefix(here) {

@@ -16,14 +16,14 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::cluster::{Cluster, Seat, Trouble};
+use super::cluster::{Cluster, Fault, ServerInfo};
 use crate::failure::Failure;
 
 const SOCKET: &str = "dev.sock";
 
 /// A request on the control socket.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum Order {
+pub(super) enum ControlRequest {
     /// Lists the servers.
     List,
     /// Describes the server that would be added next.
@@ -37,30 +37,31 @@ pub(super) enum Order {
     /// Kills a server.
     Kill(String),
     /// Injects a fault into a server.
-    Trouble(String, Trouble),
+    #[serde(rename = "Trouble")]
+    Fault(String, Fault),
     /// Kills a server and removes it from the layout.
     Forget(String),
 }
 
 /// The state of the servers, or an error message.
-type Answer = Result<Vec<Seat>, String>;
+type Response = Result<Vec<ServerInfo>, String>;
 
 /// The listening end of the control socket.
-pub(super) struct Desk {
+pub(super) struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
     /// The current connection, and the part of its request that has been received.
     waiting: Option<(BufReader<UnixStream>, Vec<u8>)>,
 }
 
-impl Drop for Desk {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         // If this fails, the next run replaces the socket.
         drop(std::fs::remove_file(&self.path));
     }
 }
 
-impl Desk {
+impl ControlSocket {
     /// Listens in `data_dir`. No other process uses it, because this one holds the cluster's ports.
     pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(SOCKET);
@@ -77,7 +78,7 @@ impl Desk {
     /// # Cancel safety
     ///
     /// This method is cancel safe. The next call continues a partially received request.
-    pub(super) async fn next(&mut self) -> io::Result<(Order, UnixStream)> {
+    pub(super) async fn next(&mut self) -> io::Result<(ControlRequest, UnixStream)> {
         loop {
             let (stream, line) = match &mut self.waiting {
                 Some(waiting) => waiting,
@@ -97,7 +98,7 @@ impl Desk {
 }
 
 /// Rejects a directory in which another `kontiki dev` is running.
-pub(super) async fn refuse_used(data_dir: &Path) -> Result<(), Failure> {
+pub(super) async fn reject_if_running(data_dir: &Path) -> Result<(), Failure> {
     match UnixStream::connect(data_dir.join(SOCKET)).await {
         Ok(_) => Err(Failure::new(format!(
             "`kontiki dev` is already running in {}; stop it with Ctrl-C, control it with \
@@ -111,49 +112,58 @@ pub(super) async fn refuse_used(data_dir: &Path) -> Result<(), Failure> {
 }
 
 /// Executes a request and sends the response. Returns a message to print, if any.
-pub(super) async fn obey(
+pub(super) async fn execute(
     cluster: &mut Cluster,
-    order: &Order,
+    order: &ControlRequest,
     mut to: UnixStream,
 ) -> Option<String> {
-    let (done, said) = match order {
-        Order::List => (Ok(cluster.seats()), None),
-        Order::Plan => (cluster.planned().map(|seat| vec![seat]), None),
-        Order::Start(name) => (changed(cluster, |c| c.start_one(name)), Some(("started", name))),
-        Order::Join(name) => {
+    let (done, message) = match order {
+        ControlRequest::List => (Ok(cluster.describe_servers()), None),
+        ControlRequest::Plan => (cluster.planned().map(|info| vec![info]), None),
+        ControlRequest::Start(name) => {
+            (changed(cluster, |c| c.start_one(name)), Some(("started", name)))
+        }
+        ControlRequest::Join(name) => {
             (changed(cluster, |c| c.join(name)), Some(("started new member", name)))
         }
-        Order::Stop(name) => (changed(cluster, |c| c.stop_one(name)), Some(("stopping", name))),
-        Order::Kill(name) => (changed(cluster, |c| c.end(name)), Some(("killed", name))),
-        Order::Trouble(name, trouble) => {
-            let said = match trouble {
-                Trouble::Paused => "paused",
-                Trouble::CutOff => "partitioned",
-                Trouble::DiskFull => "simulating a full disk on",
-            };
-            (changed(cluster, |c| c.trouble(name, *trouble)), Some((said, name)))
+        ControlRequest::Stop(name) => {
+            (changed(cluster, |c| c.stop_one(name)), Some(("stopping", name)))
         }
-        Order::Forget(name) => (changed(cluster, |c| c.forget(name)), Some(("removed", name))),
+        ControlRequest::Kill(name) => (changed(cluster, |c| c.end(name)), Some(("killed", name))),
+        ControlRequest::Fault(name, fault) => {
+            let message = match fault {
+                Fault::Paused => "paused",
+                Fault::CutOff => "partitioned",
+                Fault::DiskFull => "simulating a full disk on",
+            };
+            (changed(cluster, |c| c.inject_fault(name, *fault)), Some((message, name)))
+        }
+        ControlRequest::Forget(name) => {
+            (changed(cluster, |c| c.forget(name)), Some(("removed", name)))
+        }
     };
-    let answer: Answer = done.map_err(|failure| failure.to_string());
-    let said = said.filter(|_| answer.is_ok()).map(|(what, name)| format!("{what} {name}"));
-    let mut line = serde_json::to_string(&answer).unwrap_or_default();
+    let response: Response = done.map_err(|failure| failure.to_string());
+    let message = message.filter(|_| response.is_ok()).map(|(what, name)| format!("{what} {name}"));
+    let mut line = serde_json::to_string(&response).unwrap_or_default();
     line.push('\n');
     // The client may have disconnected.
     drop(to.write_all(line.as_bytes()).await);
-    said
+    message
 }
 
 fn changed(
     cluster: &mut Cluster,
     change: impl FnOnce(&mut Cluster) -> Result<(), Failure>,
-) -> Result<Vec<Seat>, Failure> {
+) -> Result<Vec<ServerInfo>, Failure> {
     change(cluster)?;
-    Ok(cluster.seats())
+    Ok(cluster.describe_servers())
 }
 
 /// Sends a request to the `kontiki dev` that is running in `data_dir`.
-pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Failure> {
+pub(super) async fn send_request(
+    data_dir: &Path,
+    order: &ControlRequest,
+) -> Result<Vec<ServerInfo>, Failure> {
     let path = data_dir.join(SOCKET);
     let mut stream = UnixStream::connect(&path).await.map_err(|error| {
         Failure::new(format!(
@@ -169,11 +179,11 @@ pub(super) async fn ask(data_dir: &Path, order: &Order) -> Result<Vec<Seat>, Fai
     let lost =
         |error: io::Error| Failure::new(format!("lost the connection to `kontiki dev`: {error}"));
     stream.write_all(line.as_bytes()).await.map_err(lost)?;
-    let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer).await.map_err(lost)?;
-    let answer: Answer = serde_json::from_str(&answer)
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response).await.map_err(lost)?;
+    let response: Response = serde_json::from_str(&response)
         .map_err(|error| Failure::new(format!("invalid response from `kontiki dev`: {error}")))?;
-    answer.map_err(Failure::new)
+    response.map_err(Failure::new)
 }
 
 #[cfg(test)]
@@ -184,20 +194,20 @@ mod tests {
     #[tokio::test]
     async fn a_partial_request_survives_cancellation() {
         let dir = tempfile::tempdir().unwrap();
-        let mut desk = Desk::open(dir.path()).unwrap();
+        let mut socket = ControlSocket::open(dir.path()).unwrap();
         let mut client = UnixStream::connect(dir.path().join(SOCKET)).await.unwrap();
-        let line = serde_json::to_string(&Order::Kill("n2".to_owned())).unwrap() + "\n";
+        let line = serde_json::to_string(&ControlRequest::Kill("n2".to_owned())).unwrap() + "\n";
         let (first, rest) = line.as_bytes().split_at(3);
         client.write_all(first).await.unwrap();
-        while desk.waiting.as_ref().is_none_or(|(_, line)| line.len() < first.len()) {
+        while socket.waiting.as_ref().is_none_or(|(_, line)| line.len() < first.len()) {
             tokio::select! {
                 biased;
-                next = desk.next() => panic!("returned a partial request: {next:?}"),
+                next = socket.next() => panic!("returned a partial request: {next:?}"),
                 () = tokio::task::yield_now() => {}
             }
         }
         client.write_all(rest).await.unwrap();
-        let (order, _) = desk.next().await.unwrap();
-        assert!(matches!(&order, Order::Kill(name) if name == "n2"), "{order:?}");
+        let (order, _) = socket.next().await.unwrap();
+        assert!(matches!(&order, ControlRequest::Kill(name) if name == "n2"), "{order:?}");
     }
 }

@@ -6,7 +6,7 @@ use kontiki_server::proto::etcdserverpb::{MemberListRequest, StatusRequest};
 use tokio::time;
 
 use super::{
-    cluster::{Seat, shown_program},
+    cluster::{ServerInfo, program_name},
     orders::DIAL_TIMEOUT,
 };
 use crate::{client::Connection, failure::Failure};
@@ -26,12 +26,12 @@ pub(super) struct Shortage {
 
 impl Voters {
     /// Queries the servers. One that does not respond counts as unavailable.
-    pub(super) async fn ask(seats: &[Seat]) -> Self {
+    pub(super) async fn query(servers: &[ServerInfo]) -> Self {
         let mut members = None;
-        let mut answering = Vec::new();
-        for seat in seats {
-            let Some((id, mut server)) = member_at(&seat.endpoint).await else { continue };
-            answering.push(id);
+        let mut responding = Vec::new();
+        for info in servers {
+            let Some((id, mut server)) = member_at(&info.endpoint).await else { continue };
+            responding.push(id);
             if members.is_none() {
                 let list =
                     time::timeout(DIAL_TIMEOUT, server.member_list(MemberListRequest::default()));
@@ -39,15 +39,15 @@ impl Voters {
             }
         }
         let Some(members) = members else {
-            return Self(seats.iter().map(|seat| (seat.name.clone(), false)).collect());
+            return Self(servers.iter().map(|info| (info.name.clone(), false)).collect());
         };
         let name = |urls: &[String]| {
-            let seat = seats.iter().find(|seat| urls.contains(&seat.peer_url));
-            seat.map(|seat| seat.name.clone())
+            let info = servers.iter().find(|info| urls.contains(&info.peer_url));
+            info.map(|info| info.name.clone())
         };
         let voters = members.into_iter().filter(|member| !member.is_learner).map(|member| {
             let name = name(&member.peer_ur_ls).unwrap_or(member.name);
-            (name, answering.contains(&member.id))
+            (name, responding.contains(&member.id))
         });
         Self(voters.collect())
     }
@@ -78,7 +78,7 @@ impl Voters {
 impl Shortage {
     /// The command that makes another voter available.
     pub(super) fn advice(&self, data_dir_flag: &str) -> String {
-        let program = shown_program();
+        let program = program_name();
         match &self.down {
             Some(name) => format!("{program} dev start {name}{data_dir_flag}"),
             None => format!("{program} dev add{data_dir_flag}"),
@@ -95,12 +95,12 @@ impl fmt::Display for Shortage {
 
 /// Returns the ID of the member at `endpoint` and a connection to it, if it responds.
 async fn member_at(endpoint: &str) -> Option<(u64, Connection)> {
-    let question = async {
+    let query = async {
         let mut server = super::connect(endpoint, DIAL_TIMEOUT).await?;
         let status = server.status(StatusRequest {}).await.map_err(Failure::new)?;
         Ok::<_, Failure>((status.header.map_or(0, |header| header.member_id), server))
     };
-    time::timeout(DIAL_TIMEOUT, question).await.ok()?.ok()
+    time::timeout(DIAL_TIMEOUT, query).await.ok()?.ok()
 }
 
 #[cfg(test)]

@@ -35,8 +35,8 @@ use crate::{
     shell,
 };
 use cluster::Cluster;
-use control::Desk;
-use orders::DevOrder;
+use control::ControlSocket;
+use orders::DevCommand;
 use screen::Screen;
 use watch::Watcher;
 
@@ -60,14 +60,14 @@ const DATA_DIR: &str = "./kontiki-data";
 const PAGE_PORT: u16 = 8;
 
 /// The interval for polling the servers.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct DevArgs {
     /// Control a running development cluster
     #[command(subcommand)]
-    order: Option<DevOrder>,
+    order: Option<DevCommand>,
 
     /// Number of servers; a cluster of 2n+1 tolerates n failures
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
@@ -119,7 +119,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         })?;
     let data_dir = temporary.as_ref().map_or(args.data_dir, |dir| dir.path().to_path_buf());
 
-    control::refuse_used(&data_dir).await?;
+    control::reject_if_running(&data_dir).await?;
     let page = page::listen(args.base_port + PAGE_PORT).await;
     let address = page.as_ref().ok().map(|(_, address)| address.clone());
     let settings = (args.cache_bytes, args.tls);
@@ -127,10 +127,10 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     let mut cluster = Cluster::start(&data_dir, (args.nodes, args.base_port), settings, origin)?;
     let mut screen =
         Screen::new(data_dir_flag(&data_dir), address.as_ref().map(page::Address::url));
-    let mut desk = match Desk::open(&data_dir) {
-        Ok(desk) => Some(desk),
+    let mut socket = match ControlSocket::open(&data_dir) {
+        Ok(socket) => Some(socket),
         Err(error) => {
-            screen.say(&format!(
+            screen.print_line(&format!(
                 "cannot open the control socket, so `kontiki dev` subcommands are unavailable: \
                  {error}"
             ))?;
@@ -144,22 +144,22 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
             }
             tokio::spawn(page::serve(listener, address, data_dir.clone()));
         }
-        Err(error) => screen.say(&format!("cannot start the web UI: {error}"))?,
+        Err(error) => screen.print_line(&format!("cannot start the web UI: {error}"))?,
     }
-    screen.say(&cluster.greeting())?;
+    screen.print_line(&cluster.greeting())?;
     let mut watcher = Watcher::new(&cluster);
-    let mut look = time::interval(LOOK_INTERVAL);
+    let mut poll = time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
-            _ = look.tick() => {
-                let view = watcher.look(&mut cluster).await;
+            _ = poll.tick() => {
+                let view = watcher.poll(&mut cluster).await;
                 screen.show(&cluster, &view)?;
             }
-            ordered = next_order(desk.as_mut()) => {
+            ordered = next_order(socket.as_mut()) => {
                 let Ok((order, answer)) = ordered else { continue };
-                if let Some(said) = control::obey(&mut cluster, &order, answer).await {
+                if let Some(message) = control::execute(&mut cluster, &order, answer).await {
                     watcher.follow(&cluster);
-                    screen.say(&said)?;
+                    screen.print_line(&message)?;
                 }
             }
             _ = interrupt.recv() => break,
@@ -167,13 +167,13 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         }
     }
     screen.close()?;
-    screen.say("stopping")?;
+    screen.print_line("stopping")?;
     let stopped = tokio::select! {
         stopped = cluster.stop() => stopped,
         _ = interrupt.recv() => cluster.kill(),
         _ = terminate.recv() => cluster.kill(),
     };
-    screen.say(if temporary.is_some() {
+    screen.print_line(if temporary.is_some() {
         "stopped; the temporary data directory will be deleted"
     } else {
         "stopped; run the same command to restart with the existing data"
@@ -189,7 +189,7 @@ fn open(url: &str, screen: &mut Screen) -> io::Result<()> {
         Command::new(program).arg(url).stdin(silent()).stdout(silent()).stderr(silent()).spawn();
     match opened {
         Ok(_) => Ok(()),
-        Err(error) => screen.say(&format!("cannot open a browser with {program}: {error}")),
+        Err(error) => screen.print_line(&format!("cannot open a browser with {program}: {error}")),
     }
 }
 
@@ -209,9 +209,11 @@ fn data_dir_flag(data_dir: &Path) -> String {
 }
 
 /// Waits for the next request. Never completes if there is no control socket.
-async fn next_order(desk: Option<&mut Desk>) -> io::Result<(control::Order, UnixStream)> {
-    match desk {
-        Some(desk) => desk.next().await,
+async fn next_order(
+    socket: Option<&mut ControlSocket>,
+) -> io::Result<(control::ControlRequest, UnixStream)> {
+    match socket {
+        Some(socket) => socket.next().await,
         None => std::future::pending().await,
     }
 }

@@ -17,8 +17,8 @@ use tokio::time;
 use tonic::Status;
 
 use super::{
-    cluster::{Seat, Trouble, shown_program},
-    control::{Order, ask},
+    cluster::{Fault, ServerInfo, program_name},
+    control::{ControlRequest, send_request},
     data_dir_flag,
     majority::{Shortage, Voters},
     watch,
@@ -29,20 +29,20 @@ use crate::{
 };
 
 /// The time limit for a server to catch up or to stop. It allows for copying a large store.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long `start` waits for a server to respond. The value is an estimate: most servers need less
 /// than a second.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for a removed server to exit.
-const PARTING: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum DevOrder {
+pub(super) enum DevCommand {
     /// Add a server to the running cluster
     Add,
     /// Delete a server's data and replace it with a new member
@@ -94,32 +94,39 @@ pub(super) enum DevOrder {
 }
 
 /// Runs a subcommand against the cluster in `data_dir`.
-pub(super) async fn run(order: DevOrder, data_dir: &Path) -> Result<(), Failure> {
-    let mut steps = Steps { data_dir, seats: ask(data_dir, &Order::List).await? };
+pub(super) async fn run(order: DevCommand, data_dir: &Path) -> Result<(), Failure> {
+    let mut steps =
+        Steps { data_dir, servers: send_request(data_dir, &ControlRequest::List).await? };
     match order {
-        DevOrder::Add => steps.add().await,
-        DevOrder::Replace { name } => steps.replace(&name).await,
-        DevOrder::Remove { name } => steps.remove(&name).await,
-        DevOrder::Kill { name, force } => {
-            steps.may_go(&name, force).await?;
-            steps.order(Order::Kill(name.clone())).await?;
-            say(&format!("{name} was killed; restart it with: {}", steps.start_command(&name)))
+        DevCommand::Add => steps.add().await,
+        DevCommand::Replace { name } => steps.replace(&name).await,
+        DevCommand::Remove { name } => steps.remove(&name).await,
+        DevCommand::Kill { name, force } => {
+            steps.check_can_stop(&name, force).await?;
+            steps.order(ControlRequest::Kill(name.clone())).await?;
+            print_line(&format!(
+                "{name} was killed; restart it with: {}",
+                steps.start_command(&name)
+            ))
         }
-        DevOrder::Stop { name, force } => {
-            steps.may_go(&name, force).await?;
-            steps.order(Order::Stop(name.clone())).await?;
+        DevCommand::Stop { name, force } => {
+            steps.check_can_stop(&name, force).await?;
+            steps.order(ControlRequest::Stop(name.clone())).await?;
             steps.until_stopped(&name).await?;
-            say(&format!("{name} has stopped; restart it with: {}", steps.start_command(&name)))
+            print_line(&format!(
+                "{name} has stopped; restart it with: {}",
+                steps.start_command(&name)
+            ))
         }
-        DevOrder::Pause { name } => steps.trouble(&name, Trouble::Paused, "is paused").await,
-        DevOrder::CutOff { name } => {
-            steps.trouble(&name, Trouble::CutOff, "is partitioned from its peers").await
+        DevCommand::Pause { name } => steps.inject_fault(&name, Fault::Paused, "is paused").await,
+        DevCommand::CutOff { name } => {
+            steps.inject_fault(&name, Fault::CutOff, "is partitioned from its peers").await
         }
-        DevOrder::FillDisk { name } => {
-            steps.trouble(&name, Trouble::DiskFull, "is simulating a full disk").await
+        DevCommand::FillDisk { name } => {
+            steps.inject_fault(&name, Fault::DiskFull, "is simulating a full disk").await
         }
-        DevOrder::Start { name } => {
-            steps.order(Order::Start(name.clone())).await?;
+        DevCommand::Start { name } => {
+            steps.order(ControlRequest::Start(name.clone())).await?;
             steps.until_started(&name).await
         }
     }
@@ -127,39 +134,39 @@ pub(super) async fn run(order: DevOrder, data_dir: &Path) -> Result<(), Failure>
 
 struct Steps<'a> {
     data_dir: &'a Path,
-    seats: Vec<Seat>,
+    servers: Vec<ServerInfo>,
 }
 
 impl Steps<'_> {
-    async fn order(&mut self, order: Order) -> Result<(), Failure> {
-        self.seats = ask(self.data_dir, &order).await?;
+    async fn order(&mut self, order: ControlRequest) -> Result<(), Failure> {
+        self.servers = send_request(self.data_dir, &order).await?;
         Ok(())
     }
 
-    async fn trouble(&mut self, name: &str, trouble: Trouble, is: &str) -> Result<(), Failure> {
-        self.order(Order::Trouble(name.to_owned(), trouble)).await?;
-        say(&format!("{name} {is}; clear the fault with: {}", self.start_command(name)))
+    async fn inject_fault(&mut self, name: &str, fault: Fault, is: &str) -> Result<(), Failure> {
+        self.order(ControlRequest::Fault(name.to_owned(), fault)).await?;
+        print_line(&format!("{name} {is}; clear the fault with: {}", self.start_command(name)))
     }
 
-    fn known(&self, name: &str) -> Result<&Seat, Failure> {
-        let seat = self.seats.iter().find(|seat| seat.name == name);
-        seat.ok_or_else(|| {
-            let known: Vec<&str> = self.seats.iter().map(|seat| seat.name.as_str()).collect();
+    fn known(&self, name: &str) -> Result<&ServerInfo, Failure> {
+        let info = self.servers.iter().find(|info| info.name == name);
+        info.ok_or_else(|| {
+            let known: Vec<&str> = self.servers.iter().map(|info| info.name.as_str()).collect();
             Failure::new(format!("unknown server {name}; expected one of {}", known.join(", ")))
         })
     }
 
     fn start_command(&self, name: &str) -> String {
-        format!("{} dev start {name}{}", shown_program(), data_dir_flag(self.data_dir))
+        format!("{} dev start {name}{}", program_name(), data_dir_flag(self.data_dir))
     }
 
     /// Fails if a server is unknown or, unless forced, if stopping it would lose quorum.
-    async fn may_go(&self, name: &str, is_forced: bool) -> Result<(), Failure> {
+    async fn check_can_stop(&self, name: &str, is_forced: bool) -> Result<(), Failure> {
         self.known(name)?;
         if is_forced {
             return Ok(());
         }
-        let voters = Voters::ask(&self.seats).await.with_dead(name);
+        let voters = Voters::query(&self.servers).await.with_dead(name);
         voters.check(name).map_err(|shortage| {
             let advice = self.advice(&shortage);
             Failure::new(format!(
@@ -173,33 +180,33 @@ impl Steps<'_> {
     }
 
     async fn add(&mut self) -> Result<(), Failure> {
-        let voters = Voters::ask(&self.seats).await;
+        let voters = Voters::query(&self.servers).await;
         voters.check("").map_err(|shortage| {
             Failure::new(format!(
                 "cannot add a server: {shortage}; run {} first",
                 self.advice(&shortage)
             ))
         })?;
-        let planned = ask(self.data_dir, &Order::Plan).await?;
-        let seat = planned
+        let planned = send_request(self.data_dir, &ControlRequest::Plan).await?;
+        let info = planned
             .first()
             .ok_or_else(|| Failure::new("no ports are available for another server"))?;
         let mut cluster = self.client(None).await?;
-        let urls = vec![seat.peer_url.clone()];
+        let urls = vec![info.peer_url.clone()];
         let add = MemberAddRequest { peer_ur_ls: urls, is_learner: false };
-        let added = cluster.member_add(add).await.map_err(refused)?;
+        let added = cluster.member_add(add).await.map_err(rejected)?;
         let id = added.member.map_or(0, |member| member.id);
-        say(&format!("added {} as a learner; starting it", seat.name))?;
-        self.order(Order::Join(seat.name.clone())).await?;
-        self.until_voter(&seat.name, id).await
+        print_line(&format!("added {} as a learner; starting it", info.name))?;
+        self.order(ControlRequest::Join(info.name.clone())).await?;
+        self.until_voter(&info.name, id).await
     }
 
     async fn replace(&mut self, name: &str) -> Result<(), Failure> {
         let (endpoint, url) = {
-            let seat = self.known(name)?;
-            (seat.endpoint.clone(), seat.peer_url.clone())
+            let info = self.known(name)?;
+            (info.endpoint.clone(), info.peer_url.clone())
         };
-        let voters = Voters::ask(&self.seats).await.with_dead(name);
+        let voters = Voters::query(&self.servers).await.with_dead(name);
         voters.check(name).map_err(|shortage| {
             let advice = self.advice(&shortage);
             Failure::new(format!("replacing {name} would leave {shortage}; run {advice} first"))
@@ -208,24 +215,26 @@ impl Steps<'_> {
         let old = id_at(&list, &url)
             .ok_or_else(|| Failure::new(format!("{name} is not a member of the cluster")))?;
         let mut others =
-            self.seats.iter().filter(|seat| seat.is_running && seat.endpoint != endpoint);
+            self.servers.iter().filter(|info| info.is_running && info.endpoint != endpoint);
         let asked = others.next().ok_or_else(|| Failure::new("no other server is running"))?;
         let asked = asked.endpoint.clone();
-        self.order(Order::Kill(name.to_owned())).await?;
+        self.order(ControlRequest::Kill(name.to_owned())).await?;
         let start = self.start_command(name);
         let id = replace(&asked, old).await.map_err(|failure| {
             Failure::new(format!(
                 "{failure}; {name} was stopped and its data is intact; restart it with: {start}"
             ))
         })?;
-        say(&format!("killed {name}; starting its replacement with an empty data directory"))?;
-        self.order(Order::Join(name.to_owned())).await?;
+        print_line(&format!(
+            "killed {name}; starting its replacement with an empty data directory"
+        ))?;
+        self.order(ControlRequest::Join(name.to_owned())).await?;
         self.until_voter(name, id).await
     }
 
     async fn remove(&mut self, name: &str) -> Result<(), Failure> {
         let url = self.known(name)?.peer_url.clone();
-        let voters = Voters::ask(&self.seats).await;
+        let voters = Voters::query(&self.servers).await;
         // Both configurations need a quorum: the old one to commit the change, and the new one to
         // continue.
         voters.check("").and_then(|()| voters.without(name).check(name)).map_err(|shortage| {
@@ -235,19 +244,22 @@ impl Steps<'_> {
         let list = self.members(Some(name)).await?;
         if let Some(id) = id_at(&list, &url) {
             let mut client = self.client(Some(name)).await?;
-            client.member_remove(MemberRemoveRequest { id }).await.map_err(refused)?;
+            client.member_remove(MemberRemoveRequest { id }).await.map_err(rejected)?;
             // The server transfers leadership and exits. If it does not, the next step kills it.
-            drop(time::timeout(PARTING, self.until_stopped(name)).await);
+            drop(time::timeout(EXIT_TIMEOUT, self.until_stopped(name)).await);
         }
-        self.order(Order::Forget(name.to_owned())).await?;
-        say(&format!("{name} was removed; its data remains in {}/{name}", self.data_dir.display()))
+        self.order(ControlRequest::Forget(name.to_owned())).await?;
+        print_line(&format!(
+            "{name} was removed; its data remains in {}/{name}",
+            self.data_dir.display()
+        ))
     }
 
     /// Connects to any reachable server other than `except`.
     async fn client(&self, except: Option<&str>) -> Result<Connection, Failure> {
         let mut last = Failure::new("no other server is running");
-        for seat in self.seats.iter().filter(|seat| Some(seat.name.as_str()) != except) {
-            match super::connect(&seat.endpoint, DIAL_TIMEOUT).await {
+        for info in self.servers.iter().filter(|info| Some(info.name.as_str()) != except) {
+            match super::connect(&info.endpoint, DIAL_TIMEOUT).await {
                 Ok(client) => return Ok(client),
                 Err(failure) => last = failure,
             }
@@ -257,22 +269,22 @@ impl Steps<'_> {
 
     async fn members(&self, except: Option<&str>) -> Result<MemberListResponse, Failure> {
         let mut client = self.client(except).await?;
-        client.member_list(MemberListRequest::default()).await.map_err(refused)
+        client.member_list(MemberListRequest::default()).await.map_err(rejected)
     }
 
     async fn until_voter(&mut self, name: &str, id: u64) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             self.check_running(name).await?;
             if let Ok(list) = self.members(Some(name)).await
                 && list.members.iter().any(|member| member.id == id && !member.is_learner)
             {
-                return say(&format!("{name} has caught up and is now a voter"));
+                return print_line(&format!("{name} has caught up and is now a voter"));
             }
-            time::sleep(LOOK_INTERVAL).await;
+            time::sleep(POLL_INTERVAL).await;
         }
         Err(Failure::new(format!(
-            "{name} did not catch up within {PATIENCE:?} and remains a learner until it does; see \
+            "{name} did not catch up within {TIMEOUT:?} and remains a learner until it does; see \
              {}/{name}.log",
             self.data_dir.display()
         )))
@@ -281,23 +293,23 @@ impl Steps<'_> {
     /// Waits until a started server responds or exits.
     async fn until_started(&mut self, name: &str) -> Result<(), Failure> {
         let endpoint = self.known(name)?.endpoint.clone();
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             self.check_running(name).await?;
-            if watch::ask(&endpoint, None).await.is_some() {
-                return say(&format!("{name} is ready"));
+            if watch::query_status(&endpoint, None).await.is_some() {
+                return print_line(&format!("{name} is ready"));
             }
-            time::sleep(LOOK_INTERVAL).await;
+            time::sleep(POLL_INTERVAL).await;
         }
         let log = self.data_dir.join(format!("{name}.log"));
-        say(&format!("{name} is running but not ready yet; see {}", log.display()))
+        print_line(&format!("{name} is running but not ready yet; see {}", log.display()))
     }
 
     /// Fails with the server's last log message if it has exited.
     async fn check_running(&mut self, name: &str) -> Result<(), Failure> {
-        self.order(Order::List).await?;
-        let seat = self.known(name)?;
-        match &seat.ended {
+        self.order(ControlRequest::List).await?;
+        let info = self.known(name)?;
+        match &info.ended {
             Some(ended) => {
                 Err(Failure::new(format!("{ended}; see {}/{name}.log", self.data_dir.display())))
             }
@@ -306,13 +318,13 @@ impl Steps<'_> {
     }
 
     async fn until_stopped(&mut self, name: &str) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while self.known(name)?.is_running {
             if deadline < Instant::now() {
-                return Err(Failure::new(format!("{name} did not stop within {PATIENCE:?}")));
+                return Err(Failure::new(format!("{name} did not stop within {TIMEOUT:?}")));
             }
-            time::sleep(LOOK_INTERVAL).await;
-            self.order(Order::List).await?;
+            time::sleep(POLL_INTERVAL).await;
+            self.order(ControlRequest::List).await?;
         }
         Ok(())
     }
@@ -328,15 +340,15 @@ fn id_at(list: &MemberListResponse, url: &str) -> Option<u64> {
 async fn replace(endpoint: &str, old: u64) -> Result<u64, Failure> {
     let mut client = super::connect(endpoint, DIAL_TIMEOUT).await?;
     let request = MemberReplaceRequest::new(old, Vec::new());
-    let added = client.member_replace(request).await.map_err(refused)?;
+    let added = client.member_replace(request).await.map_err(rejected)?;
     Ok(added.member.map_or(0, |member| member.id))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
-fn refused(status: Status) -> Failure {
+fn rejected(status: Status) -> Failure {
     Failure::new(client::describe(&status))
 }
 
-fn say(text: &str) -> Result<(), Failure> {
+fn print_line(text: &str) -> Result<(), Failure> {
     Ok(writeln!(io::stdout(), "{text}")?)
 }

@@ -23,8 +23,8 @@ use kontiki_server::page::{page_file, page_headers, policy};
 use tokio::{net::TcpListener, time};
 
 use super::{
-    cluster::Trouble,
-    control::{Order, ask},
+    cluster::Fault,
+    control::{ControlRequest, send_request},
 };
 
 /// The content security policy allows all loopback ports, because servers can be added later.
@@ -77,18 +77,18 @@ pub(super) async fn serve(listener: TcpListener, address: Address, data_dir: Pat
             continue;
         };
         let of = Arc::clone(&of);
-        let answer = service_fn(move |request| {
+        let respond = service_fn(move |request| {
             let of = Arc::clone(&of);
-            async move { Ok::<_, Infallible>(answer(&of.0, &of.1, &request).await) }
+            async move { Ok::<_, Infallible>(respond(&of.0, &of.1, &request).await) }
         });
         tokio::spawn(async move {
             // A browser that disconnects is not an error.
-            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await);
+            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), respond).await);
         });
     }
 }
 
-async fn answer(
+async fn respond(
     address: &Address,
     data_dir: &Path,
     request: &Request<Incoming>,
@@ -101,7 +101,7 @@ async fn answer(
     };
     if *request.method() == Method::GET {
         if path == "servers" {
-            return seats(data_dir, &Order::List).await;
+            return forward(data_dir, &ControlRequest::List).await;
         }
         if let Some(file) = page_file(path) {
             let mut response = Response::new(file.text.replace(OF_MEMBER, OF_DEV));
@@ -118,7 +118,7 @@ async fn answer(
         let text = "request rejected: only the web UI of `kontiki dev` may inject faults\n";
         return text_of(StatusCode::FORBIDDEN, text);
     }
-    seats(data_dir, &order).await
+    forward(data_dir, &order).await
 }
 
 /// Whether the `Host` header matches this address, which prevents DNS rebinding.
@@ -128,24 +128,24 @@ fn is_for(address: &Address, headers: &HeaderMap) -> bool {
 }
 
 /// Parses a path such as `kill/n1`.
-fn order_of(text: &str) -> Option<Order> {
+fn order_of(text: &str) -> Option<ControlRequest> {
     let (order, name) = text.split_once('/')?;
     let name = name.to_owned();
     Some(match order {
-        "start" => Order::Start(name),
-        "kill" => Order::Kill(name),
-        "pause" => Order::Trouble(name, Trouble::Paused),
-        "cut-off" => Order::Trouble(name, Trouble::CutOff),
-        "fill-disk" => Order::Trouble(name, Trouble::DiskFull),
+        "start" => ControlRequest::Start(name),
+        "kill" => ControlRequest::Kill(name),
+        "pause" => ControlRequest::Fault(name, Fault::Paused),
+        "cut-off" => ControlRequest::Fault(name, Fault::CutOff),
+        "fill-disk" => ControlRequest::Fault(name, Fault::DiskFull),
         _ => return None,
     })
 }
 
 /// Forwards a request to the control socket, and responds with the state of the servers.
-async fn seats(data_dir: &Path, order: &Order) -> Response<String> {
-    match ask(data_dir, order).await {
-        Ok(seats) => {
-            let mut response = Response::new(serde_json::to_string(&seats).unwrap_or_default());
+async fn forward(data_dir: &Path, order: &ControlRequest) -> Response<String> {
+    match send_request(data_dir, order).await {
+        Ok(servers) => {
+            let mut response = Response::new(serde_json::to_string(&servers).unwrap_or_default());
             let json = HeaderValue::from_static("application/json");
             response.headers_mut().insert(CONTENT_TYPE, json);
             response

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _, io};
 use console::{Alignment, Term};
 
 use super::{
-    cluster::{Cluster, Server, shown_program},
+    cluster::{Cluster, Server, program_name},
     watch::{State, View},
 };
 
@@ -21,7 +21,7 @@ pub(super) struct Screen {
     data_dir_flag: String,
     /// The URL of the web UI.
     page: Option<String>,
-    has_invited: bool,
+    has_suggested: bool,
 }
 
 impl Screen {
@@ -35,12 +35,12 @@ impl Screen {
             last: BTreeMap::new(),
             data_dir_flag,
             page,
-            has_invited: false,
+            has_suggested: false,
         }
     }
 
     /// Prints a permanent message above the table.
-    pub(super) fn say(&mut self, text: &str) -> io::Result<()> {
+    pub(super) fn print_line(&mut self, text: &str) -> io::Result<()> {
         let drawn = std::mem::take(&mut self.drawn);
         self.erase(&drawn)?;
         self.stdout.write_line(text)?;
@@ -50,16 +50,16 @@ impl Screen {
     /// Displays the current state of the servers.
     pub(super) fn show(&mut self, cluster: &Cluster, views: &[View]) -> io::Result<()> {
         for index in 0..views.len() {
-            if let Some(text) = self.news(cluster, views, index) {
-                self.say(&text)?;
+            if let Some(text) = self.describe_change(cluster, views, index) {
+                self.print_line(&text)?;
             }
         }
         let names = cluster.servers.iter().map(|server| server.name.clone());
         self.last = names.zip(views.iter().cloned()).collect();
-        if !self.has_invited && views.iter().any(|view| view.state == State::Leader) {
-            self.has_invited = true;
-            let text = invitation(cluster, views, &self.data_dir_flag, self.page.as_deref());
-            self.say(&text)?;
+        if !self.has_suggested && views.iter().any(|view| view.state == State::Leader) {
+            self.has_suggested = true;
+            let text = suggestions(cluster, views, &self.data_dir_flag, self.page.as_deref());
+            self.print_line(&text)?;
         }
         if self.is_terminal {
             let table = table(&rows(cluster, views), self.width());
@@ -84,16 +84,16 @@ impl Screen {
 
     /// Describes a change of a server. On a terminal, the table shows state changes, so only an
     /// exit is reported. After a failure, the message includes the restart command.
-    fn news(&self, cluster: &Cluster, views: &[View], index: usize) -> Option<String> {
+    fn describe_change(&self, cluster: &Cluster, views: &[View], index: usize) -> Option<String> {
         let (server, view) = (cluster.servers.get(index)?, views.get(index)?);
         let before = self.last.get(&server.name).cloned().unwrap_or_default();
         if let (Some(status), None) = (view.ended, before.ended) {
-            let obituary = server.obituary(status);
+            let exit = server.describe_exit(status);
             if status.success() {
-                return Some(obituary); // the user stopped or removed it
+                return Some(exit); // the user stopped or removed it
             }
             let again = format!("restart it with: kontiki dev start {}", server.name);
-            return Some(format!("{obituary}; {again}"));
+            return Some(format!("{exit}; {again}"));
         }
         let is_same = (view.state, view.term) == (before.state, before.term);
         if self.is_terminal || is_same {
@@ -215,13 +215,13 @@ fn height(text: &str, width: usize) -> usize {
 }
 
 /// The commands to suggest once the cluster is ready.
-fn invitation(
+fn suggestions(
     cluster: &Cluster,
     views: &[View],
     data_dir_flag: &str,
     page: Option<&str>,
 ) -> String {
-    let program = shown_program();
+    let program = program_name();
     let leader = views.iter().position(|view| view.state == State::Leader).unwrap_or_default();
     let pid = views.get(leader).map_or(0, |view| view.pid);
     let name = cluster.servers.get(leader).map_or("", |server| server.name.as_str());

@@ -12,7 +12,7 @@ use super::cluster::Cluster;
 use crate::client::Connection;
 
 /// The timeout of a status request.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The minimum interval over which a rate is computed.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,28 +100,28 @@ impl Watcher {
     }
 
     /// Polls all servers concurrently.
-    pub(super) async fn look(&mut self, cluster: &mut Cluster) -> Vec<View> {
-        let mut asked = JoinSet::new();
+    pub(super) async fn poll(&mut self, cluster: &mut Cluster) -> Vec<View> {
+        let mut queries = JoinSet::new();
         for (index, endpoint) in self.endpoints.iter().enumerate() {
             let (endpoint, client) = (endpoint.clone(), self.clients.get(index).cloned().flatten());
-            asked.spawn(async move { (index, ask(&endpoint, client).await) });
+            queries.spawn(async move { (index, query_status(&endpoint, client).await) });
         }
-        let mut answers = vec![None; self.endpoints.len()];
-        while let Some(answer) = asked.join_next().await {
-            let Ok((index, answer)) = answer else { continue };
-            let (client, status) = answer.unzip();
+        let mut responses = vec![None; self.endpoints.len()];
+        while let Some(response) = queries.join_next().await {
+            let Ok((index, response)) = response else { continue };
+            let (client, status) = response.unzip();
             if let Some(slot) = self.clients.get_mut(index) {
                 *slot = client;
             }
-            if let Some(slot) = answers.get_mut(index) {
+            if let Some(slot) = responses.get_mut(index) {
                 *slot = status;
             }
         }
-        let views = cluster.servers.iter_mut().zip(&self.last).zip(answers);
+        let views = cluster.servers.iter_mut().zip(&self.last).zip(responses);
         self.last = views
-            .map(|((server, last), answer)| {
+            .map(|((server, last), response)| {
                 let (pid, ended) = server.process();
-                view(last, answer, pid, ended)
+                view(last, response, pid, ended)
             })
             .collect();
         self.measure();
@@ -145,25 +145,30 @@ impl Watcher {
 }
 
 /// Requests a server's status. Returns `None` on an error or a timeout.
-pub(super) async fn ask(
+pub(super) async fn query_status(
     endpoint: &str,
     client: Option<Connection>,
 ) -> Option<(Connection, StatusResponse)> {
-    let question = async {
+    let query = async {
         let mut client = match client {
             Some(client) => client,
-            None => super::connect(endpoint, ANSWER_TIMEOUT).await.ok()?,
+            None => super::connect(endpoint, STATUS_TIMEOUT).await.ok()?,
         };
         let status = client.status(StatusRequest {}).await.ok()?;
         Some((client, status))
     };
-    time::timeout(ANSWER_TIMEOUT, question).await.ok().flatten()
+    time::timeout(STATUS_TIMEOUT, query).await.ok().flatten()
 }
 
-fn view(last: &View, answer: Option<StatusResponse>, pid: u32, ended: Option<ExitStatus>) -> View {
+fn view(
+    last: &View,
+    response: Option<StatusResponse>,
+    pid: u32,
+    ended: Option<ExitStatus>,
+) -> View {
     // If the process has exited but the port responds, the user has started the server manually.
-    let pid = if ended.is_some() && answer.is_some() { 0 } else { pid };
-    match answer {
+    let pid = if ended.is_some() && response.is_some() { 0 } else { pid };
+    match response {
         Some(status) => {
             let id = status.header.map_or(0, |header| header.member_id);
             let state = match status.leader {

@@ -424,7 +424,7 @@ impl ServeArgs {
         options.has_no_gateway = !self.enable_grpc_gateway;
         options.warning_unary_request_duration = Some(self.warning_unary_request_duration);
         options.warning_apply_duration = Some(self.warning_apply_duration);
-        if let Some(refusal) = self.of_etcd.refusal() {
+        if let Some(refusal) = self.of_etcd.rejection() {
             return Err(refusal);
         }
         feature_gates::read(&self.feature_gates)

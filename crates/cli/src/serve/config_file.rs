@@ -142,7 +142,8 @@ mod tests {
                     allowed-cn: [a, b]\r\n\
                     socket-options:\r\n  reuse-port: true\r\n";
         let settings = parse(text).unwrap();
-        let told: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let parsed: Vec<_> =
+            settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let expected = [
             "name=n1",
             "heartbeat-interval=100",
@@ -156,7 +157,7 @@ mod tests {
             "peer-cert-allowed-cn=a,b",
             "socket-reuse-port=true",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(parsed, expected);
         assert_eq!(parse("").unwrap(), []);
         assert_eq!(parse("# nothing\n").unwrap(), []);
     }

@@ -6,46 +6,46 @@ use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
 
 /// How a flag is handled.
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum Handling {
     /// The flag is ignored, for this reason.
-    Nothing(&'static str),
+    Ignored(&'static str),
     /// The flag is rejected with this advice, unless it has one of these harmless values.
-    Refused(&'static str, &'static [&'static str]),
+    Rejected(&'static str, &'static [&'static str]),
 }
 
-use Fate::{Nothing, Refused};
+use Handling::{Ignored, Rejected};
 
 #[derive(Debug)]
 struct EtcdFlag {
     name: &'static str,
     /// `--name` alone stands for `--name=true`.
     is_switch: bool,
-    fate: Fate,
+    handling: Handling,
 }
 
-const fn value(name: &'static str, fate: Fate) -> EtcdFlag {
-    EtcdFlag { name, is_switch: false, fate }
+const fn value(name: &'static str, handling: Handling) -> EtcdFlag {
+    EtcdFlag { name, is_switch: false, handling }
 }
 
-const fn switch(name: &'static str, fate: Fate) -> EtcdFlag {
-    EtcdFlag { name, is_switch: true, fate }
+const fn switch(name: &'static str, handling: Handling) -> EtcdFlag {
+    EtcdFlag { name, is_switch: true, handling }
 }
 
-const ALWAYS: Fate = Nothing("this behavior is always enabled");
-const BBOLT: Fate = Nothing("Kontiki does not use bbolt");
-const BYTES: Fate =
-    Nothing("log retention is configured in bytes; use --log-bytes-max and --log-keep-bytes");
-const COMPARED: Fate =
-    Nothing("members continuously check for divergence and repair it automatically");
+const ALWAYS: Handling = Ignored("this behavior is always enabled");
+const BBOLT: Handling = Ignored("Kontiki does not use bbolt");
+const BYTES: Handling =
+    Ignored("log retention is configured in bytes; use --log-bytes-max and --log-keep-bytes");
+const COMPARED: Handling =
+    Ignored("members continuously check for divergence and repair it automatically");
 const DISCOVERY: &str = "discovery is not supported; list the members in --initial-cluster";
-const FILES: Fate = Nothing("obsolete files are removed automatically");
-const NO_DEFRAG: Fate = Nothing("the store does not need defragmentation");
-const NO_DISCOVERY: Fate = Nothing("discovery is not supported");
-const NO_PROXY: Fate = Nothing("the v2 proxy is not supported; etcd removed it in 3.6");
-const NO_V2: Fate = Nothing("the v2 API is not supported");
+const FILES: Handling = Ignored("obsolete files are removed automatically");
+const NO_DEFRAG: Handling = Ignored("the store does not need defragmentation");
+const NO_DISCOVERY: Handling = Ignored("discovery is not supported");
+const NO_PROXY: Handling = Ignored("the v2 proxy is not supported; etcd removed it in 3.6");
+const NO_V2: Handling = Ignored("the v2 API is not supported");
 const OFF: &[&str] = &["", "false"];
-const STEPS: Fate = Nothing("compaction runs incrementally and does not block requests");
-const TRACING: Fate = Nothing(
+const STEPS: Handling = Ignored("compaction runs incrementally and does not block requests");
+const TRACING: Handling = Ignored(
     "distributed tracing is not supported; slow requests are logged with a timing breakdown",
 );
 
@@ -54,24 +54,24 @@ const FLAGS: &[EtcdFlag] = &[
     value("snapshot-count", BYTES),
     switch(
         "initial-election-tick-advance",
-        Nothing("the initial election delay is managed automatically"),
+        Ignored("the initial election delay is managed automatically"),
     ),
     value("max-snapshots", FILES),
     value("max-wals", FILES),
     value("backend-bbolt-freelist-type", BBOLT),
     value("backend-batch-interval", BBOLT),
     value("backend-batch-limit", BBOLT),
-    value("grpc-keepalive-min-time", Nothing("client keepalive pings are not rate limited")),
+    value("grpc-keepalive-min-time", Ignored("client keepalive pings are not rate limited")),
     switch(
         "socket-reuse-port",
-        Nothing("ports are released on exit and cannot be shared between servers"),
+        Ignored("ports are released on exit and cannot be shared between servers"),
     ),
     switch("socket-reuse-address", ALWAYS),
-    value("raft-read-timeout", Nothing("unresponsive peer connections are closed automatically")),
-    value("raft-write-timeout", Nothing("unresponsive peer connections are closed automatically")),
-    value("discovery", Refused(DISCOVERY, &[""])),
-    value("discovery-token", Refused(DISCOVERY, &[""])),
-    value("discovery-endpoints", Refused(DISCOVERY, &[""])),
+    value("raft-read-timeout", Ignored("unresponsive peer connections are closed automatically")),
+    value("raft-write-timeout", Ignored("unresponsive peer connections are closed automatically")),
+    value("discovery", Rejected(DISCOVERY, &[""])),
+    value("discovery-token", Rejected(DISCOVERY, &[""])),
+    value("discovery-endpoints", Rejected(DISCOVERY, &[""])),
     value("discovery-dial-timeout", NO_DISCOVERY),
     value("discovery-request-timeout", NO_DISCOVERY),
     value("discovery-keepalive-time", NO_DISCOVERY),
@@ -85,17 +85,17 @@ const FLAGS: &[EtcdFlag] = &[
     value("discovery-password", NO_DISCOVERY),
     value("discovery-fallback", NO_DISCOVERY),
     value("discovery-proxy", NO_DISCOVERY),
-    value("discovery-srv", Refused(DISCOVERY, &[""])),
+    value("discovery-srv", Rejected(DISCOVERY, &[""])),
     value("discovery-srv-name", NO_DISCOVERY),
     switch("strict-reconfig-check", ALWAYS),
     switch("pre-vote", ALWAYS),
     value("v2-deprecation", NO_V2),
-    value("client-cert-file", Nothing("the server does not open client connections to itself")),
-    value("client-key-file", Nothing("the server does not open client connections to itself")),
-    value("self-signed-cert-validity", Nothing("generated certificates do not expire")),
-    switch("enable-pprof", Nothing("pprof is specific to Go; use `perf` for profiling")),
-    value("metrics", Nothing("all metrics are always exported at /metrics")),
-    value("logger", Nothing("logs always use the zap format")),
+    value("client-cert-file", Ignored("the server does not open client connections to itself")),
+    value("client-key-file", Ignored("the server does not open client connections to itself")),
+    value("self-signed-cert-validity", Ignored("generated certificates do not expire")),
+    switch("enable-pprof", Ignored("pprof is specific to Go; use `perf` for profiling")),
+    value("metrics", Ignored("all metrics are always exported at /metrics")),
+    value("logger", Ignored("logs always use the zap format")),
     switch("enable-distributed-tracing", TRACING),
     value("distributed-tracing-address", TRACING),
     value("distributed-tracing-service-name", TRACING),
@@ -106,15 +106,15 @@ const FLAGS: &[EtcdFlag] = &[
     value("compaction-batch-limit", STEPS),
     value("bootstrap-defrag-threshold-megabytes", NO_DEFRAG),
     value("compaction-sleep-interval", STEPS),
-    value("downgrade-check-time", Nothing("use --feature-level-max to keep a downgrade possible")),
+    value("downgrade-check-time", Ignored("use --feature-level-max to keep a downgrade possible")),
     value("snapshot-catchup-entries", BYTES),
     switch(
         "force-new-cluster",
-        Refused("not supported; use `kontiki rebuild` to recover from quorum loss", OFF),
+        Rejected("not supported; use `kontiki rebuild` to recover from quorum loss", OFF),
     ),
     switch(
         "unsafe-no-fsync",
-        Nothing("writes are always synced to disk before they are acknowledged"),
+        Ignored("writes are always synced to disk before they are acknowledged"),
     ),
     // Flags up to etcd 3.6 that have since become feature gates.
     switch("experimental-initial-corrupt-check", COMPARED),
@@ -125,16 +125,16 @@ const FLAGS: &[EtcdFlag] = &[
     switch("experimental-stop-grpc-service-on-defrag", NO_DEFRAG),
     switch(
         "experimental-set-member-localaddr",
-        Nothing("the operating system selects the source address of peer connections"),
+        Ignored("the operating system selects the source address of peer connections"),
     ),
     // Flags up to etcd 3.5.
-    switch("enable-v2", Refused("the v2 API is not supported", OFF)),
-    value("experimental-enable-v2v3", Refused("the v2 API is not supported", &[""])),
+    switch("enable-v2", Rejected("the v2 API is not supported", OFF)),
+    value("experimental-enable-v2v3", Rejected("the v2 API is not supported", &[""])),
     value(
         "experimental-wait-cluster-ready-timeout",
-        Nothing("the server listens immediately; use /readyz to check readiness"),
+        Ignored("the server listens immediately; use /readyz to check readiness"),
     ),
-    value("proxy", Refused("proxy mode is not supported", &["", "off"])),
+    value("proxy", Rejected("proxy mode is not supported", &["", "off"])),
     value("proxy-failure-wait", NO_PROXY),
     value("proxy-refresh-interval", NO_PROXY),
     value("proxy-dial-timeout", NO_PROXY),
@@ -142,9 +142,9 @@ const FLAGS: &[EtcdFlag] = &[
     value("proxy-read-timeout", NO_PROXY),
     value(
         "log-package-levels",
-        Nothing("per-package log levels are not supported; use --log-level"),
+        Ignored("per-package log levels are not supported; use --log-level"),
     ),
-    switch("debug", Nothing("use `--log-level debug` instead")),
+    switch("debug", Ignored("use `--log-level debug` instead")),
 ];
 
 /// Flags that used to have the prefix `experimental-`. Both names are accepted.
@@ -171,16 +171,16 @@ pub(super) struct EtcdArgs(Vec<(&'static EtcdFlag, String)>);
 impl EtcdArgs {
     /// The ignored flags, each with its reason.
     pub(super) fn ignored(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        self.0.iter().filter_map(|(flag, _)| match flag.fate {
-            Nothing(why) => Some((flag.name, why)),
-            Refused(..) => None,
+        self.0.iter().filter_map(|(flag, _)| match flag.handling {
+            Ignored(why) => Some((flag.name, why)),
+            Rejected(..) => None,
         })
     }
 
     /// The error message for the first rejected flag.
-    pub(super) fn refusal(&self) -> Option<String> {
-        self.0.iter().find_map(|(flag, value)| match flag.fate {
-            Refused(advice, harmless) if !harmless.contains(&value.trim()) => {
+    pub(super) fn rejection(&self) -> Option<String> {
+        self.0.iter().find_map(|(flag, value)| match flag.handling {
+            Rejected(advice, harmless) if !harmless.contains(&value.trim()) => {
                 Some(format!("--{}: {advice}", flag.name))
             }
             _ => None,
@@ -209,9 +209,9 @@ impl Args for EtcdArgs {
     fn augment_args(command: Command) -> Command {
         FLAGS.iter().fold(command, |command, flag| {
             // The help text appears only in docs/configuration.md.
-            let help = match flag.fate {
-                Nothing(reason) => format!("Ignored: {reason}"),
-                Refused(advice, _) => format!("Rejected if enabled: {advice}"),
+            let help = match flag.handling {
+                Ignored(reason) => format!("Ignored: {reason}"),
+                Rejected(advice, _) => format!("Rejected if enabled: {advice}"),
             };
             let mut arg = Arg::new(flag.name).long(flag.name).help(help).hide(true);
             if flag.is_switch {
@@ -247,7 +247,7 @@ mod tests {
             parse(&["--max-wals", "-1", "--pre-vote", "--experimental-compaction-batch-limit=2"]);
         let named: Vec<_> = args.ignored().map(|(name, _)| name).collect();
         assert_eq!(named, ["max-wals", "pre-vote", "compaction-batch-limit"]);
-        assert_eq!(args.refusal(), None);
+        assert_eq!(args.rejection(), None);
     }
 
     #[test]
@@ -257,12 +257,12 @@ mod tests {
             ("--discovery-srv=example.com", "--initial-cluster"),
             ("--enable-v2=true", "v2 API"),
         ] {
-            let refusal = parse(&[arg]).refusal().unwrap();
+            let refusal = parse(&[arg]).rejection().unwrap();
             assert!(refusal.contains(advice), "{refusal}");
         }
         let harmless =
             ["--force-new-cluster=false", "--discovery=", "--proxy=off", "--enable-v2=false"];
-        assert_eq!(parse(&harmless).refusal(), None);
+        assert_eq!(parse(&harmless).rejection(), None);
     }
 
     #[test]

@@ -45,9 +45,9 @@ mod tests {
 
     #[test]
     fn an_unknown_gate_is_rejected() {
-        let told = read("InitialCorruptCheck=true, LeaseCheckpoint=false,").unwrap();
+        let parsed = read("InitialCorruptCheck=true, LeaseCheckpoint=false,").unwrap();
         assert_eq!(
-            told.iter().map(|(name, _)| *name).collect::<Vec<_>>(),
+            parsed.iter().map(|(name, _)| *name).collect::<Vec<_>>(),
             ["InitialCorruptCheck", "LeaseCheckpoint"]
         );
         assert_eq!(read(""), Ok(Vec::new()));

@@ -11,16 +11,16 @@ use tokio::time;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Triggers a purge periodically, for as long as the server runs.
-pub(super) async fn give_back() {
+pub(super) async fn purge_periodically() {
     let mut interval = time::interval(INTERVAL);
     loop {
         interval.tick().await;
-        look();
+        purge();
     }
 }
 
 /// Makes the allocator purge freed memory, by running a short-lived thread.
-fn look() {
+fn purge() {
     // The thread must allocate, or its exit has no effect. If spawning fails, the next tick
     // retries.
     let thread = thread::Builder::new().name("free-memory".into());
@@ -47,7 +47,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(30);
         while before + most / 4 < resident_pages() {
             assert!(Instant::now() < deadline, "freed memory is still resident");
-            look();
+            purge();
             thread::sleep(Duration::from_millis(100));
         }
     }

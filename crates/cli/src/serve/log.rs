@@ -32,7 +32,7 @@ use super::log_outputs::Outputs;
 
 /// The capacity of the log queue. Further lines are dropped, so that a slow reader cannot block the
 /// server.
-const WAITING_MAX: usize = 10_000;
+const QUEUED_LINES_MAX: usize = 10_000;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -46,7 +46,7 @@ pub(super) enum LogFormat {
 pub(super) fn to(outputs: Outputs, level: LevelFilter, format: LogFormat) -> WorkerGuard {
     let filter =
         Targets::new().with_target("kontiki", level).with_default(level.min(LevelFilter::WARN));
-    let lines = NonBlockingBuilder::default().buffered_lines_limit(WAITING_MAX);
+    let lines = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX);
     let (writer, guard) = lines.thread_name("kontiki-lines").finish(outputs);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).event_format(Lines(format));
     tracing_subscriber::registry().with(layer).with(filter).init();

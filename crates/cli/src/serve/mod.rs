@@ -66,13 +66,13 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
             started = Server::start_with(config.clone(), options) => {
                 started.map_err(|error| cannot_start(&error))?
             }
-            reason = stop.asked() => {
+            reason = stop.requested() => {
                 tracing::info!(reason, "stopped during startup");
                 return Ok(());
             }
         };
-        supervisor::tell_ready();
-        tokio::spawn(free_memory::give_back());
+        supervisor::notify_ready();
+        tokio::spawn(free_memory::purge_periodically());
         Box::pin(until_stopped(server, stop)).await
     });
     // A hung task must not keep a stopped server's process alive.
@@ -80,7 +80,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     outcome.map_err(|failure| {
         // Report the failure only once, as the last log line.
         tracing::error!("{failure}");
-        failure.into_told()
+        failure.into_reported()
     })
 }
 
@@ -91,7 +91,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
     let reason = loop {
         let fault = tokio::select! {
             fault = server.failed() => fault,
-            reason = stop.asked() => break reason,
+            reason = stop.requested() => break reason,
         };
         // A corrupt store is resynchronized from the peers. Any other fault ends the process.
         server = tokio::select! {
@@ -105,7 +105,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
                 }
                 Err(error) => return Err(Failure::new(with_causes(&error))),
             },
-            reason = stop.asked() => {
+            reason = stop.requested() => {
                 tracing::info!(reason, "stopped while quarantining the store");
                 return Ok(());
             }
@@ -114,8 +114,8 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
     tracing::info!(reason, "stopping");
     let second = async {
         // A tool that signals both a process and its group delivers one request twice.
-        drop(tokio::time::timeout(SAME_SIGNAL, stop.asked()).await);
-        stop.asked().await
+        drop(tokio::time::timeout(SAME_SIGNAL, stop.requested()).await);
+        stop.requested().await
     };
     tokio::select! {
         done = server.shutdown() => done.map_err(|fault| Failure::new(with_causes(&fault)))?,
@@ -154,7 +154,7 @@ impl Stop {
     }
 
     /// Waits for the next request to stop, and returns its name. Cancel safe.
-    async fn asked(&mut self) -> &'static str {
+    async fn requested(&mut self) -> &'static str {
         let stdin_closed = &mut self.stdin_closed;
         let closed = async {
             match stdin_closed {
@@ -173,7 +173,7 @@ impl Stop {
 }
 
 /// The lines on stdin with which `kontiki dev` injects and clears faults.
-pub(crate) mod trouble {
+pub(crate) mod fault_command {
     pub(crate) const CUT_OFF: &str = "cut-off";
     pub(crate) const DISK_FULL: &str = "disk-full";
     pub(crate) const NONE: &str = "none";
@@ -186,9 +186,9 @@ fn watch_stdin(faults: Faults) -> io::Result<oneshot::Receiver<()>> {
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         for line in io::stdin().lock().split(b'\n').map_while(Result::ok) {
             match str::from_utf8(&line) {
-                Ok(trouble::CUT_OFF) => faults.cut_off(true),
-                Ok(trouble::DISK_FULL) => faults.fill_disk(true),
-                Ok(trouble::NONE) => {
+                Ok(fault_command::CUT_OFF) => faults.cut_off(true),
+                Ok(fault_command::DISK_FULL) => faults.fill_disk(true),
+                Ok(fault_command::NONE) => {
                     faults.cut_off(false);
                     faults.fill_disk(false);
                 }

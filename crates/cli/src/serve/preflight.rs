@@ -79,7 +79,7 @@ pub(crate) fn preflight(args: &PreflightArgs, stdout: &mut dyn io::Write) -> Res
         lines.iter().try_for_each(|line| writeln!(stdout, "{label}: {line}"))?;
     }
     writeln!(stdout, "{} rejected, {} different", rejected.len(), differences.len())?;
-    if rejected.is_empty() { Ok(()) } else { Err(Failure::told()) }
+    if rejected.is_empty() { Ok(()) } else { Err(Failure::reported()) }
 }
 
 fn read<T>(path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, Failure> {

@@ -36,7 +36,7 @@ pub(crate) struct RunFileArgs {
 }
 
 /// Prints a line of a trace.
-fn tell(line: &str) {
+fn print_line(line: &str) {
     // A closed pipe is detected at the end.
     drop(writeln!(io::stdout(), "{line}"));
 }
@@ -100,7 +100,7 @@ impl RunFileArgs {
             made.files.push((path.clone(), Box::new(move || log.borrow_mut().finish())));
         }
         if self.is_printed() {
-            made.listeners.add(Rc::new(RefCell::new(TextTrace::new(tell))));
+            made.listeners.add(Rc::new(RefCell::new(TextTrace::new(print_line))));
         }
         Ok(made)
     }

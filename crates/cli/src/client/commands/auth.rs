@@ -158,7 +158,7 @@ struct Prompt {
 
 impl Prompt {
     fn read(&self, user: &str) -> Result<String, Failure> {
-        if self.interactive { ask_password(user, true) } else { read_line() }
+        if self.interactive { prompt_password(user, true) } else { read_line() }
     }
 }
 
@@ -206,7 +206,7 @@ impl Keys {
 }
 
 /// Prompts for the password of `what`, twice if it is new, or reads a line from stdin.
-pub(in crate::client) fn ask_password(what: &str, is_new: bool) -> Result<String, Failure> {
+pub(in crate::client) fn prompt_password(what: &str, is_new: bool) -> Result<String, Failure> {
     let term = Term::stderr();
     if !term.features().is_attended() {
         return read_line();

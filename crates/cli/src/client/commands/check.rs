@@ -124,7 +124,7 @@ struct Plan {
     time: Option<Duration>,
     timeout: Duration,
     /// Set by a permanent error, which stops further writes.
-    is_refused: Cell<bool>,
+    is_rejected: Cell<bool>,
 }
 
 /// The results. Times are in seconds.
@@ -136,7 +136,7 @@ struct Stats {
     slowest: f64,
     errors: std::collections::BTreeMap<String, u32>,
     /// A permanent error ended the run early.
-    is_refused: bool,
+    is_rejected: bool,
 }
 
 impl Stats {
@@ -157,7 +157,7 @@ impl Stats {
     }
 
     /// Prints any errors, and returns false if there were some.
-    fn tell_errors(&self, stdout: &mut dyn io::Write) -> io::Result<bool> {
+    fn print_errors(&self, stdout: &mut dyn io::Write) -> io::Result<bool> {
         if !self.errors.is_empty() {
             writeln!(stdout, "FAIL: too many errors")?;
         }
@@ -195,16 +195,16 @@ async fn perf(
         pause: Duration::from_secs(1) / rate,
         time: Some(time),
         timeout: client.command_timeout,
-        is_refused: Cell::new(false),
+        is_rejected: Cell::new(false),
     };
     let began = Instant::now();
     let stats = write(plan, clients, rest, client).await?;
     let took = began.elapsed().max(time);
 
-    let mut is_good = stats.tell_errors(stdout)?;
-    if stats.is_refused {
+    let mut is_good = stats.print_errors(stdout)?;
+    if stats.is_rejected {
         writeln!(stdout, "FAIL")?;
-        return Err(Failure::told());
+        return Err(Failure::reported());
     }
     let reached = f64::from(stats.count) / took.as_secs_f64();
     let mut judge = |is_met: bool, good: String, bad: String| {
@@ -229,7 +229,7 @@ async fn perf(
         format!("Stddev too high: {stddev:.6}s"),
     )?;
     writeln!(stdout, "{}", if is_good { "PASS" } else { "FAIL" })?;
-    if is_good { Ok(()) } else { Err(Failure::told()) }
+    if is_good { Ok(()) } else { Err(Failure::reported()) }
 }
 
 async fn datascale(
@@ -247,7 +247,7 @@ async fn datascale(
         pause: Duration::ZERO,
         time: None,
         timeout: client.command_timeout,
-        is_refused: Cell::new(false),
+        is_rejected: Cell::new(false),
     };
     let first = client.endpoints.first().map_or("", String::as_str);
     let before = metric(first, RESIDENT, client).await?;
@@ -262,8 +262,8 @@ async fn datascale(
         after.set(metric(first, RESIDENT, client).await?);
         Ok(())
     });
-    if !stats.await?.tell_errors(stdout)? {
-        return Err(Failure::told());
+    if !stats.await?.print_errors(stdout)? {
+        return Err(Failure::reported());
     }
     let used = (after.get() - before) / 1024.0 / 1024.0;
     Ok(writeln!(stdout, "PASS: Approximate system memory used : {used:.2} MB.")?)
@@ -360,7 +360,7 @@ async fn write_all(
         stats.add(done.map_err(Failure::new)?);
     }
     bar.finish_and_clear();
-    stats.is_refused = plan.is_refused.get();
+    stats.is_rejected = plan.is_rejected.get();
     Ok(stats)
 }
 
@@ -376,7 +376,7 @@ async fn write_some(
     while next.get() < plan.count {
         let place = next.replace(next.get() + 1);
         time::sleep_until(began + plan.pause * place).await;
-        if plan.is_refused.get() || plan.time.is_some_and(|time| time <= began.elapsed()) {
+        if plan.is_rejected.get() || plan.time.is_some_and(|time| time <= began.elapsed()) {
             break;
         }
         let width = plan.key_bytes;
@@ -397,7 +397,7 @@ async fn write_some(
             Ok(Err(status)) => {
                 *stats.errors.entry(describe(&status)).or_default() += 1;
                 if !is_transient(&status) {
-                    plan.is_refused.set(true);
+                    plan.is_rejected.set(true);
                 }
             }
             Err(_) => *stats.errors.entry("request timed out".to_owned()).or_default() += 1,

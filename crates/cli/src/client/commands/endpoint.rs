@@ -99,7 +99,7 @@ pub(super) async fn endpoint(
                 let mut server = client.dial(endpoint).await?;
                 client.read_with_timeout(server.status(StatusRequest {})).await
             };
-            let (rows, missed) = ask_each(&endpoints, "status", ask).await;
+            let (rows, missed) = query_each(&endpoints, "status", ask).await;
             client.output(stdout).endpoint_status(&rows)?;
             missed
         }
@@ -108,7 +108,7 @@ pub(super) async fn endpoint(
                 let mut server = client.dial(endpoint).await?;
                 client.read_with_timeout(server.hash_kv(HashKvRequest { revision })).await
             };
-            let (rows, missed) = ask_each(&endpoints, "hash", ask).await;
+            let (rows, missed) = query_each(&endpoints, "hash", ask).await;
             client.output(stdout).hashes(&rows)?;
             missed
         }
@@ -116,7 +116,7 @@ pub(super) async fn endpoint(
 }
 
 /// Returns the responses, and a failure if any are missing.
-async fn ask_each<T>(
+async fn query_each<T>(
     endpoints: &[String],
     what: &str,
     ask: impl AsyncFn(&str) -> Result<T, Failure>,
@@ -215,7 +215,7 @@ pub(super) async fn defrag(
             }
         }
     }
-    if has_failed { Err(Failure::told()) } else { Ok(()) }
+    if has_failed { Err(Failure::reported()) } else { Ok(()) }
 }
 
 pub(super) async fn defragment(endpoint: &str, client: &ClientArgs) -> Result<(), Failure> {

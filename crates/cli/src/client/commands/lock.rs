@@ -162,11 +162,12 @@ async fn listen(
                 };
                 let kvs: Vec<_> = answer.kv.into_iter().collect();
                 let count = i64::try_from(kvs.len()).unwrap_or_default();
-                let told = pb::RangeResponse { header: answer.header, kvs, more: false, count };
-                if known.as_ref() != Some(&told.kvs) {
-                    client.output(stdout).get(&told)?;
+                let leader_key =
+                    pb::RangeResponse { header: answer.header, kvs, more: false, count };
+                if known.as_ref() != Some(&leader_key.kvs) {
+                    client.output(stdout).get(&leader_key)?;
                     stdout.flush()?;
-                    known = Some(told.kvs);
+                    known = Some(leader_key.kvs);
                 }
             },
             Err(status) => status,

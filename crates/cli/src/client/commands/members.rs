@@ -137,7 +137,7 @@ pub(super) async fn members(
     let said = match action {
         Action::List { .. } => return Ok(client.output(stdout).members(&before)?),
         Action::Add { name, peer_urls, learner } => {
-            refuse_used_name(&before, &name, None)?;
+            reject_used_name(&before, &name, None)?;
             let urls = split(&peer_urls);
             let add = MemberAddRequest { peer_ur_ls: urls, is_learner: learner };
             let added = client.with_timeout(server.member_add(add)).await?;
@@ -149,36 +149,36 @@ pub(super) async fn members(
         Action::Replace { old, peer_urls, name, force } => {
             let old = find(&before, &old)?;
             if !force {
-                refuse_needed(&before, old, client).await?;
+                reject_needed(&before, old, client).await?;
             }
             let urls = peer_urls.as_deref().map_or_else(|| old.peer_ur_ls.clone(), split);
             let name = name.unwrap_or_else(|| old.name.clone());
-            refuse_used_name(&before, &name, Some(old.id))?;
+            reject_used_name(&before, &name, Some(old.id))?;
             let replace = MemberReplaceRequest::new(old.id, urls.clone());
             let added = client.with_timeout(server.member_replace(replace)).await?;
             let id = added.member.map_or(0, |member| member.id);
             format!(
                 "{}\nThe new member replaces {} once it has caught up.\n{}",
-                told(&before, id, "added to"),
-                shown(old),
+                describe_change(&before, id, "added to"),
+                display_name(old),
                 start_command(&before, Some(old), &name, &urls, client)
             )
         }
         Action::Remove { member } => {
             let id = find(&before, &member)?.id;
             client.with_timeout(server.member_remove(MemberRemoveRequest { id })).await?;
-            told(&before, id, "removed from")
+            describe_change(&before, id, "removed from")
         }
         Action::Promote { member } => {
             let id = find(&before, &member)?.id;
             client.with_timeout(server.member_promote(MemberPromoteRequest { id })).await?;
-            told(&before, id, "promoted in")
+            describe_change(&before, id, "promoted in")
         }
         Action::Update { member, peer_urls } => {
             let id = find(&before, &member)?.id;
             let update = MemberUpdateRequest { id, peer_ur_ls: split(&peer_urls) };
             client.with_timeout(server.member_update(update)).await?;
-            told(&before, id, "updated in")
+            describe_change(&before, id, "updated in")
         }
     };
     if client.write_out == Format::Simple {
@@ -206,7 +206,11 @@ fn describe_added(
         return format!(
             "{}\n\nETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\n\
              ETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"",
-            told(before, id, if is_learner { "added as learner to" } else { "added to" }),
+            describe_change(
+                before,
+                id,
+                if is_learner { "added as learner to" } else { "added to" }
+            ),
             cluster.collect::<Vec<_>>().join(","),
             urls.join(","),
         );
@@ -216,13 +220,13 @@ fn describe_added(
     } else {
         "The member joins as a learner and is promoted automatically once it has caught up."
     };
-    let text = told(before, id, "added to");
+    let text = describe_change(before, id, "added to");
     let start = start_command(before, None, name, &urls, client);
     format!("{text}\n{fate}\n{start}\nTo undo this change, run: kontiki members remove {id:x}")
 }
 
 /// Matches etcdctl's output.
-fn told(list: &MemberListResponse, id: u64, what: &str) -> String {
+fn describe_change(list: &MemberListResponse, id: u64, what: &str) -> String {
     let cluster = list.header.map_or(0, |header| header.cluster_id);
     format!("Member {id:16x} {what} cluster {cluster:16x}")
 }
@@ -246,7 +250,7 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
     let id = u64::from_str_radix(name.strip_prefix("0x").unwrap_or(name), 16).ok();
     let member = list.members.iter().find(|member| Some(member.id) == id);
     member.ok_or_else(|| {
-        let known: Vec<String> = list.members.iter().map(shown).collect();
+        let known: Vec<String> = list.members.iter().map(display_name).collect();
         Failure::new(format!(
             "member {name} not found; current members: {} (members that have not started yet are \
              listed by ID)",
@@ -257,7 +261,7 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
 
 /// Rejects a name that a member other than `except` uses. The servers cannot check this: in etcd's
 /// API a member has no name until it has started.
-fn refuse_used_name(
+fn reject_used_name(
     list: &MemberListResponse,
     name: &str,
     except: Option<u64>,
@@ -275,17 +279,17 @@ fn refuse_used_name(
 
 /// Rejects replacing a reachable member while another voter is unreachable. That is usually the
 /// wrong member, and stopping it may lose the quorum.
-async fn refuse_needed(
+async fn reject_needed(
     list: &MemberListResponse,
     old: &Member,
     client: &ClientArgs,
 ) -> Result<(), Failure> {
-    if old.is_learner || !answers(old, client).await {
+    if old.is_learner || !responds(old, client).await {
         return Ok(());
     }
     for other in list.members.iter().filter(|other| !other.is_learner && other.id != old.id) {
-        if !answers(other, client).await {
-            let (old, other) = (shown(old), shown(other));
+        if !responds(other, client).await {
+            let (old, other) = (display_name(old), display_name(other));
             return Err(Failure::new(format!(
                 "cannot replace {old}: {old} is reachable but {other} is not, so the cluster \
                  could lose quorum; restart or replace {other} first, or pass --force"
@@ -296,7 +300,7 @@ async fn refuse_needed(
 }
 
 /// Whether a member responds at its advertised client URLs.
-async fn answers(member: &Member, client: &ClientArgs) -> bool {
+async fn responds(member: &Member, client: &ClientArgs) -> bool {
     for endpoint in &member.client_ur_ls {
         if status_of(endpoint, client).await.is_ok() {
             return true;
@@ -306,7 +310,7 @@ async fn answers(member: &Member, client: &ClientArgs) -> bool {
 }
 
 /// The display name of a member.
-fn shown(member: &Member) -> String {
+fn display_name(member: &Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) }
 }
 
@@ -403,8 +407,8 @@ async fn leader(
     list: &MemberListResponse,
     client: &ClientArgs,
 ) -> Result<(Connection, u64), Failure> {
-    let told = list.members.iter().flat_map(|member| &member.client_ur_ls);
-    for endpoint in client.endpoints.iter().chain(told) {
+    let advertised = list.members.iter().flat_map(|member| &member.client_ur_ls);
+    for endpoint in client.endpoints.iter().chain(advertised) {
         let Ok(mut candidate) = client.dial(endpoint).await else {
             continue;
         };

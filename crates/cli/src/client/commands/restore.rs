@@ -6,7 +6,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_server::{Restore, ServerConfig};
 
-use super::snapshot::told;
+use super::snapshot::to_failure;
 use crate::{failure::Failure, program::Program};
 
 #[derive(Args, Debug)]
@@ -127,7 +127,7 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
         bar.set_position(done);
     });
     bar.finish_and_clear();
-    let restored = restored.map_err(|error| told(&error))?;
+    let restored = restored.map_err(|error| to_failure(&error))?;
 
     let dirs: Vec<String> = servers.iter().map(|one| one.data_dir.display().to_string()).collect();
     let (keys, revision) = (restored.keys, restored.revision);

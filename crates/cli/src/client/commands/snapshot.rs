@@ -98,18 +98,16 @@ impl Offline {
                 } else {
                     BackupSummary::of
                 };
-                Ok(output.backup(&read(&file).map_err(|error| told(&error))?)?)
+                Ok(output.backup(&read(&file).map_err(|error| to_failure(&error))?)?)
             }
             Self::Restore(args) => restore(&args, output.stdout),
-            Self::Hashkv(HashArgs { file, rev }) => {
-                Ok(output
-                    .backup_hash(&BackupHash::of(&file, rev).map_err(|error| told(&error))?)?)
-            }
+            Self::Hashkv(HashArgs { file, rev }) => Ok(output
+                .backup_hash(&BackupHash::of(&file, rev).map_err(|error| to_failure(&error))?)?),
         }
     }
 }
 
-pub(super) fn told(error: &BackupError) -> Failure {
+pub(super) fn to_failure(error: &BackupError) -> Failure {
     match error {
         BackupError::Config(_) => Failure::usage(error),
         BackupError::Sum { path }
@@ -201,7 +199,7 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
             version = answer.version;
         }
         out.sync_all().map_err(failed)?;
-        BackupSummary::of(&part).map_err(|error| told(&error))?;
+        BackupSummary::of(&part).map_err(|error| to_failure(&error))?;
         fs::rename(&part, &file).map_err(failed)
     };
     let done = received.await;

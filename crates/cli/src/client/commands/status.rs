@@ -73,12 +73,12 @@ async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row
             rows.push(row);
         }
     }
-    let told = unknown.iter().map(|member| {
+    let missing = unknown.iter().map(|member| {
         let name =
             if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) };
         format!("{name}: client URL not known yet; start the member, or add its URL to --endpoints")
     });
-    told.collect()
+    missing.collect()
 }
 
 /// Reports a missing leader.

@@ -316,10 +316,10 @@ async fn measure(
     args: &TopArgs,
     client: &ClientArgs,
 ) -> (Vec<TopResponse>, Vec<String>) {
-    let asked = ask(endpoints, servers, args, client).await;
+    let asked = query(endpoints, servers, args, client).await;
     let Some(missing) = missing_time(&asked.0) else { return asked };
     time::sleep(missing).await;
-    ask(endpoints, servers, args, client).await
+    query(endpoints, servers, args, client).await
 }
 
 /// The time until these sampling windows reach [`TIME_MIN`].
@@ -329,7 +329,7 @@ fn missing_time(answers: &[TopResponse]) -> Option<Duration> {
 }
 
 /// Queries each server and reports failures. Connections are cached in `servers`.
-async fn ask(
+async fn query(
     endpoints: &[String],
     servers: &mut BTreeMap<String, Connection>,
     args: &TopArgs,

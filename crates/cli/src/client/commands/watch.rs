@@ -177,7 +177,7 @@ impl Session {
     ) -> Result<Option<Status>, Failure> {
         // The stream is opened with the first watcher.
         while self.watchers.is_empty() {
-            if self.hear().await.is_none() {
+            if self.next_request().await.is_none() {
                 return Ok(None);
             }
         }
@@ -193,18 +193,18 @@ impl Session {
         loop {
             tokio::select! {
                 answer = answers.message() => match answer {
-                    Ok(Some(answer)) => self.tell(client, &answer, stdout)?,
+                    Ok(Some(answer)) => self.print_response(client, &answer, stdout)?,
                     Ok(None) => return Ok(gone()),
                     Err(status) => return Ok(Some(status)),
                 },
-                request = self.hear(), if self.lines.is_some() => if let Some(request) = request
+                request = self.next_request(), if self.lines.is_some() => if let Some(request) = request
                     && requests.send(request).await.is_err() { return Ok(gone()) },
             }
         }
     }
 
     /// Returns the next request from the input, or `None` at its end.
-    async fn hear(&mut self) -> Option<pb::WatchRequest> {
+    async fn next_request(&mut self) -> Option<pb::WatchRequest> {
         loop {
             let Some(line) = self.lines.as_mut()?.recv().await else {
                 self.lines = None;
@@ -226,7 +226,7 @@ impl Session {
         }
     }
 
-    fn tell(
+    fn print_response(
         &mut self,
         client: &ClientArgs,
         answer: &pb::WatchResponse,

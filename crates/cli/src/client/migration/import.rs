@@ -41,7 +41,7 @@ Examples:
   kontiki import --from 10.0.0.1:2379 --once             # exit once the clusters match";
 
 /// The limit on repair passes. Needing more means that another client writes to the destination.
-const MENDINGS_MAX: u32 = 3;
+const REPAIRS_MAX: u32 = 3;
 
 /// The number of comparisons before reporting that clients still write to the source.
 const COMPARISONS_MAX: u32 = 3;
@@ -351,7 +351,7 @@ impl Import {
     fn mend(&self, compared: &Compared, mendings: u32) -> Result<(), Failure> {
         let Compared { different, first, .. } = compared;
         let first = String::from_utf8_lossy(first.as_deref().unwrap_or_default()).into_owned();
-        if MENDINGS_MAX < mendings {
+        if REPAIRS_MAX < mendings {
             return Err(Failure::new(format!(
                 "{different} keys still differ after repeated copies (first key: {first}); \
                  another client is writing to the destination; stop it and rerun the import"

@@ -27,7 +27,7 @@ Examples:
   kontiki make-mirror https://10.0.1.1:2379 --dest-cacert ca.crt --dest-user root";
 
 /// Interval between progress reports.
-const PAUSE: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub(crate) struct MakeMirrorArgs {
@@ -122,7 +122,7 @@ pub(in crate::client) async fn make_mirror(
         let destination = args.destination(client);
         let to = Side::connect("the destination", "--dest-", destination, Rc::clone(&progress));
         let to = to.await?;
-        refuse_itself(&from, &to, &args.scope()).await?;
+        reject_same_cluster(&from, &to, &args.scope()).await?;
         let writer = Rc::new(Writer::new(Rc::clone(&to), None));
         let progress = Rc::clone(&progress);
         Ok::<_, Failure>(Copy {
@@ -138,7 +138,7 @@ pub(in crate::client) async fn make_mirror(
     let local = LocalSet::new();
     let copy = local.run_until(begin).await?;
     let mut work = pin!(local.run_until(mirror(&args, &copy)));
-    let mut pause = time::interval_at(time::Instant::now() + PAUSE, PAUSE);
+    let mut pause = time::interval_at(time::Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     loop {
         tokio::select! {
             done = &mut work => {
@@ -155,7 +155,7 @@ pub(in crate::client) async fn make_mirror(
 }
 
 /// A mirror that replicates its own writes would loop forever.
-async fn refuse_itself(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), Failure> {
+async fn reject_same_cluster(from: &Side, to: &Rc<Side>, scope: &Scope) -> Result<(), Failure> {
     if !scope.to.starts_with(&scope.from) || from.cluster_id().await? != to.cluster_id().await? {
         return Ok(());
     }
@@ -185,17 +185,17 @@ async fn mirror(args: &MakeMirrorArgs, copy: &Copy) -> Result<(), Failure> {
     let ops_max = usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX);
     let next = if args.rev == 0 {
         tokio::select! {
-            copied = copy.pass(0, Task::Copy, ops_max) => copied.map_err(told)?.revision + 1,
+            copied = copy.pass(0, Task::Copy, ops_max) => copied.map_err(to_failure)?.revision + 1,
             _ = interrupts.recv() => return Err(Failure::new("interrupted: not all keys were copied")),
         }
     } else {
         args.rev
     };
-    Follower::new(copy, next, ops_max).follow(&mut interrupts).await.map_err(told)
+    Follower::new(copy, next, ops_max).follow(&mut interrupts).await.map_err(to_failure)
 }
 
 /// Keys deleted in compacted revisions would remain at the destination.
-fn told(stop: Stop) -> Failure {
+fn to_failure(stop: Stop) -> Failure {
     match stop {
         Stop::Failed(failure) => failure,
         Stop::Behind(_) => Failure::new(

@@ -13,10 +13,10 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 /// The client does not limit the response size by default.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// The limit for requests that can be retried with a smaller page.
-const SMALL_ANSWER_BYTES_MAX: usize = 64 << 20;
+const SMALL_RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Clones share the connection.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(in crate::client) fn new(channel: Channel) -> Self {
-        let grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Self { grpc, token: None }
     }
 
@@ -60,12 +60,12 @@ impl Connection {
     ) -> Self {
         let or = |limit: Option<usize>, default| limit.filter(|it| *it != 0).unwrap_or(default);
         let grpc = self.grpc.max_encoding_message_size(or(send, usize::MAX));
-        Self { grpc: grpc.max_decoding_message_size(or(receive, ANSWER_BYTES_MAX)), ..self }
+        Self { grpc: grpc.max_decoding_message_size(or(receive, RESPONSE_BYTES_MAX)), ..self }
     }
 
     /// Rejects very large responses before buffering them.
-    pub(in crate::client) fn with_small_answers(self) -> Self {
-        Self { grpc: self.grpc.max_decoding_message_size(SMALL_ANSWER_BYTES_MAX), ..self }
+    pub(in crate::client) fn with_small_responses(self) -> Self {
+        Self { grpc: self.grpc.max_decoding_message_size(SMALL_RESPONSE_BYTES_MAX), ..self }
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

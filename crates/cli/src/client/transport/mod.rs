@@ -103,11 +103,11 @@ impl ClientArgs {
     }
 
     /// Prompts for a user's password once.
-    fn asked_password(&self, user: &str) -> Result<String, Failure> {
+    fn prompted_password(&self, user: &str) -> Result<String, Failure> {
         if let Some(known) = self.asked.get() {
             return Ok(known.clone());
         }
-        let password = auth::ask_password(user, false)?;
+        let password = auth::prompt_password(user, false)?;
         Ok(self.asked.get_or_init(|| password).clone())
     }
 
@@ -143,7 +143,7 @@ impl ClientArgs {
             }
             (Some((name, password)), _) => (name, password.to_owned()),
             (None, Some(password)) => (&**user, password.clone()),
-            (None, None) => (&**user, self.asked_password(user)?),
+            (None, None) => (&**user, self.prompted_password(user)?),
         };
         self.with_timeout(server.log_in(name, &password)).await?;
         Ok(server)

@@ -156,7 +156,7 @@ pub(in crate::client) struct Observed {
 }
 
 impl Observed {
-    fn tell(&mut self, answered: Answered) {
+    fn report(&mut self, answered: Answered) {
         if let Some(first) = self.first.take() {
             // The receiver is gone after a timeout.
             drop(first.send(answered));
@@ -165,7 +165,7 @@ impl Observed {
 
     fn note<T>(&mut self, done: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if let Poll::Ready(Err(error)) = &done {
-            self.tell(Err(error.to_string()));
+            self.report(Err(error.to_string()));
         }
         done
     }
@@ -180,7 +180,7 @@ impl AsyncRead for Observed {
         let this = self.get_mut();
         let read = Pin::new(&mut this.stream).poll_read(cx, buf);
         if matches!(read, Poll::Ready(Ok(()))) {
-            this.tell(Ok(()));
+            this.report(Ok(()));
         }
         this.note(read)
     }

@@ -24,7 +24,7 @@ use crate::{
 const TTL: i64 = 5;
 
 /// Interval for polling another import's lease.
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(in crate::client) struct Heartbeat {
     to: Rc<Side>,
@@ -60,16 +60,16 @@ impl Heartbeat {
 
 /// Returns whether the lease is being renewed. If not, waits for it to expire.
 pub(in crate::client) async fn is_alive(to: &Side, id: i64) -> Result<bool, Failure> {
-    let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
+    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
     let mut before = i64::MAX;
     loop {
-        let told = to.ask(async |mut server| server.lease_time_to_live(asked).await).await;
-        let ttl = told.map_err(|status| to.failure(&status))?.ttl;
+        let response = to.ask(async |mut server| server.lease_time_to_live(request).await).await;
+        let ttl = response.map_err(|status| to.failure(&status))?.ttl;
         if ttl < 0 || before < ttl {
             return Ok(0 <= ttl);
         }
         before = ttl;
-        time::sleep(LOOK_PAUSE).await;
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 

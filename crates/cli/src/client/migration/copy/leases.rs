@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(200);
 const ENDED_TTL: i64 = 60;
 
 /// The number of concurrent lease requests.
-const AT_ONCE: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 
 pub(in crate::client) struct Leases {
     from: Rc<Side>,
@@ -73,7 +73,7 @@ impl Leases {
         for id in missing {
             let leases = Rc::clone(self);
             granting.spawn_local(async move { leases.grant(id).await });
-            if AT_ONCE <= granting.len()
+            if IN_FLIGHT_MAX <= granting.len()
                 && let Some(granted) = granting.join_next().await
             {
                 granted.map_err(Failure::new)??;
@@ -86,10 +86,11 @@ impl Leases {
     }
 
     async fn grant(&self, id: i64) -> Result<(), Failure> {
-        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let told = self.from.ask(async |mut server| server.lease_time_to_live(asked).await).await;
-        let told = told.map_err(|status| self.from.failure(&status))?;
-        let ttl = if told.ttl < 0 { ENDED_TTL } else { told.granted_ttl.max(1) };
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let response =
+            self.from.ask(async |mut server| server.lease_time_to_live(request).await).await;
+        let response = response.map_err(|status| self.from.failure(&status))?;
+        let ttl = if response.ttl < 0 { ENDED_TTL } else { response.granted_ttl.max(1) };
         let grant = pb::LeaseGrantRequest { ttl, id };
         let granted = self.to.ask(async |mut server| server.lease_grant(grant).await).await;
         match granted {
@@ -133,9 +134,10 @@ impl Leases {
 
     /// Revokes a lease that has ended at the source, once the deletion of its keys is replicated.
     async fn end(&self, id: i64) -> Result<(), Status> {
-        let asked = pb::LeaseTimeToLiveRequest { id, keys: true };
-        let told = self.to.ask(async |mut server| server.lease_time_to_live(asked).await).await?;
-        if !told.keys.is_empty() {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+        let response =
+            self.to.ask(async |mut server| server.lease_time_to_live(request).await).await?;
+        if !response.keys.is_empty() {
             return Ok(());
         }
         self.known.borrow_mut().remove(&id);
@@ -168,7 +170,7 @@ impl Leases {
         if ids.is_empty() {
             return Ok(());
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let renew = async |mut server: crate::client::Connection| {
             let (requests, queued) = mpsc::channel(ids.len());
             for &id in &ids {
@@ -178,14 +180,14 @@ impl Leases {
             drop(requests);
             let mut answers = server.keep_leases_alive(queued).await?;
             while let Some(answer) = answers.message().await? {
-                self.take_renewal(&answer, asked);
+                self.take_renewal(&answer, sent_at);
             }
             Ok(())
         };
         self.to.ask(renew).await
     }
 
-    fn take_renewal(&self, answer: &pb::LeaseKeepAliveResponse, asked: Instant) {
+    fn take_renewal(&self, answer: &pb::LeaseKeepAliveResponse, sent_at: Instant) {
         let mut known = self.known.borrow_mut();
         if answer.ttl <= 0 {
             // A lease that was revoked here is no longer tracked.
@@ -193,7 +195,7 @@ impl Leases {
                 self.is_lost.set(true);
             }
         } else if let Some(known) = known.get_mut(&answer.id) {
-            known.due = asked + renewal_interval(known.ttl.min(answer.ttl));
+            known.due = sent_at + renewal_interval(known.ttl.min(answer.ttl));
         }
     }
 }

@@ -121,7 +121,7 @@ async fn stream(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Res
 
 /// Sends one page. Returns `false` after the last one.
 async fn page(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Result<bool, Status> {
-    let read = side.ask(async |server| server.with_small_answers().range(request.clone()).await);
+    let read = side.ask(async |server| server.with_small_responses().range(request.clone()).await);
     let answer = match read.await {
         Err(status) if status.message().contains("larger than") || is_too_large(&status) => {
             if request.limit == 1 {

@@ -19,7 +19,7 @@ use super::{
 use crate::failure::Failure;
 
 /// The maximum number of transactions in flight.
-const AT_ONCE: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 
 /// The mode of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl Writes {
     }
 
     async fn begin(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
-        if AT_ONCE <= self.under_way.len() {
+        if IN_FLIGHT_MAX <= self.under_way.len() {
             self.wait().await?;
         }
         let writer = Rc::clone(&self.writer);

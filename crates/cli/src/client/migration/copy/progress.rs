@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 /// Interval between lines without a terminal.
-const PAUSE: Duration = Duration::from_secs(10);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 const BAR: &str = "{msg} {bar:30} {human_pos} of {human_len} keys, {per_sec}, {eta} left";
 
@@ -19,13 +19,13 @@ pub(in crate::client) struct Progress {
     bar: ProgressBar,
     /// The current phase.
     work: Cell<&'static str>,
-    told: Cell<Instant>,
+    printed_at: Cell<Instant>,
 }
 
 impl Progress {
     pub(in crate::client) fn new() -> Self {
-        let (work, told) = (Cell::new(""), Cell::new(Instant::now()));
-        Self { bar: ProgressBar::no_length(), work, told }
+        let (work, printed_at) = (Cell::new(""), Cell::new(Instant::now()));
+        Self { bar: ProgressBar::no_length(), work, printed_at }
     }
 
     /// Prints a permanent line.
@@ -37,7 +37,7 @@ impl Progress {
     /// Starts a phase with the given number of keys.
     pub(super) fn begin(&self, work: &'static str, keys: i64) {
         self.work.set(work);
-        self.told.set(Instant::now());
+        self.printed_at.set(Instant::now());
         self.bar.reset();
         self.bar.set_length(u64::try_from(keys).unwrap_or_default());
         self.bar.set_message(work);
@@ -49,8 +49,8 @@ impl Progress {
     /// Advances by the given number of keys.
     pub(super) fn add(&self, keys: u64) {
         self.bar.inc(keys);
-        if self.bar.is_hidden() && PAUSE <= self.told.get().elapsed() {
-            self.told.set(Instant::now());
+        if self.bar.is_hidden() && LINE_INTERVAL <= self.printed_at.get().elapsed() {
+            self.printed_at.set(Instant::now());
             let (done, all) = (self.bar.position(), self.bar.length().unwrap_or_default());
             self.say(&format!("{}: {done} of {all} keys", self.work.get()));
         }
