@@ -1,6 +1,6 @@
 //! The settings of a running server, resolved once from both public configuration types.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use kontiki::ReadMode;
 use kontiki_tls::TlsOptions;
@@ -68,7 +68,7 @@ pub(crate) struct MemberTls {
     /// Whether it does so with a certificate from `--auto-tls`.
     pub(crate) is_generated: bool,
     pub(crate) client: TlsOptions,
-    pub(crate) peer_ca_file: Option<PathBuf>,
+    pub(crate) peer: TlsOptions,
 }
 
 impl MemberTls {
@@ -80,7 +80,7 @@ impl MemberTls {
             is_enabled,
             is_generated: is_enabled && options.client_auto_tls && !has_certificate,
             client: options.client_tls.clone(),
-            peer_ca_file: options.peer_tls.trusted_ca_file.clone(),
+            peer: options.peer_tls.clone(),
         }
     }
 }

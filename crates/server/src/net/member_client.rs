@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_tls::{Stream, Tls, TlsOptions};
+use kontiki_tls::{Stream, Tls};
 use tokio::{
     net::TcpStream,
     sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
@@ -132,27 +132,74 @@ async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 ///
 /// `--trusted-ca-file` alone is not enough: it also makes client certificates mandatory, so many
 /// clusters with a private CA do not set it.
+///
+/// The peer CA is trusted only for the names on the peer allowlists.
 async fn load(settings: MemberTls) -> io::Result<Vec<Tls>> {
-    let MemberTls { client, peer_ca_file, is_generated, .. } = settings;
-    let mut ca_files: Vec<_> = [&client.trusted_ca_file, &client.cert_file, &peer_ca_file]
-        .into_iter()
-        .filter(|file| file.is_some() && !is_generated)
-        .cloned()
-        .collect();
-    ca_files.push(None); // the system's root certificates
-    let load_one = move |ca_file| {
-        let mut options = TlsOptions::clone(&client);
-        options.trusted_ca_file = ca_file;
-        options.protocols = vec!["http/1.1".to_owned()];
-        options.allows_plain_text = false;
-        options.skips_verification = is_generated; // no CA can verify a generated certificate
+    let MemberTls { client, peer, is_generated, .. } = settings;
+    let mut base = client.clone();
+    base.trusted_ca_file = None;
+    base.protocols = vec!["http/1.1".to_owned()];
+    base.allows_plain_text = false;
+    base.skips_verification = is_generated; // no CA can verify a generated certificate
+    // These lists restrict this member's clients, not the servers that it connects to.
+    base.allowed_common_names.clear();
+    base.allowed_hosts.clear();
+    let sources = [
+        (client.trusted_ca_file, Vec::new(), Vec::new()),
+        (client.cert_file, Vec::new(), Vec::new()),
+        (peer.trusted_ca_file, peer.allowed_common_names, peer.allowed_hosts),
+    ];
+    let sources = sources.into_iter().filter(move |(file, ..)| file.is_some() && !is_generated);
+    let sources = sources.chain([(None, Vec::new(), Vec::new())]); // the system's root certificates
+    let load_one = move |source| {
+        let mut options = base.clone();
+        (options.trusted_ca_file, options.allowed_common_names, options.allowed_hosts) = source;
         Tls::new(options).ok()
     };
     let contexts: Vec<Tls> =
-        task::spawn_blocking(move || ca_files.into_iter().filter_map(load_one).collect()).await?;
+        task::spawn_blocking(move || sources.filter_map(load_one).collect()).await?;
     if contexts.is_empty() { Err(no_trusted_ca()) } else { Ok(contexts) }
 }
 
 fn no_trusted_ca() -> io::Error {
     io::Error::other("no trusted CA certificates could be loaded")
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_tls::{TlsOptions, make_certificates};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_peer_ca_is_trusted_only_for_allowed_peers() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = make_certificates(dir.path(), vec!["127.0.0.1".to_owned()]).unwrap();
+        let mut server = TlsOptions::default();
+        (server.cert_file, server.key_file) = (Some(files.cert_file), Some(files.key_file));
+        server.skips_verification = true;
+        let server = Tls::new(server).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            loop {
+                drop(server.accept(listener.accept().await.unwrap().0).await);
+            }
+        });
+        for (name, host, is_accepted) in [
+            ("kontiki", "127.0.0.1", true),
+            ("other", "127.0.0.1", false),
+            ("kontiki", "other.test", false),
+        ] {
+            let (mut client, mut peer) = (TlsOptions::default(), TlsOptions::default());
+            client.allowed_hosts = vec!["app.test".to_owned()];
+            peer.trusted_ca_file = Some(files.ca_file.clone());
+            peer.allowed_common_names = vec![name.to_owned()];
+            peer.allowed_hosts = vec![host.to_owned()];
+            let settings = MemberTls { is_enabled: true, is_generated: false, client, peer };
+            let result = MemberClient::new(settings).connect(&url, true).await;
+            assert_eq!(result.is_ok(), is_accepted, "{name} {host}: {result:?}");
+        }
+    }
 }
