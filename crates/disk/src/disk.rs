@@ -1,8 +1,8 @@
-//! The dozen calls through which the project reaches a file system.
+//! The traits through which Kontiki accesses a file system.
 //!
-//! Everything that is written goes through here, so that one simulated disk can lose, tear,
-//! fill and rot everything that is written. Paths are relative to nothing: callers name whole
-//! paths. All calls block.
+//! Every write goes through them, so one simulated disk can inject lost writes, torn writes, a full
+//! disk and bit rot everywhere. There is no base directory: callers pass complete paths. All calls
+//! block.
 
 use std::{
     fmt, io,
@@ -112,7 +112,7 @@ pub struct DiskSpace {
 }
 
 /// An open file. Reads and writes are positional, so threads do not share a cursor.
-#[expect(clippy::len_without_is_empty, reason = "nobody asks a segment whether it is empty")]
+#[expect(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Reads exactly `buf.len()` bytes starting at `offset`.
     ///

@@ -27,8 +27,8 @@ impl Disk for RealDisk {
                     result => result?,
                 }
             }
-            // Who made one that is here may have died before its name was durable, or may never
-            // have seen to that. In a directory that is closed to us it is not our affair.
+            // An existing directory may not be durable: its creator may have crashed before syncing
+            // the parent, or never synced it. Skip the sync only if the parent is inaccessible.
             match self.sync_dir(holder) {
                 Err(error) if is_here && is_closed(&error) => {}
                 result => result?,
@@ -75,16 +75,16 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         match open(dir, OpenOptions::new().read(true))?.sync_all() {
-            // The file system has no such call for directories (EINVAL, ENOTSUP): it keeps names in
-            // its own way, and there is nothing more that can be done for them.
+            // The file system does not support `fsync` on directories (EINVAL, ENOTSUP), so there
+            // is no further way to make the entries durable.
             Err(error) if is_no_such_call(&error) => Ok(()),
             result => result,
         }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        // The file stays when the lock goes: to remove it would open a window in which two
-        // processes lock two files of the same name.
+        // The file is kept after unlocking. Removing it would allow two processes to lock different
+        // files with the same name.
         let mut options = OpenOptions::new();
         let file = open(path, options.read(true).write(true).create(true).truncate(false))?;
         match file.try_lock() {
@@ -105,8 +105,7 @@ fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
     wait_out(format_args!("open {}", path.display()), || options.open(path))
 }
 
-/// The directories that have to be there, from the outermost on, each after the one that holds its
-/// name.
+/// Each directory of the path with its parent, as `(parent, directory)`, outermost first.
 fn names_on_the_way(dir: &Path) -> Vec<(&Path, &Path)> {
     let mut names = Vec::new();
     for dir in dir.ancestors() {
@@ -138,7 +137,7 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // What an attempt has written of it is written again, the same bytes at the same place.
+        // Retrying after a partial write is safe: it writes the same bytes at the same offset.
         wait_out("write a file", || self.file.write_all_at(bytes, offset))
     }
 
@@ -158,13 +157,13 @@ impl DiskFile for RealFile {
     fn uncache(&self, offset: u64, len: u64) {
         use rustix::fs::{Advice, fadvise};
         if let Some(len) = std::num::NonZeroU64::new(len) {
-            // A system that knows no such advice reads from its cache.
+            // If the advice is not supported, reads keep using the cache.
             fadvise(&self.file, offset, Some(len), Advice::DontNeed).unwrap_or_default();
         }
     }
 }
 
-/// The kernel frees the lock when the file is closed, be it by the death of the process.
+/// The kernel releases the lock when the file is closed, including when the process dies.
 #[derive(Debug)]
 struct RealLock {
     _file: File,
@@ -176,10 +175,10 @@ impl DiskLock for RealLock {}
 mod tests {
     use super::*;
 
-    /// Some file systems of networks and of users have no `fsync` for directories. Nor has this one.
+    /// Like some network and FUSE file systems, procfs does not support `fsync` on directories.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_directory_that_cannot_be_synced_is_no_failure() {
+    fn an_unsupported_directory_sync_is_not_an_error() {
         let dir = Path::new("/proc");
         let error = File::open(dir).and_then(|dir| dir.sync_all()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
@@ -187,10 +186,10 @@ mod tests {
         RealDisk.create_dir_all(&dir.join("self")).unwrap();
     }
 
-    /// The data directory of a new server, with all that was made for it: without its name in its
-    /// parent a power failure takes the log and every vote in it.
+    /// If a new data directory's entry is not durable, a power failure loses the log and all its
+    /// votes.
     #[test]
-    fn every_name_on_the_way_is_made_durable() {
+    fn every_ancestor_directory_is_synced() {
         let names = |dir: &'static str| -> Vec<(&str, &str)> {
             let names = names_on_the_way(Path::new(dir)).into_iter();
             names.map(|(a, b)| (a.to_str().unwrap(), b.to_str().unwrap())).collect()
@@ -209,9 +208,9 @@ mod tests {
         }
     }
 
-    /// It would have lost what no disk has yet.
+    /// Eviction must not discard unsynced data.
     #[test]
-    fn what_is_taken_out_of_the_cache_can_still_be_read() {
+    fn evicted_data_can_still_be_read() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.create(&dir.path().join("file")).unwrap();
         let bytes: Vec<u8> = (0..1 << 20).map(|at: u32| at.to_le_bytes()[1]).collect();
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_one() {
+    fn syncing_a_missing_directory_fails() {
         let dir = tempfile::tempdir().unwrap();
         let error = RealDisk.sync_dir(&dir.path().join("none")).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);

@@ -1,10 +1,11 @@
-//! Spare segments: files of zeros, made before they are needed.
+//! Spare segments: preallocated, zero-filled files.
 //!
-//! Writing into blocks that were written before costs no journal commit of the file system:
-//! 1.5 times the throughput of blocks that were only reserved (`docs/log-format.md`,
-//! "Preallocation").
-//! And a full disk shows here, where nothing has been promised yet, on most file systems. Those
-//! that copy on write may find no room for the overwrite, either: then a spare stays a spare.
+//! Overwriting written blocks needs no file system journal commit, which gives 1.5 times the
+//! throughput of blocks that were only reserved (`docs/log-format.md`, "Preallocation").
+//!
+//! On most file systems, a full disk is also detected during preallocation, before any write has
+//! been accepted. A copy-on-write file system can still run out of space on the overwrite. The
+//! spare then returns to the pool.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,13 +17,13 @@ use std::{
 
 use crate::{Disk, DiskError, DiskFile, SEGMENT_HEADER_BYTES, SegmentHeader, growth::Sizes};
 
-/// Zeros are written and made durable in steps of this, so that they do not stand in the way of
-/// the log for long: a sync of the log waits behind one step, which takes about as long as five
-/// small `fdatasync`s, and not behind the whole file.
+/// Preallocation syncs after each step of this size, which bounds its effect on log latency. A log
+/// sync then waits for one step instead of the whole file. A step takes about as long as five small
+/// `fdatasync` calls.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Written so much at a time. A page cache of large folios keeps what was written at once as one page,
-/// and each small write to the log would dirty all of it.
+/// The size of each write of zeros. A page cache with large folios stores one large write as one
+/// folio, and every small log write would then dirty all of it.
 const WRITE_BYTES: usize = 16 << 10;
 
 const PREFIX: &str = "spare-";
@@ -45,9 +46,10 @@ struct Shared {
     growth: Mutex<Growth>,
     wanted: usize,
     next_name: AtomicU64,
-    /// The last attempt to make one found the disk full.
+    /// Whether the last preallocation failed because the disk was full.
     is_full: AtomicBool,
-    /// Ready to be used: durable zeros of a regular size, smallest first. Not held during I/O.
+    /// The available spares, smallest first. Each has a regular size and is zero-filled and synced.
+    /// The lock is not held during I/O.
     ready: Mutex<Vec<Blank>>,
 }
 
@@ -56,7 +58,7 @@ struct Shared {
 struct Growth {
     /// The size of the segment that is being written.
     current: u64,
-    /// The size of new spares, if the disk has room for it.
+    /// The size of new spares, if the disk has enough space.
     next: u64,
 }
 
@@ -68,8 +70,8 @@ pub struct Spare {
     pool: SparePool,
 }
 
-/// A spare that is ready. It may hold a header that was to make it a segment: the next one
-/// replaces all of that.
+/// The file of a spare. It may contain a header from a failed attempt to turn it into a segment.
+/// The next attempt overwrites that header completely.
 #[derive(Debug)]
 struct Blank {
     path: PathBuf,
@@ -116,7 +118,7 @@ impl Spare {
 }
 
 impl Blank {
-    /// Gets a header, durably, and then a name, which is not durable yet.
+    /// Writes and syncs the header, and then renames the file. The rename is not yet durable.
     fn get_name(
         &self,
         disk: &dyn Disk,
@@ -231,7 +233,7 @@ impl SparePool {
             let smallest = ready.iter().position(|blank| bytes <= blank.bytes);
             smallest.filter(|_| !is_reserved).map(|at| ready.remove(at))
         };
-        // Even if the disk was full, there may be room again.
+        // Even if the disk was full, space may have been freed since.
         let blank = found.map_or_else(|| self.make_next(bytes), Ok)?;
         Ok(Spare { blank, pool: self.clone() })
     }
@@ -246,7 +248,7 @@ impl SparePool {
         if self.shared.sizes.contains(blank.bytes) {
             self.add(blank);
         } else {
-            // Made for one segment. What cannot be removed is removed at the next start.
+            // It was sized for one oversized record. If removal fails, the next start removes it.
             drop(self.shared.disk.remove(&blank.path));
         }
     }
@@ -259,7 +261,7 @@ impl SparePool {
     #[must_use]
     pub fn give_up(&self) -> bool {
         let Some(Blank { path, file, .. }) = self.ready().pop() else { return false };
-        drop(file); // an open file keeps its room
+        drop(file); // an open file keeps its blocks allocated
         self.shared.disk.remove(&path).is_ok()
     }
 
@@ -287,8 +289,8 @@ impl SparePool {
         let is_full = matches!(made, Err(DiskError::NoSpace { .. }));
         self.shared.is_full.store(is_full, Ordering::Relaxed);
         if made.is_err() {
-            // Half a spare on a full disk is in the way. If it cannot be removed either, then
-            // the next start does it, and the error that counts is the first one.
+            // Free the space of the partial file. If that fails too, the next start removes it, and
+            // the original error is returned.
             drop(self.shared.disk.remove(&path));
         }
         Ok(Blank { file: made?, path, bytes })
@@ -319,8 +321,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether nothing but zeros was ever written to it. A spare that was being put into use has a
-/// header, and its first word is the first to be written.
+/// Returns whether the file contains only zeros. Checking the first word is enough, because turning
+/// a spare into a segment starts by writing the header.
 fn is_unused(file: &dyn DiskFile, path: &Path, bytes: u64) -> Result<bool, DiskError> {
     let mut head = [0; 8];
     let header_fits = SEGMENT_HEADER_BYTES <= bytes;
@@ -330,7 +332,7 @@ fn is_unused(file: &dyn DiskFile, path: &Path, bytes: u64) -> Result<bool, DiskE
     Ok(header_fits && head == [0; 8])
 }
 
-/// Makes it durable, as it may stand in a cache only. False if there is no room for that.
+/// Syncs the file, which may exist only in the page cache. Returns `false` if the disk is full.
 fn is_durable(file: &dyn DiskFile, path: &Path) -> Result<bool, DiskError> {
     match file.sync_data().map_err(DiskError::making("sync", path)) {
         Err(DiskError::NoSpace { .. }) => Ok(false),

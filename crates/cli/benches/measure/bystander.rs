@@ -1,8 +1,7 @@
-//! Somebody else on the same disk: what no server is to blame for.
+//! Measures the latency of the disk itself, to separate disk stalls from server stalls.
 //!
-//! It writes to a file of its own, whose place was made long before, as a log does, and measures
-//! how long the disk takes. A pause of writes that is no longer than the bystander's is the
-//! disk's.
+//! The bystander overwrites its own preallocated file, as a log does, and times each write. A gap
+//! in the cluster's writes is attributed to the disk if the bystander stalled as long.
 
 use std::{
     fs::File,
@@ -21,7 +20,7 @@ const WRITE_BYTES: usize = 4 << 10;
 const INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Bystander {
-    /// When each write was begun, and how long it took to be durable.
+    /// The start of each write, and the time until it was durable.
     done: Arc<Mutex<Vec<(Instant, Duration)>>>,
     is_stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -38,7 +37,7 @@ impl Bystander {
         Self { done, is_stopping, thread: Some(thread) }
     }
 
-    /// The longest write between two moments.
+    /// The longest write between `from` and `to`.
     pub(crate) fn longest(&self, from: Instant, to: Instant) -> Duration {
         let done = self.done.lock().unwrap();
         let within = done.iter().filter(|(began, _)| from < *began && *began < to);
@@ -50,7 +49,7 @@ impl Drop for Bystander {
     fn drop(&mut self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A measurement that has failed says so by itself.
+            // A panic in the thread has already been printed.
             drop(thread.join());
         }
     }

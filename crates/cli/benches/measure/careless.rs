@@ -1,5 +1,6 @@
-//! What careless clients cost one that behaves well: its latency beside each kind of them, as a ratio
-//! to a quiet moment before. None may cost the leader its place or memory without a bound.
+//! Measures how misbehaving clients affect a well-behaved one. Its latency under each kind of load
+//! is reported relative to an idle baseline. No load may cause a leader election or unbounded
+//! memory growth.
 
 use std::{
     io::Write as _,
@@ -20,16 +21,16 @@ use crate::{
     servers::{Servers, client_of, run},
 };
 
-/// How long each kind is there.
+/// The duration of each kind of load.
 const TIME: Duration = Duration::from_secs(4);
 
-/// Megabytes in the store.
+/// The number of 1 MB values in the store.
 const LARGE_VALUES: usize = 60;
 
-/// What an allocator keeps of what was held for clients.
+/// The allowance for freed memory that the allocator retains.
 const KEPT_BYTES: u64 = 128 << 20;
 
-/// What one kind of client does until it is told to stop.
+/// Runs one kind of client until the flag is set.
 type Habit = fn(&str, &AtomicBool);
 
 const HABITS: [(&str, Habit); 10] = [
@@ -45,7 +46,7 @@ const HABITS: [(&str, Habit); 10] = [
     ("1 MB puts", put_much),
 ];
 
-/// `endpoints`: where careless clients reach each server.
+/// `endpoints` are the addresses at which the misbehaving clients reach each server.
 pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
     let leader = servers.leader().await;
     let mut client = servers.client(leader).await;
@@ -83,9 +84,10 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
 
 async fn check(endpoint: &str, client: &mut Client, (term, more): (u64, u64)) {
     assert_eq!(client.status().await.unwrap().raft_term(), term, "another leader was elected");
-    // This connection queues behind those of the careless clients: the next kind finds no backlog.
+    // This connection queues behind those of the misbehaving clients, so the next load starts
+    // without a backlog.
     let budget = metric(endpoint, "kontiki_client_memory_max_bytes");
-    // What is written is in memory until it is on the disk.
+    // Written data stays in memory until it reaches the disk.
     let bound = (2 * budget + KEPT_BYTES) >> 20;
     assert!(more <= bound, "memory grew by {more} MB, above the limit of {bound} MB");
 }
@@ -94,7 +96,7 @@ fn ms(time: Duration) -> String {
     format!("{:.2} ms", time.as_secs_f64() * 1e3)
 }
 
-/// Median and 99th percentile of a put and a get together.
+/// The median and 99th percentile of the combined latency of a put and a get.
 async fn latencies(client: &mut Client) -> (Duration, Duration) {
     let (end, mut all) = (Instant::now() + TIME, Vec::new());
     while Instant::now() < end {
@@ -139,7 +141,7 @@ fn begin_only(to: &str, is_over: &AtomicBool) {
 fn babble(to: &str, is_over: &AtomicBool) {
     until_over(is_over, || {
         let mut stream = TcpStream::connect(to).unwrap();
-        // It may be closed before it has all.
+        // The server may close the connection before it has read everything.
         drop(stream.write_all(&[b"hello?\r\n".as_slice(), &[0xff; 20_000]].concat()));
     });
 }
@@ -188,7 +190,7 @@ fn read_much(to: &str, is_over: &AtomicBool) {
         let mut client = client_of(to).await;
         while !is_over.load(Ordering::Relaxed) {
             let all = || TxnOp::get("", Some(GetOptions::new().with_all_keys()));
-            // Refused in the end: this client takes no message of more than 4 MB.
+            // This fails, because the client rejects messages of more than 4 MB.
             drop(client.txn(Txn::new().and_then([all(), all(), all()])).await);
         }
     });

@@ -1,4 +1,4 @@
-//! Measures what a cluster of real servers does in trouble, and prints figures.
+//! Measures a cluster of real servers under faults and load, and prints the results.
 //!
 //! ```text
 //! cargo bench -p kontiki-cli --bench measure -- failover [KILLS]
@@ -10,14 +10,14 @@
 //! cargo bench -p kontiki-cli --bench measure -- kubernetes [MINUTES] [GB] [--FLAG=VALUE]...
 //! ```
 //!
-//! `KONTIKI` names another program than the one that was built for this. In the `kubernetes`
-//! scenario it also generates the load, unless `BENCH_KONTIKI` names a program for that. The flags
-//! override those that the scenario passes to `kontiki bench kubernetes`.
+//! `KONTIKI` selects a different server binary. In the `kubernetes` scenario, it also generates the
+//! load, unless `BENCH_KONTIKI` is set. The flags override those that the scenario passes to
+//! `kontiki bench kubernetes`.
 //!
-//! Three servers and the load on loopback, data on disk, etcd's default times. The figures are
-//! for a quiet machine; `docs/performance.md` says what they mean.
-#![expect(clippy::unwrap_used, reason = "a measurement ends where it is surprised")]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a program for people")]
+//! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
+//! results assume an otherwise idle machine. `docs/performance.md` explains them.
+#![expect(clippy::unwrap_used, reason = "an unexpected error ends the measurement")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints its results")]
 
 mod bystander;
 mod careless;
@@ -47,7 +47,7 @@ use servers::{Servers, run, until};
 use writers::Writers;
 
 fn main() -> ExitCode {
-    // Cargo adds a flag of its own.
+    // Cargo appends its own flag.
     let mut arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
     let what = arguments.next().unwrap_or_default();
     let arguments: Vec<String> = arguments.collect();
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Three servers as anybody would start them.
+/// Starts three servers with the default settings.
 async fn cluster(flags: &[&str]) -> Servers {
     let mut servers = unstarted(flags);
     servers.start_all().await;
@@ -101,7 +101,7 @@ async fn pause(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-/// How long no write succeeds after the death of a leader.
+/// Measures the write outage after the leader is killed.
 async fn failover(kills: usize) {
     let mut servers = cluster(&[]).await;
     let writers = Writers::start(&servers, 16).await;
@@ -128,13 +128,13 @@ async fn failover(kills: usize) {
     );
 }
 
-/// Writes should never wait longer for a snapshot.
+/// The longest that a snapshot should delay writes.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// How long a follower without data takes to get all of them, what memory it costs, and how
-/// long writers wait meanwhile.
+/// Measures how long an empty follower needs to catch up, its memory use, and the write latency
+/// meanwhile.
 async fn catch_up(megabytes: usize) {
-    // So little log that the follower needs a snapshot.
+    // Retain so little log that the follower needs a snapshot.
     let little = ["--log-keep-bytes=1048576", "--log-bytes-max=8388608"];
     let mut servers = cluster(&[&little[..], &["--log-segment-bytes=4194304"]].concat()).await;
     let follower = (servers.leader().await + 1) % 3;
@@ -155,7 +155,7 @@ async fn catch_up(megabytes: usize) {
 
     let began = Instant::now();
     servers.start(follower);
-    // It answers a linearizable read once it has everything.
+    // The follower serves a linearizable read once it has caught up.
     writers::until_caught_up(&servers, follower).await;
     let took = began.elapsed();
     let worst = writers.longest_gap(began, Instant::now());
@@ -181,7 +181,7 @@ async fn catch_up(megabytes: usize) {
     println!("files after catch-up: {}", process::files(&servers));
 }
 
-/// How long no write succeeds while a follower is replaced by a new server.
+/// Measures the write outage while a follower is replaced by a new server.
 async fn replace() {
     let mut servers = cluster(&[]).await;
     let writers = Writers::start(&servers, 16).await;
@@ -201,11 +201,11 @@ async fn replace() {
     );
 }
 
-/// What a link of 100 Mbit/s carries in a second.
+/// The bytes per second of a 100 Mbit/s link.
 const SLOW_LINK_BYTES: u64 = 12_500_000;
 
-/// How long a follower needs behind a slow link for what it has missed, while a megabyte a second
-/// is written, and how much is sent to it for that.
+/// Measures how long a follower on a slow link needs to catch up, and how much data is sent to it,
+/// while one megabyte per second is written.
 async fn slow_link(megabytes: usize) {
     let links = Links::default();
     let mut servers = Servers::behind(&links).await;

@@ -1,14 +1,14 @@
-//! What the kernel knows of a process: its memory, in megabytes.
+//! Reads the memory and disk use of the servers, in megabytes.
 
 use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use crate::servers::Servers;
 
-/// Of a process.
+/// The memory use of a process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     pub(crate) now: u64,
-    /// Since the start, or since it was forgotten.
+    /// The peak since the process started, or since the last reset.
     pub(crate) peak: u64,
 }
 
@@ -30,14 +30,14 @@ impl fmt::Display for Memory {
     }
 }
 
-/// Lets the peak begin anew.
+/// Resets the recorded peak.
 pub(crate) fn forget_peak(process: u32) {
     if let Err(error) = fs::write(format!("/proc/{process}/clear_refs"), "5") {
         eprintln!("cannot reset the peak memory counter, so it includes startup: {error}");
     }
 }
 
-/// The directories below those of the servers, with their megabytes.
+/// Lists the subdirectories of the servers' data directories, with their sizes in megabytes.
 pub(crate) fn files(servers: &Servers) -> String {
     fn bytes(dir: &Path) -> u64 {
         let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);

@@ -1,5 +1,5 @@
-//! A cluster that asks clients for TLS and for users, for clients that know of neither. At the endpoint of
-//! each server a proxy connects to it with the certificate of a user who may do everything.
+//! A cluster that requires TLS and authentication, for clients that support neither. A proxy at
+//! each server's endpoint connects with the certificate of a user that has all permissions.
 
 use std::{net::SocketAddr, sync::Arc, thread};
 
@@ -13,14 +13,15 @@ use tokio::{
 
 use crate::servers::{Servers, free_ports, run};
 
-/// The common name in certificates that Kontiki makes by itself, and so the name of the user.
+/// The common name in generated certificates, which is therefore the user name.
 const USER: &str = "kontiki";
 
-/// Handshakes that a proxy has under way. Clients connect to it far faster than it can shake hands: without
-/// a bound it would begin thousands, and take longer for each than the server waits.
+/// The maximum number of handshakes in flight per proxy. Clients connect far faster than handshakes
+/// complete. Without a limit, thousands would run concurrently and exceed the server's timeout.
 const HANDSHAKES_MAX: usize = 64;
 
-/// Starts it. Returns endpoints for careless clients, too: so none waits for another in a proxy.
+/// Starts the cluster. Also returns separate endpoints for the misbehaving clients, so that they
+/// cannot delay the others in a proxy.
 pub(crate) async fn cluster() -> (Servers, Vec<String>) {
     let mut servers = crate::unstarted(&[]);
     let dir = servers.dir.path().join("tls");
@@ -58,7 +59,7 @@ pub(crate) async fn cluster() -> (Servers, Vec<String>) {
     (servers, endpoints)
 }
 
-/// Leads connections to `at` to a server, with TLS.
+/// Forwards connections from `at` to a server, over TLS.
 async fn lead(tls: Tls, at: &str, to: SocketAddr) {
     let listener = TcpListener::bind(at).await.unwrap();
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));

@@ -1,4 +1,4 @@
-//! Clients that write small values as fast as they are answered, and when they were.
+//! Closed-loop clients that write small values and record the time of each write.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,17 +11,17 @@ use tokio::task::JoinHandle;
 
 use crate::servers::{Servers, client_of};
 
-/// Longer than any failure that is measured.
+/// Longer than any measured outage.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// A put that takes longer is given up, and tried elsewhere.
+/// A put that takes longer is abandoned, and retried on another server.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Length of the values of the state.
+/// The size of the values that fill the store.
 const VALUE_BYTES: usize = 16 << 10;
 
 pub(crate) struct Writers {
-    /// Of the writes that were answered: when they were begun and when they ended.
+    /// The start and end of each acknowledged write.
     done: Rc<RefCell<Vec<(Instant, Instant)>>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -53,7 +53,7 @@ impl Writers {
                         Ok(Ok(_)) => done.borrow_mut().push((began, Instant::now())),
                         Ok(Err(_)) | Err(_) => connections.rotate_left(1),
                     }
-                    // A thousand or two a second: a load, and not all that the machine can do.
+                    // About 1,000 to 2,000 writes per second, which does not saturate the machine.
                     tokio::time::sleep(Duration::from_millis(8)).await;
                 }
             }));
@@ -65,17 +65,17 @@ impl Writers {
         self.done.borrow().len()
     }
 
-    /// Whether a write was begun after `moment` and is done.
+    /// Whether a write that started after `moment` has completed.
     pub(crate) fn has_written_since(&self, moment: Instant) -> Option<()> {
         self.done.borrow().iter().rev().any(|(began, _)| moment < *began).then_some(())
     }
 
-    /// The longest time without an answer between two moments.
+    /// The longest interval between `from` and `to` in which no write was acknowledged.
     pub(crate) fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
         self.gaps(from, to).into_iter().max().unwrap_or_default()
     }
 
-    /// How many were longer than this.
+    /// The number of such intervals that exceed `limit`.
     pub(crate) fn gaps_over(&self, from: Instant, to: Instant, limit: Duration) -> usize {
         self.gaps(from, to).into_iter().filter(|gap| limit < *gap).count()
     }
@@ -99,7 +99,7 @@ async fn connections(endpoints: &[String]) -> Vec<Client> {
     connections
 }
 
-/// Writes so much state to the servers other than `down`.
+/// Writes `megabytes` of data through the servers other than `down`.
 pub(crate) async fn fill(servers: &Servers, down: usize, megabytes: usize) {
     let count = (megabytes << 20) / VALUE_BYTES;
     let next = Rc::new(RefCell::new(0..count));
@@ -125,7 +125,7 @@ pub(crate) async fn fill(servers: &Servers, down: usize, megabytes: usize) {
     }
 }
 
-/// Writes a megabyte a second to one server until the end, and counts the bytes.
+/// Keeps writing one megabyte per second to one server, and counts the bytes.
 pub(crate) async fn trickle(servers: &Servers, index: usize) -> Rc<Cell<usize>> {
     let written = Rc::new(Cell::new(0));
     let (counter, mut client) = (Rc::clone(&written), servers.client(index).await);
@@ -142,7 +142,7 @@ pub(crate) async fn trickle(servers: &Servers, index: usize) -> Rc<Cell<usize>> 
     written
 }
 
-/// Waits until a server answers a linearizable read.
+/// Waits until a server serves a linearizable read.
 pub(crate) async fn until_caught_up(servers: &Servers, index: usize) {
     until_readable(&servers.endpoint(index)).await;
 }
