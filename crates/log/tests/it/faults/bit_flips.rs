@@ -1,4 +1,4 @@
-//! Every single bit of a small log flips once.
+//! Flips each bit of a small log, one at a time.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,8 +15,8 @@ use super::{
     writes::{batch, command, membership, vote},
 };
 
-/// Three segments: the first purged and gone, the second sealed, the third in use. The last
-/// record carries what looks like a sector that was never written.
+/// Creates a log with three segments: one purged, one sealed and one active. The last record
+/// contains what looks like an unwritten sector.
 pub(crate) fn small_log() -> (SimDisk, Model) {
     let disk = SimDisk::new();
     let options = LogOptions { segment_bytes: 5 << 10, ..options() };
@@ -31,27 +31,27 @@ pub(crate) fn small_log() -> (SimDisk, Model) {
     write(vec![vote(2, 2), batch([command(4, 2, 100), command(5, 2, 200)])]);
     write(vec![batch([command(6, 2, 150)])]);
     log.purge(EntryId::new(3, 1)).expect("nothing fails");
-    // Fills its record to the last byte, so no padding ends it.
+    // This entry fills its record exactly, so the record has no padding.
     let zeros = Payload::Command(vec![0; 232].into());
     let zeros = Entry::new(EntryId::new(7, 3), zeros);
     log.write(vec![vote(3, 1), batch([zeros])]).expect("nothing fails");
     log.sync().expect("nothing fails");
     drop(log);
-    let (log, opened) = open(&disk).expect("it was closed in order");
+    let (log, opened) = open(&disk).expect("it was closed cleanly");
     assert_eq!(opened.report.segments, 2, "one was purged, one is sealed, one is in use");
     let truth = Model::observe(&log, &opened);
     drop(log);
     (disk, truth)
 }
 
-/// What became of a flip.
+/// The outcome of a bit flip.
 #[derive(Debug, PartialEq)]
 enum Fate {
     Refused,
     Harmless,
 }
 
-/// Flips a bit, opens the log, and leaves the disk as it was.
+/// Flips a bit, opens the log, and restores the disk.
 fn flip(disk: &mut SimDisk, pristine: &SimDisk, truth: &Model, path: &Path, bit: u64) -> Fate {
     let place = || format!("{} byte {} bit {}", path.display(), bit / 8, bit % 8);
     disk.flip_bit(path, bit);
@@ -73,7 +73,7 @@ fn flip(disk: &mut SimDisk, pristine: &SimDisk, truth: &Model, path: &Path, bit:
     }
 }
 
-/// A log that took no harm takes writes, and is found again with them.
+/// Checks that an unaffected log accepts a write and recovers it.
 fn goes_on(mut log: Log, disk: &SimDisk, found: &Model) {
     let next = vec![batch([command(found.last().index.get() + 1, 9, 700)])];
     let mut expected = found.clone();
@@ -82,16 +82,16 @@ fn goes_on(mut log: Log, disk: &SimDisk, found: &Model) {
     log.sync().expect("nothing fails");
     drop(log);
     disk.crash(0);
-    let (log, opened) = open(disk).expect("it goes on");
+    let (log, opened) = open(disk).expect("the log accepts writes");
     assert!(Model::observe(&log, &opened) == expected);
 }
 
-/// Where the records of a segment end.
+/// Returns the offset at which a segment's records end.
 pub(crate) fn used(content: &[u8]) -> u64 {
     content.iter().rposition(|&byte| byte != 0).map_or(0, |at| at as u64 + 1)
 }
 
-/// Never a wrong entry, never one that is missing in silence: not for any bit.
+/// No bit flip causes a wrong entry or silently loses one.
 #[test]
 fn every_flipped_bit_is_refused_or_harmless() {
     let (pristine, truth) = small_log();
@@ -102,7 +102,8 @@ fn every_flipped_bit_is_refused_or_harmless() {
         let (used, all) = (used(&content) * 8, content.len() as u64 * 8);
         let header = used.min(100 * 8);
         let records = used.min(4096 * 8);
-        // Where nothing was written one bit is like another: the next few are tried, then some.
+        // All unwritten bits are equivalent, so test those right after the data and sample the
+        // rest.
         let behind = (header..records).step_by(97).chain(used..all.min(used + 600));
         let behind = behind.chain((used..all).step_by(397));
         for bit in (0..header).chain(records..used).chain(behind) {
@@ -115,7 +116,7 @@ fn every_flipped_bit_is_refused_or_harmless() {
     assert!(fates.iter().all(|&count| 100 < count), "both happen: {fates:?}");
 }
 
-/// A whole sector of an acknowledged record rots, to zeros or to ones.
+/// Overwrites an entire sector of an acknowledged record with zeros or ones.
 #[test]
 fn every_lost_sector_before_the_last_record_is_refused() {
     let (disk, truth) = small_log();
@@ -134,8 +135,8 @@ fn every_lost_sector_before_the_last_record_is_refused() {
                     Err(error) => panic!("{} at {sector}: {error}", path.display()),
                     Ok((log, opened)) => {
                         let found = Model::observe(&log, &opened);
-                        // The last record, gone without a trace, is what nobody can see; the
-                        // state machine knows more and refuses then.
+                        // The log cannot detect that its last record vanished completely. Startup
+                        // fails in that case if the state machine is ahead of the log.
                         let lost_last = value == 0 && used - 512 < sector + 512;
                         assert!(
                             is_same || found == truth || lost_last,

@@ -1,5 +1,5 @@
-//! One workload that does everything a log does, interrupted at every single operation of the
-//! disk: by a power failure, by an error, by a full disk.
+//! Runs a workload that covers every log operation, and interrupts it at each disk operation with a
+//! power failure, an I/O error or a full disk.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -17,13 +17,13 @@ enum Step {
     Write(Vec<WriteBatch>),
     WriteAndSync(Vec<WriteBatch>),
     Sync,
-    /// Up to this index.
+    /// Purges up to this index.
     Purge(u64),
     FillSpares,
 }
 
-/// Votes, entries, truncations, several writes under one sync, memberships, records that end at
-/// the end of a sector, a record longer than a segment, changes of segments, purges, resets.
+/// Covers votes, entries, truncations, several writes per sync, memberships, records that end on a
+/// sector boundary, a record larger than a segment, segment rolls, purges and resets.
 fn workload() -> Vec<Step> {
     use Step::{FillSpares, Purge, Sync, Write, WriteAndSync};
     vec![
@@ -53,7 +53,7 @@ fn workload() -> Vec<Step> {
     ]
 }
 
-/// Carries out steps until one fails.
+/// Runs the workload until a step fails.
 fn work(log: &mut Log, expected: &mut Expected) -> Result<(), LogError> {
     for step in workload() {
         match step {
@@ -90,7 +90,7 @@ fn write(log: &mut Log, expected: &mut Expected, batches: Vec<WriteBatch>) -> Re
     result
 }
 
-/// A log on an empty disk, and how many operations it took to make it.
+/// Creates a log on an empty disk.
 fn fresh() -> (SimDisk, Log, Expected) {
     let disk = SimDisk::with_seed(1);
     let (log, opened) = open(&disk).expect("an empty disk");
@@ -111,8 +111,8 @@ fn reopen(disk: &SimDisk, what: &str) -> Model {
     Model::observe(&log, &opened)
 }
 
-/// Opens what a crash has left, twice, with another crash in between. Returns the operations of
-/// the recovery.
+/// Opens the log after a crash, crashes again, and reopens it. Returns the range of disk operations
+/// that recovery performed.
 fn check_once(disk: &SimDisk, expected: &Expected, what: &str) -> Range<u64> {
     let disk = disk.fork();
     let before = disk.ops();
@@ -125,7 +125,7 @@ fn check_once(disk: &SimDisk, expected: &Expected, what: &str) -> Range<u64> {
     recovery
 }
 
-/// The same, and with a crash at every operation of the recovery itself.
+/// Like `check_once`, and also crashes at each operation of the recovery.
 fn check(disk: &SimDisk, expected: &Expected, what: &str) {
     let recovery = check_once(disk, expected, what);
     for op in recovery {
@@ -141,9 +141,9 @@ fn check(disk: &SimDisk, expected: &Expected, what: &str) {
     }
 }
 
-/// Pitfalls D5, D6, M9 and M10. Whatever the disk keeps of what was not synced, bytes and names,
-/// be it in the middle of a reset to a snapshot: the log opens, holds all that was acknowledged,
-/// and holds the same when it is opened again.
+/// Pitfalls D5, D6, M9 and M10. The log opens, contains every acknowledged write, and has the same
+/// contents when reopened. This holds regardless of which unsynced data and directory entries
+/// survive, even during a reset to a snapshot.
 #[test]
 fn the_power_may_fail_after_every_operation_of_the_disk() {
     let ops = ops_of_workload();
@@ -165,7 +165,8 @@ fn the_power_may_fail_after_every_operation_of_the_disk() {
     }
 }
 
-/// The same while the log is made: it is new again, or made. It never has another store.
+/// After a power failure during creation, the log is either created again or complete. It never has
+/// a different store ID.
 #[test]
 fn the_power_may_fail_while_the_log_is_made() {
     let (made, ..) = fresh();
@@ -179,14 +180,14 @@ fn the_power_may_fail_while_the_log_is_made() {
             check(&disk, &Expected::new(Model::new()), &what);
             let (log, opened) = open(&disk).unwrap();
             assert_eq!(opened.recovered.is_pristine, opened.report.is_new);
-            assert!(op < made.ops() || !opened.report.is_new, "{what}: made, and new again");
+            assert!(op < made.ops() || !opened.report.is_new, "{what}: the log was created twice");
             drop(log);
         }
     }
 }
 
-/// Pitfall D4. Every operation fails once. A log that has failed takes no more writes, and what
-/// it had acknowledged is there after the next start, be it of the process or of the machine.
+/// Pitfall D4. Fails each disk operation once. A failed log accepts no more writes, and its
+/// acknowledged writes survive both a process restart and a power failure.
 #[test]
 fn every_operation_of_the_disk_may_fail() {
     for op in ops_of_workload() {
@@ -201,7 +202,7 @@ fn every_operation_of_the_disk_may_fail() {
                 assert!(matches!(again, Err(LogError::Poisoned)), "{what}");
                 assert!(matches!(log.purge(EntryId::ZERO), Err(LogError::Poisoned)), "{what}");
             } else if matches!(error, LogError::NoSpace { .. }) {
-                // There is room again, and the log goes on.
+                // The log accepts writes again once space is available.
                 write(&mut log, &mut expected, vec![vote(9, 1)]).expect("there is room");
                 log.sync().expect("there is room");
                 expected.synced();

@@ -1,4 +1,4 @@
-//! Torn tails that are cut, damage that is refused, and what the refusal says.
+//! Tests that torn tails are truncated, and that corruption is rejected with an accurate error.
 
 use std::{
     path::{Path, PathBuf},
@@ -39,7 +39,7 @@ fn nine_entries() -> (SimDisk, Log, Model) {
     (disk, log, model)
 }
 
-/// Where each record of a segment begins, and how long it is.
+/// Returns the offset and length of each record in a segment.
 fn records(disk: &SimDisk, path: &Path) -> Vec<(u64, u64)> {
     let content = disk.content(path);
     let mut records = Vec::new();
@@ -60,14 +60,14 @@ fn reopen(disk: &SimDisk) -> Model {
     Model::observe(&log, &opened)
 }
 
-/// The log is refused, and left as it was.
+/// Checks that opening the log fails without modifying it, and returns the error.
 fn refusal(disk: &SimDisk) -> LogError {
     let content = |disk: &SimDisk| -> Vec<_> {
         disk.files().into_iter().map(|path| (disk.content(&path), path)).collect()
     };
     let before = content(disk);
     let error = open(disk).expect_err("it is damaged");
-    assert_eq!(content(disk), before, "what is refused is not changed");
+    assert_eq!(content(disk), before, "a rejected log is not modified");
     error
 }
 
@@ -86,13 +86,13 @@ fn a_torn_tail_is_cut_in_silence_and_reported() {
     assert!(Model::observe(&log, &opened) == model);
     let torn = opened.report.torn_tail.unwrap();
     assert_eq!((torn.path, torn.offset), (segment(3), offset));
-    // Its place is taken by the next record, whose end is not the end of the remains.
+    // The next record overwrites the torn one and ends at a different offset.
     write(&mut log, batch([command(10, 2, 10)]));
     drop(log);
     assert_eq!(reopen(&disk).last(), EntryId::new(10, 2));
 }
 
-/// Pitfall D7. Fully written, so it was acknowledged, or might have been: never cut.
+/// Pitfall D7. A completely written record may have been acknowledged, so it is never truncated.
 #[test]
 fn damage_in_the_last_acknowledged_record_is_refused() {
     let (disk, log, _) = nine_entries();
@@ -110,7 +110,7 @@ fn damage_in_the_last_acknowledged_record_is_refused() {
     }
 }
 
-/// Pitfall D7. A later record proves that the damaged one had been acknowledged.
+/// Pitfall D7. A later record proves that the corrupt one was acknowledged.
 #[test]
 fn damage_in_the_middle_is_refused() {
     let (disk, log, _) = nine_entries();
@@ -159,7 +159,7 @@ fn a_missing_segment_is_missed_wherever_it_was() {
         assert!(error.to_string().contains("missing"), "{error}");
         assert!(matches!(error, LogError::Damaged { path, .. } if path == named));
     }
-    // After a purge, too.
+    // The same applies after a purge.
     let start = log.purge(model.id(Index(4))).unwrap();
     assert!(start.index < Index(5) && Index(0) < start.index);
     drop(log);
@@ -207,8 +207,7 @@ fn a_segment_of_another_store_or_another_place_is_refused() {
     assert!(matches!(refusal(&foreign), LogError::Foreign { .. }));
 }
 
-/// Pitfall D4. It is not tried again, and not believed when the kernel calls the next one a
-/// success.
+/// Pitfall D4. A failed sync is not retried, because a later success would not prove durability.
 #[test]
 fn a_failed_fsync_is_final() {
     for seed in 0..8 {
@@ -225,7 +224,8 @@ fn a_failed_fsync_is_final() {
         assert_eq!(disk.ops(), ops, "nothing is even tried");
         drop(log);
 
-        // The process restarts and finds what the cache says. What it finds it may build on.
+        // The restarted process recovers from the page cache. It must be able to rely on what it
+        // recovered.
         disk.kill();
         let found = reopen(&disk);
         disk.crash(seed);
@@ -233,7 +233,7 @@ fn a_failed_fsync_is_final() {
     }
 }
 
-/// Pitfall D5. Names are made durable, not only bytes.
+/// Pitfall D5. Directory entries are made durable, not only file contents.
 #[test]
 fn a_crash_takes_no_name_that_is_needed() {
     for seed in 0..32 {
@@ -258,8 +258,8 @@ fn a_crash_takes_no_name_that_is_needed() {
     }
 }
 
-/// Pitfall D6. Whatever stands in the files, there is an answer and never a panic; and garbage
-/// where a record was is not cut.
+/// Pitfall D6. Arbitrary file contents never cause a panic, and garbage in place of a record is not
+/// truncated.
 #[test]
 fn arbitrary_bytes_are_refused_and_never_panic() {
     let (disk, log, model) = nine_entries();
@@ -287,7 +287,7 @@ fn arbitrary_bytes_are_refused_and_never_panic() {
     }
 }
 
-/// Pitfall D11. One sync covers all writes before it, whatever their number.
+/// Pitfall D11. One sync covers any number of earlier writes.
 #[test]
 fn one_sync_covers_all_writes_before_it() {
     for seed in 0..16 {
@@ -304,7 +304,8 @@ fn one_sync_covers_all_writes_before_it() {
     }
 }
 
-/// Pitfall B5. A term without its vote, or a vote without the entries under it, is never found.
+/// Pitfall B5. The term, the vote and the entries of one write are recovered together or not at
+/// all.
 #[test]
 fn hard_state_and_entries_reach_the_disk_together() {
     for seed in 0..64 {
@@ -321,8 +322,8 @@ fn hard_state_and_entries_reach_the_disk_together() {
     }
 }
 
-/// etcd #22442. A tail that was replaced does not come back, be it by a restart, a purge, or
-/// because the tail was longer than what replaced it.
+/// etcd #22442. An overwritten suffix never reappears: not after a restart, not after a purge, and
+/// not if it was longer than its replacement.
 #[test]
 fn a_truncated_tail_is_never_resurrected() {
     for seed in 0..16 {
@@ -335,7 +336,7 @@ fn a_truncated_tail_is_never_resurrected() {
         disk.crash(seed);
         assert!(reopen(&disk) == model.purged(start));
 
-        // All that is left of the old tail goes with its segments.
+        // Purging the segments removes the rest of the old suffix.
         let (mut log, _) = open(&disk).unwrap();
         let start = log.purge(EntryId::new(4, 2)).unwrap();
         write(&mut log, batch([command(5, 2, 50)]));
@@ -345,7 +346,7 @@ fn a_truncated_tail_is_never_resurrected() {
     }
 }
 
-/// A vote may stand in a segment that is purged. It counts all the same.
+/// A vote is retained even if the segment that recorded it is purged.
 #[test]
 fn a_vote_survives_the_purge_of_its_segment() {
     let disk = SimDisk::new();
@@ -361,7 +362,7 @@ fn a_vote_survives_the_purge_of_its_segment() {
     assert_eq!((found.term.get(), found.voted_for), (7, Some(NodeId(2))));
 }
 
-/// Pitfall M14. What cannot be read is an error, never the end of the log.
+/// Pitfall M14. An unreadable entry is an error, never the end of the log.
 #[test]
 fn an_unreadable_entry_is_an_error() {
     let (disk, log, _) = nine_entries();
@@ -383,7 +384,7 @@ fn an_unreadable_entry_is_an_error() {
     assert!(log.reader().read(index.next()..=Index(9), usize::MAX).is_ok());
 }
 
-/// What a reader was promised it can read, though the writer has gone on.
+/// A reader stays consistent with the log while the writer continues.
 #[test]
 fn readers_see_the_log_as_it_is() {
     let (_disk, mut log, model) = nine_entries();
@@ -399,7 +400,7 @@ fn readers_see_the_log_as_it_is() {
     assert_eq!(reader.read(first..=first, 1).unwrap()[0].id.index, first);
 }
 
-/// A full disk is noticed by whoever makes spares, long before a write needs one.
+/// Preallocation detects a full disk long before a write needs the spare segment.
 #[test]
 fn a_full_disk_refuses_before_anything_is_written() {
     let (disk, mut log, model) = nine_entries();
@@ -419,9 +420,9 @@ fn a_full_disk_refuses_before_anything_is_written() {
     assert!(found.entries[..9] == model.entries);
 }
 
-/// Row 9 of the table of disk faults. The last spare of a full disk is a reserve: entries do
-/// not get it, a vote does, and so does the purge that makes room. The same batch that was
-/// refused is written when there is room.
+/// Row 9 of the table of disk faults. On a full disk, the last spare segment is reserved for votes
+/// and for the purge that frees space. Entries may not use it. A rejected batch can be written once
+/// space is available.
 #[test]
 fn the_last_spare_of_a_full_disk_is_for_votes_and_purges() {
     let full = || {

@@ -1,4 +1,4 @@
-//! A cluster of one out of what one server of a lost quorum has.
+//! Forces a single-member cluster from one server's log after the loss of quorum.
 
 use std::{path::Path, sync::Arc};
 
@@ -17,7 +17,7 @@ use super::{
 
 const NEW: u64 = 0xC2;
 
-/// Six entries, four of them known to be committed, and a peer that was seen.
+/// Creates a log with six entries, four of them known to be committed, and one known peer.
 fn left_over() -> SimDisk {
     let disk = SimDisk::with_seed(2);
     let (mut log, _) = open(&disk, 0xC1).expect("nothing fails");
@@ -89,7 +89,7 @@ fn a_server_becomes_a_cluster_of_its_own() {
     assert!(matches!(force(&SimDisk::new(), false), Err(LogError::NoIdentity { .. })));
 }
 
-/// What a state machine on disk has is worth more than the end of a log.
+/// A persistent state machine that is ahead of the log takes precedence over it.
 #[test]
 fn the_log_begins_after_what_is_applied_if_it_ends_before() {
     let disk = left_over();
@@ -110,7 +110,8 @@ fn the_log_begins_after_what_is_applied_if_it_ends_before() {
     assert_eq!(opened.recovered.last, report.membership);
 }
 
-/// Never a sole ruler under the name of the old cluster; and it can be done again.
+/// An interruption never leaves a single-member cluster with the old cluster ID, and the operation
+/// can be repeated.
 #[test]
 fn it_may_be_interrupted_after_every_operation_of_the_disk() {
     let disk = left_over();
@@ -147,7 +148,7 @@ fn it_may_be_interrupted_after_every_operation_of_the_disk() {
     }
 }
 
-/// The directory of the segments is empty, and the state machine has everything.
+/// The segment directory is empty, and the state machine has applied everything.
 #[test]
 fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
     let lost = || {
@@ -187,7 +188,7 @@ fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
     }
 }
 
-/// A log with holes is not declared to be the truth by accident.
+/// A log with gaps must not become authoritative by accident.
 #[test]
 fn a_damaged_log_is_refused_unless_the_loss_is_accepted() {
     let disk = left_over();
@@ -207,6 +208,6 @@ fn a_damaged_log_is_refused_unless_the_loss_is_accepted() {
     assert!(report.to_string().contains("Entries 7 to 7 were corrupt"), "{report}");
     disk.crash(0);
     let (_, opened) = open(&disk, NEW).unwrap();
-    assert_eq!(opened.recovered.damaged, None, "there is nobody to be refilled by");
+    assert_eq!(opened.recovered.damaged, None, "no peer can resynchronize it");
     assert!(is_alone(&opened));
 }

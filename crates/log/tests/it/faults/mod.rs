@@ -1,4 +1,4 @@
-//! The real log on the simulated disk: crashes everywhere, faults everywhere, damage everywhere.
+//! Tests the real log on a simulated disk, with crashes, I/O errors and corruption at every point.
 
 mod bit_flips;
 mod crash_points;
@@ -19,7 +19,7 @@ use kontiki_log::{Log, LogError, Opened};
 use model::{DIR, options, request};
 use torture::Torture;
 
-/// Opens a log that damage is refused in.
+/// Opens a log that rejects corruption.
 fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
     Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options())
 }
@@ -36,7 +36,7 @@ fn the_log_is_what_the_model_says_whatever_happens() {
         }
         seen.add(torture.seen());
     }
-    // A test that never saw a fault proves nothing.
+    // The test is only meaningful if every kind of fault occurred.
     assert!(
         0 < seen.torn_tails
             && 0 < seen.completed_rolls

@@ -1,4 +1,4 @@
-//! What a log is, in a few lines, to compare the real one with.
+//! A reference model of the log.
 
 use std::{
     fmt,
@@ -13,10 +13,10 @@ use kontiki_raft::{
     Entry, EntryId, HardState, Index, Membership, NodeId, Payload, StoreId, WriteBatch,
 };
 
-/// Where the log lies on its disk.
+/// The log's directory.
 pub(crate) const DIR: &str = "/n1";
 
-/// Small segments, so that they change often. Damage is refused.
+/// Uses small segments, so that they roll often, and rejects corruption.
 pub(crate) fn options() -> LogOptions {
     let on_damage = OnDamage::Refuse;
     LogOptions { segment_bytes: 8 << 10, spares: 1, seed: 7, on_damage }
@@ -44,7 +44,7 @@ pub(crate) fn request() -> IdentityRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) start: EntryId,
-    /// In force at the start.
+    /// The membership at the start of the log.
     base: (EntryId, Arc<Membership>),
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: HardState,
@@ -60,7 +60,7 @@ impl Model {
         }
     }
 
-    /// What the real log holds, as it says itself and as its reader reads it.
+    /// Builds a model from the real log's recovered state and the entries that its reader returns.
     pub(crate) fn observe(log: &Log, opened: &Opened) -> Self {
         let recovered = &opened.recovered;
         let (start, last) = (recovered.log_start, recovered.last);
@@ -110,7 +110,7 @@ impl Model {
         }
     }
 
-    /// The same log, starting later.
+    /// Returns this log purged up to `start`.
     pub(crate) fn purged(&self, start: EntryId) -> Self {
         let memberships = self.memberships();
         let in_force = memberships.iter().rfind(|(id, _)| id.index <= start.index);
@@ -137,7 +137,7 @@ impl Model {
     }
 }
 
-/// Short enough to be read: the ends, and a hash of what is between.
+/// Prints the log's bounds and a hash of its entries.
 impl fmt::Display for Model {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut hasher = DefaultHasher::new();
@@ -148,14 +148,14 @@ impl fmt::Display for Model {
     }
 }
 
-/// What may be found after a restart.
+/// The states that are valid after a restart.
 #[derive(Clone, Debug)]
 pub(crate) struct Expected {
-    /// What must survive.
+    /// The state that must survive.
     pub(crate) durable: Model,
-    /// The states after each write that may survive, each on top of the one before.
+    /// The cumulative state after each unsynced write. Any of them may survive.
     pub(crate) written: Vec<Model>,
-    /// Up to where a purge that was interrupted may have come.
+    /// The index that an interrupted purge may have reached.
     pub(crate) purging: Option<Index>,
 }
 
@@ -168,7 +168,7 @@ impl Expected {
         self.written.last().unwrap_or(&self.durable)
     }
 
-    /// To be called before the log writes: it may fail half-way.
+    /// Call this before the log writes, because the write may fail partway.
     pub(crate) fn write(&mut self, batches: &[WriteBatch]) {
         let mut next = self.latest().clone();
         next.write(batches);
@@ -182,7 +182,7 @@ impl Expected {
         }
     }
 
-    /// To be called after the log has purged.
+    /// Call this after the log has purged.
     pub(crate) fn purged(&mut self, start: EntryId) {
         self.synced();
         self.durable = self.durable.purged(start);
@@ -194,7 +194,7 @@ impl Expected {
             || std::iter::once(&self.durable).chain(&self.written).any(|s| self.matches(s, found))
     }
 
-    /// Whether everything survived that was ever written.
+    /// Whether every write survived.
     pub(crate) fn is_latest(&self, found: &Model) -> bool {
         self.matches(self.latest(), found)
     }

@@ -1,5 +1,5 @@
-//! Damage that is set aside: the log goes on with what is certain, says what it has lost, and
-//! keeps the rest for whoever wants to look at it.
+//! Tests the quarantine of corruption. The log continues with its intact prefix, reports the lost
+//! range, and keeps the corrupt data for inspection.
 
 use std::{
     ops::RangeInclusive,
@@ -30,7 +30,7 @@ fn write(log: &mut Log, batch: WriteBatch) {
     log.sync().expect("nothing fails");
 }
 
-/// Twelve entries in four segments, each committed by the next but the last.
+/// Writes twelve entries in four segments. Each write commits the previous entry.
 fn twelve_entries() -> (SimDisk, Model) {
     let disk = SimDisk::with_seed(5);
     let (mut log, opened) = open(&disk).expect("nothing fails");
@@ -46,7 +46,7 @@ fn twelve_entries() -> (SimDisk, Model) {
     (disk, model)
 }
 
-/// Where each record of a segment begins, and how long it is.
+/// Returns the offset and length of each record in a segment.
 fn records(disk: &SimDisk, path: &Path) -> Vec<(u64, usize)> {
     let content = disk.content(path);
     let mut records = Vec::new();
@@ -63,7 +63,7 @@ fn records(disk: &SimDisk, path: &Path) -> Vec<(u64, usize)> {
     records
 }
 
-/// The same log without what follows `last`.
+/// Returns the log truncated after `last`.
 fn truncated(log: &Model, last: Index) -> Model {
     let mut truncated = log.clone();
     truncated.entries.retain(|entry| entry.id.index <= last);
@@ -81,7 +81,7 @@ fn range(first: u64, last: u64) -> RangeInclusive<Index> {
 
 type Harm = (&'static str, fn(&SimDisk), u64);
 
-/// What can happen to twelve entries, and the last one of which nothing is lost.
+/// Returns ways to corrupt the twelve entries, each with the last entry that survives.
 fn harms() -> Vec<Harm> {
     fn zero(disk: &SimDisk, number: u64, record: usize, part: RangeInclusive<usize>) {
         let (at, len) = records(disk, &segment(number))[record];
@@ -111,8 +111,8 @@ fn used_bit(disk: &SimDisk, number: u64) -> u64 {
     used(&disk.content(&segment(number))) * 8 - 5
 }
 
-/// Pitfall D7. Nothing that was acknowledged is dropped in silence: what is left is right, what
-/// is missing is told of, on every start until it is repaired, and what was damaged is kept.
+/// Pitfall D7. No acknowledged entry is dropped silently. The remaining entries are correct, the
+/// lost range is reported on every start until it is repaired, and the corrupt data is kept.
 #[test]
 fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
     for (what, harm, kept) in harms() {
@@ -122,7 +122,7 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
         let mut expected = truncated(&truth, Index(kept));
         expected.hard_state = found.hard_state;
         assert!(found == expected, "{what}: {found} instead of {expected}");
-        let lost = damaged.unwrap_or_else(|| panic!("{what}: not a word"));
+        let lost = damaged.unwrap_or_else(|| panic!("{what}: loss not reported"));
         assert_eq!(*lost.start(), Index(kept + 1), "{what}");
         let known = if what == "the last segment is missing" { 9 } else { 11 };
         assert!(Index(known) <= *lost.end() && *lost.end() <= Index(12), "{what}: {lost:?}");
@@ -133,7 +133,7 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
         assert!(!report.set_aside.is_empty() || kept == 8, "{what}");
         let aside: Vec<Vec<u8>> = report.set_aside.iter().map(|p| disk.content(p)).collect();
 
-        // Again and again, though more is written, and the power fails.
+        // The report persists across further writes and power failures.
         for seed in 0..3 {
             disk.crash(seed);
             let (again, damaged, opened) = observe(&disk, what);
@@ -160,8 +160,8 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
     }
 }
 
-/// What a leader has shown to be lost is told of on every start until it is repaired, though no file
-/// was ever damaged.
+/// A loss that the leader detected is reported on every start until it is repaired, even though no
+/// file is corrupt.
 #[test]
 fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
     let (disk, truth) = twelve_entries();
@@ -182,8 +182,8 @@ fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
     assert_eq!(observe(&disk, "repaired").1, None);
 }
 
-/// Pitfalls D5 and D6. Interrupted at any operation, by a power failure or an error, it is done
-/// at the next start, with the same result.
+/// Pitfalls D5 and D6. If a power failure or an error interrupts the quarantine at any operation,
+/// the next start completes it with the same result.
 #[test]
 fn setting_aside_may_be_interrupted_after_every_operation_of_the_disk() {
     for (what, harm, _) in harms() {
@@ -226,8 +226,8 @@ fn setting_aside_may_be_interrupted_after_every_operation_of_the_disk() {
     }
 }
 
-/// etcd #22442. What was replaced does not come back when that which replaced it is damaged,
-/// not even if nothing is left to read of it.
+/// etcd #22442. Overwritten entries do not reappear if their replacement is corrupt, even if none
+/// of it is readable.
 #[test]
 fn damage_does_not_resurrect_what_was_truncated() {
     let disk = SimDisk::new();
@@ -242,7 +242,7 @@ fn damage_does_not_resurrect_what_was_truncated() {
     let records = records(&disk, &segment(1));
     let (&(replacing, _), &(last, _)) = (&records[9], &records[10]);
     for (what, at, len, kept, lost) in [
-        ("its header tells what it replaced", replacing + 100, 1, EntryId::new(4, 1), 6),
+        ("its header records the truncation", replacing + 100, 1, EntryId::new(4, 1), 6),
         ("nothing is left of it: back to the commit index", replacing, 64, EntryId::new(2, 1), 6),
         ("it is whole", last + 100, 1, EntryId::new(5, 2), 6),
         ("it is whole, nothing is left behind it", last, 64, EntryId::new(3, 1), 6),
@@ -260,7 +260,7 @@ fn damage_does_not_resurrect_what_was_truncated() {
     }
 }
 
-/// A second damage before the first is repaired: both are told of.
+/// If a second corruption occurs before the first is repaired, both are reported.
 #[test]
 fn damage_adds_up() {
     let (disk, truth) = twelve_entries();
@@ -276,8 +276,8 @@ fn damage_adds_up() {
     assert_eq!(found.hard_state, truth.hard_state);
 }
 
-/// Where the log began is told by a record that may be lost. Then a snapshot tells, or the log
-/// begins with the cluster.
+/// The record that stores the start of the log may be lost. The log then starts at a snapshot, or
+/// at the cluster's initial state.
 #[test]
 fn a_log_without_its_start_goes_on_from_a_snapshot() {
     let (disk, truth) = twelve_entries();
@@ -303,7 +303,7 @@ fn a_log_without_its_start_goes_on_from_a_snapshot() {
     assert_eq!((found.start, found.last()), (meta.last, meta.last));
     assert_eq!(damaged, Some(range(9, 12)));
 
-    // And it is a log like any other.
+    // The recovered log accepts writes as usual.
     let (mut log, _) = open(&disk).unwrap();
     let mut expected = Expected::new(found);
     for batches in [vec![batch([command(9, 2, 3000)])], vec![batch([command(10, 2, 3000)])]] {
@@ -317,8 +317,8 @@ fn a_log_without_its_start_goes_on_from_a_snapshot() {
     assert!(expected.allows(&observe(&disk, "gone on").0));
 }
 
-/// Pitfall M9. A reset drops what is damaged like everything else; the damage is told of still,
-/// for a vote may have been among it.
+/// Pitfall M9. A reset drops the corrupt entries with all others. The corruption is still reported,
+/// because a vote may have been lost.
 #[test]
 fn a_damaged_log_can_be_reset() {
     let (disk, _) = twelve_entries();
@@ -332,7 +332,7 @@ fn a_damaged_log_can_be_reset() {
     assert_eq!(damaged, Some(range(4, 12)));
 }
 
-/// What cannot be done without is refused, whatever the options say.
+/// Corruption of essential data is an error, regardless of the options.
 #[test]
 fn what_must_not_be_lost_is_refused() {
     let refused = |harm: &dyn Fn(&SimDisk)| {
@@ -354,7 +354,7 @@ fn what_must_not_be_lost_is_refused() {
     assert!(error.to_string().contains("all log segments are missing"), "{error}");
 }
 
-/// No flipped bit brings out an entry that is wrong or was replaced, or loses one in silence.
+/// No bit flip produces a wrong or overwritten entry, or silently loses one.
 #[test]
 fn every_flipped_bit_is_set_aside_or_harmless() {
     let (pristine, truth) = small_log();
@@ -391,7 +391,7 @@ fn every_flipped_bit_is_set_aside_or_harmless() {
     assert!(1000 < set_aside, "{set_aside}");
 }
 
-/// Pitfalls D6 and D8. Whatever stands in the files, there is an answer and never a panic.
+/// Pitfalls D6 and D8. Arbitrary file contents never cause a panic.
 #[test]
 fn arbitrary_bytes_are_set_aside_and_never_panic() {
     let (disk, truth) = twelve_entries();
@@ -427,7 +427,7 @@ fn arbitrary_bytes_are_set_aside_and_never_panic() {
     }
 }
 
-/// What is cut may lie before the segment that says so, and that before it may be purged.
+/// A truncation may apply to entries in an earlier segment, which may be purged later.
 #[test]
 fn a_cut_below_its_segment_survives_a_purge() {
     let disk = SimDisk::new();

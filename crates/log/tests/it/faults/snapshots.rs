@@ -1,4 +1,4 @@
-//! Snapshot files on the simulated disk: interrupted everywhere, damaged everywhere.
+//! Tests snapshot files on a simulated disk, with interruptions and corruption at every point.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -27,7 +27,7 @@ fn path(index: u64) -> PathBuf {
     Path::new(DIR).join("snapshot").join(format!("{index:016x}-0000000000000003.snap"))
 }
 
-/// A few chunks and a bit, different for each index.
+/// Returns a few full chunks and a partial one, different for each index.
 fn content(index: u64) -> Vec<u8> {
     let len = usize::try_from(1050 + index).expect("small");
     (0..len as u64).map(|at| (at * index % 251).to_le_bytes()[0]).collect()
@@ -37,7 +37,7 @@ fn make(snapshots: &Snapshots, index: u64) -> Result<SnapshotInfo, LogError> {
     let mut writer = snapshots.begin(&meta(index))?;
     for part in content(index).chunks(170) {
         if let Err(error) = writer.write_all(part) {
-            return Err(error.downcast().expect("an error of ours"));
+            return Err(error.downcast().expect("a log error"));
         }
     }
     writer.finish()
@@ -49,7 +49,7 @@ fn read(snapshots: &Snapshots, index: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// What is listed is whole and right. Returns the indexes.
+/// Checks that all listed snapshots are complete and correct. Returns their indexes.
 fn observe(snapshots: &Snapshots, what: &str) -> Vec<u64> {
     assert_eq!(snapshots.damaged(), [], "{what}: nothing was damaged");
     let indexes = snapshots.list().into_iter().map(|info| {
@@ -68,7 +68,7 @@ fn receiver(snapshots: &Snapshots, offer: &SnapshotInfo) -> Result<SnapshotRecei
     }
 }
 
-/// Takes all chunks that are missing from another disk.
+/// Transfers all missing chunks from another disk.
 fn transfer(to: &Snapshots, from: &Snapshots, index: u64) -> Result<SnapshotInfo, LogError> {
     let source = from.source(meta(index).last).expect("it is there");
     let mut receiver = receiver(to, source.info())?;
@@ -117,8 +117,8 @@ fn what_is_written_is_read_whatever_its_length() {
     assert!(matches!(missing, LogError::NoSnapshot { .. }));
 }
 
-/// Pitfalls D5 and M10. A crash or an error at any operation leaves the old snapshots or the
-/// new one with them, whole; and the next attempt succeeds.
+/// Pitfalls D5 and M10. A crash or an error at any operation leaves the old snapshots intact, and
+/// the new one is either complete or absent. The next attempt succeeds.
 #[test]
 fn making_may_be_interrupted_after_every_operation_of_the_disk() {
     let fresh = || {
@@ -157,7 +157,7 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
             disk.fail_at(op.max(first + 1), fault);
             let is_made = make(&snapshots, 30).is_ok();
             let what = format!("{fault:?} at operation {op}");
-            // The same process goes on (row 8 of the table of disk faults).
+            // The same process continues (row 8 of the table of disk faults).
             assert_eq!(read(&snapshots, 20).unwrap(), content(20), "{what}");
             make(&snapshots, 40).expect("it fails once");
             let crashed = disk.fork();
@@ -169,8 +169,8 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
     }
 }
 
-/// Pitfalls M11 and M16. The same for the side that receives, and what was received before the
-/// crash is not fetched again, unless the disk has lost it.
+/// Pitfalls M11 and M16. Receiving can also be interrupted at any operation. Chunks received before
+/// the crash are not fetched again, unless the disk has lost them.
 #[test]
 fn receiving_may_be_interrupted_after_every_operation_of_the_disk() {
     let (_, from) = sender(30);
@@ -224,8 +224,8 @@ fn receiving_may_be_interrupted_after_every_operation_of_the_disk() {
     assert!(10 < resumed, "{resumed}");
 }
 
-/// The disk has kept something else than what was written. What may replace the log is read back
-/// before it gets its name.
+/// The disk silently corrupts a write. A snapshot may replace the log, so it is read back before it
+/// is renamed into place.
 #[test]
 fn a_snapshot_that_was_kept_wrongly_does_not_become_one() {
     let disk = SimDisk::new();
@@ -238,8 +238,8 @@ fn a_snapshot_that_was_kept_wrongly_does_not_become_one() {
     assert_eq!(snapshots.newest(), None);
 }
 
-/// Pitfall M16. A chunk that was damaged on the way is refused, and asked for again; and so is
-/// every other chunk that is not the next one.
+/// Pitfall M16. A chunk that was corrupted in transit is rejected and can be sent again. So is any
+/// chunk that is out of order.
 #[test]
 fn a_wrong_chunk_is_refused_and_can_be_put_again() {
     let (_, from) = sender(30);
@@ -268,7 +268,7 @@ fn a_wrong_chunk_is_refused_and_can_be_put_again() {
     assert_eq!(observe(&to, "received"), [30]);
 }
 
-/// A snapshot that is not what was offered does not become one.
+/// A received snapshot that does not match its offer is rejected.
 #[test]
 fn the_whole_is_checked_against_the_offer() {
     let (_, from) = sender(30);
@@ -288,7 +288,8 @@ fn the_whole_is_checked_against_the_offer() {
     assert!(early.finish().is_err(), "chunks are missing");
 }
 
-/// One at a time: another snapshot replaces the partial one, and its receiver is told.
+/// Only one snapshot is received at a time. A new one replaces the partial one, whose receiver gets
+/// an error.
 #[test]
 fn a_newer_snapshot_replaces_one_that_is_being_received() {
     let (_, from) = sender(30);
@@ -305,9 +306,8 @@ fn a_newer_snapshot_replaces_one_that_is_being_received() {
     assert_eq!(disk.files(), [path(40)]);
 }
 
-/// A snapshot that is being sent stays readable though newer ones have replaced it.
-/// A reset of the log that is not durable may or may not survive a crash, and the next one, too.
-/// What the log would begin after is there, whichever it is.
+/// A log reset that is not durable yet may or may not survive a crash, and so may the next one.
+/// Every snapshot that the log could start from is therefore retained.
 #[test]
 fn what_the_log_may_begin_after_stays_until_it_is_known() {
     let snapshots = open(&SimDisk::new()).unwrap();
@@ -329,6 +329,7 @@ fn what_the_log_may_begin_after_stays_until_it_is_known() {
     assert_eq!(observe(&snapshots, "its own"), [13, 21]);
 }
 
+/// A snapshot that is being sent stays readable after newer ones have replaced it.
 #[test]
 fn a_source_outlives_its_name() {
     let (_, from) = sender(30);
@@ -340,8 +341,8 @@ fn a_source_outlives_its_name() {
     assert!((0..source.info().chunk_count).all(|number| source.chunk(number).is_ok()));
 }
 
-/// Rows 4 and 5 of the table of disk faults. No flipped bit brings a wrong byte out: the
-/// snapshot is refused, and the one before it is the newest.
+/// Rows 4 and 5 of the table of disk faults. No bit flip produces a wrong byte. The snapshot is
+/// rejected, and the previous one becomes the latest.
 #[test]
 fn every_flipped_bit_is_noticed() {
     let (disk, snapshots) = sender(20);
@@ -353,7 +354,7 @@ fn every_flipped_bit_is_noticed() {
         let what = format!("byte {} bit {}", bit / 8, bit % 8);
         let snapshots = open(&disk).unwrap();
         if snapshots.newest().unwrap().meta == meta(30) {
-            // A chunk is damaged, and all before it come out.
+            // One chunk is corrupt, and all earlier chunks are readable.
             let mut reader = snapshots.reader(meta(30).last).unwrap();
             let mut bytes = Vec::new();
             let error = reader.read_to_end(&mut bytes).unwrap_err();
@@ -373,7 +374,7 @@ fn every_flipped_bit_is_noticed() {
     }
 }
 
-/// Pitfall D6. Whatever stands in the files, there is an answer and never a panic.
+/// Pitfall D6. Arbitrary file contents never cause a panic.
 #[test]
 fn arbitrary_bytes_are_refused_and_never_panic() {
     let (disk, snapshots) = sender(20);
@@ -407,7 +408,7 @@ fn observe_newest(snapshots: &Snapshots) -> u64 {
     intact.meta.last.index.get()
 }
 
-/// Pitfall M10. What the log does not reach is not used, if the caller says so.
+/// Pitfall M10. The caller can exclude snapshots that the log does not reach.
 #[test]
 fn the_newest_usable_one_is_asked_for() {
     let (_, snapshots) = sender(20);

@@ -1,8 +1,7 @@
-//! A log, its model, and a die that decides what happens next.
+//! A randomized test of the log against its model.
 //!
-//! What is durable must be there, what was never written must not, and what is in between may
-//! be there or not, but whole and in order: a write that survives has all earlier ones under
-//! it.
+//! Durable writes must survive, and nothing unwritten may appear. Unsynced writes may survive, but
+//! only completely and in order: if a write survives, so do all earlier ones.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
@@ -24,7 +23,7 @@ fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
     open_setting_aside(disk, &options)
 }
 
-/// What happened, to know whether the run was worth something.
+/// Coverage counters for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) torn_tails: u64,
@@ -68,10 +67,10 @@ pub(crate) struct Torture {
     expected: Expected,
     /// The entry that the log last held at each index, even if a purge or reset has dropped it.
     last_held: BTreeMap<Index, Entry>,
-    /// Nothing up to here is replaced.
+    /// Entries up to this index are never overwritten.
     commit: Index,
     term: Term,
-    /// What the log says is damaged, until it is told that it is not any more.
+    /// The range that the log reports as corrupt until it is repaired.
     damaged: Option<RangeInclusive<Index>>,
     seen: Seen,
 }
@@ -141,7 +140,7 @@ impl Torture {
         }
     }
 
-    /// Writes what the die says. The model knows of it before the log does.
+    /// Writes random batches. The model is updated before the log.
     fn write(&mut self) -> Result<(), LogError> {
         self.remember_entries();
         let mut next = self.latest().clone();
@@ -208,7 +207,7 @@ impl Torture {
         Entry::new(EntryId { index: Index(index), term: self.term }, payload)
     }
 
-    /// Bytes that are easy, and bytes that look like what was never written.
+    /// Returns a random command. Some commands look like unwritten space.
     fn command(&mut self) -> Bytes {
         let len = match self.rng.u64(..200) {
             0 => 9000 + self.rng.u64(..9000), // longer than a segment
@@ -299,14 +298,14 @@ impl Torture {
         self.reopen();
     }
 
-    /// The power fails between two operations of the disk.
+    /// Simulates a power failure between two disk operations.
     fn crash_in_the_middle(&mut self) {
         self.disk.halt_after(self.disk.ops() + self.rng.u64(..8));
         self.some_work_that_may_fail();
         self.crash();
     }
 
-    /// Works until something fails, at most a few times.
+    /// Performs a few operations, and stops at the first failure.
     fn some_work_that_may_fail(&mut self) -> Option<LogError> {
         for _ in 0..10 {
             let result = if self.percent(20) {
@@ -317,7 +316,7 @@ impl Torture {
                 self.log().spares().fill().map(drop)
             } else {
                 let written = self.write();
-                // A write makes durable what was written before.
+                // A write makes all earlier writes durable.
                 written.and_then(|()| self.log().sync()).map(|()| self.all_is_durable())
             };
             if let Err(error) = result {
@@ -327,7 +326,7 @@ impl Torture {
         None
     }
 
-    /// Pitfall D4. After a failed write or sync nothing is written, ever.
+    /// Pitfall D4. The log accepts no writes after a failed write or sync.
     fn fail_an_operation(&mut self) {
         let op = self.disk.ops() + 1 + self.rng.u64(..8);
         self.disk.fail_at(op, Fault::Io);
@@ -348,7 +347,8 @@ impl Torture {
         }
     }
 
-    /// A full disk refuses before anything is written, and goes on when there is room.
+    /// On a full disk, a write is rejected before it has any effect. Writes resume once space is
+    /// available.
     fn fill_the_disk(&mut self) {
         self.disk.set_capacity(self.disk.used() + self.rng.u64(..4096));
         for _ in 0..40 {
@@ -385,7 +385,7 @@ impl Torture {
         self.seen.completed_rolls += u64::from(opened.report.completed_roll);
         self.check(&found);
 
-        // What was found is durable from here on, and found again.
+        // The recovered state is durable, so reopening returns the same state.
         drop(log);
         if self.percent(50) {
             self.disk.crash(self.rng.u64(..));
@@ -393,7 +393,12 @@ impl Torture {
         let (log, opened) = open(&self.disk, self.seed).expect("it was just opened");
         let again = Model::observe(&log, &opened);
         assert!(again == found, "{}: opened twice\n{found}\n{again}", self.place());
-        assert_eq!(opened.report.torn_tail, None, "{}: a cut is made once", self.place());
+        assert_eq!(
+            opened.report.torn_tail,
+            None,
+            "{}: the tail is truncated only once",
+            self.place()
+        );
         self.check_damage(&opened);
         self.log = Some(log);
         self.expected = Expected::new(found);
@@ -402,7 +407,7 @@ impl Torture {
     fn check(&mut self, found: &Model) {
         assert!(
             self.expected.allows(found),
-            "{}: the log holds what it must not, or lacks what it must hold\n{}\nfound   {found}",
+            "{}: the recovered log does not match the model\n{}\nfound   {found}",
             self.place(),
             self.expected,
         );
@@ -413,10 +418,10 @@ impl Torture {
         }
     }
 
-    /// A bit of an acknowledged record flips, or of its segment's header.
+    /// Flips a bit in an acknowledged record or in its segment's header.
     ///
-    /// What is left is the front of what was there, nothing that was replaced comes back
-    /// (etcd #22442), and all that is missing is told of.
+    /// The recovered log must be a prefix of the original, no overwritten entry may reappear (etcd
+    /// #22442), and all missing entries must be reported.
     fn rot(&mut self) {
         self.sync();
         self.log = None;
@@ -446,7 +451,7 @@ impl Torture {
             return; // nothing stood there
         }
         let Some(range) = now.clone() else {
-            panic!("{}: {found} instead of {truth}, and not a word", self.place())
+            panic!("{}: {found} instead of {truth}, unreported", self.place())
         };
         self.seen.damaged += 1;
         let is_front = found.entries.iter().all(|entry| {
@@ -457,8 +462,8 @@ impl Torture {
             // Committed entries return if the record that dropped them is lost from their segment.
             index <= found.hard_state.commit && self.last_held.get(&index) == Some(entry)
         });
-        assert!(is_front, "{}: {found} is no front of {truth}", self.place());
-        // How far the log reached may stand only in the header that is gone.
+        assert!(is_front, "{}: {found} is not a prefix of {truth}", self.place());
+        // The former end of the log may be recorded only in the lost header.
         let is_told = *range.start() <= found.last().index.next() && range.start() <= range.end();
         assert!(found.last() == truth.last() || is_told, "{}: {range:?}, {found}", self.place());
         assert!(found.hard_state.term <= truth.hard_state.term, "{}", self.place());
@@ -470,7 +475,7 @@ impl Torture {
         }
     }
 
-    /// Tells the log that it is whole again. Until that is durable it tells of the damage.
+    /// Marks the log as repaired. It reports the corruption until that write is durable.
     fn repair(&mut self) {
         self.remember_entries();
         let mut batch = self.batch(&self.latest().clone());
