@@ -16,7 +16,7 @@ use std::{env, process::ExitCode};
 
 use torture::{Seen, Torture};
 
-/// A fresh log so often: a model that grows for ever makes every comparison slower.
+/// How often to start a new log, because an ever-growing model slows down every comparison.
 const STEPS_PER_SEED: u64 = 1000;
 
 fn main() -> ExitCode {
