@@ -38,6 +38,7 @@ use crate::{
         repair,
         reserve::Reserve,
         sizing::Sizing,
+        snapshots,
     },
     tasks,
 };
@@ -261,6 +262,7 @@ async fn open_store(
                      from the Raft log",
                 );
             }
+            snapshots::remove_superseded(&*disk, &data_dir, store.durable_applied());
             Ok((Arc::new(store), false))
         }
         Err(error @ OpenError::Damaged { .. }) => {

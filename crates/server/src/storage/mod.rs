@@ -6,3 +6,4 @@ pub(crate) mod ownership;
 pub(crate) mod repair;
 pub(crate) mod reserve;
 pub(crate) mod sizing;
+pub(crate) mod snapshots;

@@ -251,20 +251,25 @@ async fn installing_a_snapshot_needs_only_two_copies_of_the_data() {
         compact(&service).await;
     };
     write_all().await;
-    let follower = servers.remove(2);
+    let mut follower = servers.remove(2);
     let has_caught_up = |server: &RunningServer| {
         service.store.compact_revision() <= server.service.store.compact_revision()
     };
-    until("the follower", async || has_caught_up(&follower)).await;
-    follower.shutdown().await.unwrap();
-    write_all().await;
-    let (other, revision) = (&servers[1].service.store, service.store.compact_revision());
-    until("the other compaction", async || other.wait_compacted(revision, Duration::ZERO)).await;
+    // In the second round, the file of the first snapshot must not remain as a third copy.
+    for _ in 0..2 {
+        until("the follower", async || has_caught_up(&follower)).await;
+        commit(&follower.service, "an entry after the snapshot", &Request::Put(put("x".into(), 0)))
+            .await;
+        follower.shutdown().await.unwrap();
+        write_all().await;
+        let (other, revision) = (&servers[1].service.store, service.store.compact_revision());
+        until("compaction", async || other.wait_compacted(revision, Duration::ZERO)).await;
 
-    let follower = members[2].start().await;
-    let fault = time::timeout(TIMEOUT, follower.failed()).await.expect("the store is in the way");
-    let follower = follower.recover(fault).await.unwrap();
-    until("the snapshot", async || has_caught_up(&follower)).await;
-    assert!(follower.ready().await);
-    assert_eq!(follower.service.store.key_count(), 40);
+        follower = members[2].start().await;
+        let fault = time::timeout(TIMEOUT, follower.failed()).await;
+        follower = follower.recover(fault.expect("the store is in the way")).await.unwrap();
+        assert!(follower.ready().await);
+        assert!(has_caught_up(&follower));
+        assert_eq!(follower.service.store.key_count(), 41);
+    }
 }
