@@ -8,6 +8,7 @@
 //! cargo bench -p kontiki-cli --bench measure -- careless
 //! cargo bench -p kontiki-cli --bench measure -- careless-tls
 //! cargo bench -p kontiki-cli --bench measure -- kubernetes [MINUTES] [GB] [--FLAG=VALUE]...
+//! cargo bench -p kontiki-cli --bench measure -- full-disk [ROUNDS] [MIN_MIB] [MAX_MIB] [SEED]
 //! ```
 //!
 //! `KONTIKI` selects a different server binary. In the `kubernetes` scenario, it also generates the
@@ -21,6 +22,7 @@
 
 mod bystander;
 mod careless;
+mod full_disk;
 mod kubernetes;
 #[path = "../../tests/e2e/members.rs"]
 mod members;
@@ -67,10 +69,12 @@ fn main() -> ExitCode {
             careless::measure(servers, &endpoints).await;
         }),
         "kubernetes" => return run(kubernetes::measure(&arguments)),
+        "full-disk" => return run(full_disk::run(&arguments)),
         _ => {
             eprintln!(
                 "measure failover [KILLS] | catch-up [MEGABYTES] | replace | slow-link [MEGABYTES] \
-                 | careless | careless-tls | kubernetes [MINUTES] [GB] [--FLAG=VALUE]..."
+                 | careless | careless-tls | kubernetes [MINUTES] [GB] [--FLAG=VALUE]... \
+                 | full-disk [ROUNDS] [MIN_MIB] [MAX_MIB] [SEED]"
             );
             return ExitCode::FAILURE;
         }
