@@ -1,4 +1,4 @@
-//! A full disk holds up what is written, and nothing else; a failing one is the end.
+//! Tests that a full disk delays flushes and compaction, but loses no data and fails nothing.
 
 use std::{
     io,
@@ -12,21 +12,23 @@ use std::{
 };
 
 use kontiki_disk::{Disk, DiskFile, DiskLock};
-use kontiki_store::{Store, StoreOptions};
+use kontiki_sim::disk::SimDisk;
+use kontiki_store::{Request, Store, StoreCommand, StoreOptions};
 use parking_lot::Mutex;
 
 use crate::support::{
-    apply_compact, apply_put, compact_fully, disk::MemoryDisk, quiet, range, read,
+    PATIENCE, apply_batch, apply_compact, apply_delete, apply_put, compact_fully, delete,
+    disk::MemoryDisk, put, quiet, range, read,
 };
 
 const DIR: &str = "/kv";
 
-/// A disk on which no file can be made or written while it is full.
+/// A disk on which files cannot be created or written while it is full.
 #[derive(Clone, Debug, Default)]
 struct Filling {
     disk: MemoryDisk,
     is_full: Arc<AtomicBool>,
-    /// What was done to names: removed, or made durable.
+    /// The sequence of file removals and directory syncs.
     of_names: Arc<Mutex<Vec<&'static str>>>,
 }
 
@@ -104,7 +106,7 @@ impl DiskFile for FillingFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if check(&self.is_full).is_err() {
-            // As much as there was room for, which is some.
+            // A short write precedes the error.
             self.file.write_at(offset, &bytes[..bytes.len() / 2])?;
         }
         check(&self.is_full)?;
@@ -130,9 +132,9 @@ fn put_some(store: &Store, from: usize) {
     }
 }
 
-/// Nothing is promised while the disk is full, nothing is refused, and nothing is lost.
+/// While the disk is full, commands are applied and retained, but not reported as durable.
 #[test]
-fn what_waits_for_space_is_written_when_there_is_some() {
+fn buffered_frames_are_flushed_when_space_returns() {
     let disk = Filling::default();
     let store = disk.store();
     put_some(&store, 0);
@@ -141,7 +143,7 @@ fn what_waits_for_space_is_written_when_there_is_some() {
 
     disk.set_full(true);
     for round in 1..4 {
-        // More than a segment takes: one has to be made, too.
+        // This exceeds a segment, so a new file is needed too.
         put_some(&store, round * 10);
         store.flush().unwrap();
         assert_eq!((store.durable_applied(), store.is_full()), (10, true));
@@ -160,9 +162,9 @@ fn what_waits_for_space_is_written_when_there_is_some() {
     assert_eq!((store.applied().0, store.hash_kv(0).unwrap()), (40, hash));
 }
 
-/// Compaction and checkpoints give up for the time being, and leave nothing behind.
+/// Compaction and checkpoints back off, and leave no temporary files.
 #[test]
-fn upkeep_waits_for_space() {
+fn maintenance_waits_for_space() {
     let disk = Filling::default();
     let store = disk.store();
     for _ in 0..4 {
@@ -188,10 +190,10 @@ fn upkeep_waits_for_space() {
     assert!(store.size_bytes() < size, "{} after {size}", store.size_bytes());
 }
 
-/// What a full disk has stopped goes on when writes have found room for a while, and nobody is
-/// told before that it was done.
+/// A stalled compaction resumes after enough successful writes, and is not reported as complete
+/// before that.
 #[test]
-fn compaction_goes_on_when_there_is_space() {
+fn compaction_resumes_after_successful_writes() {
     let disk = Filling::default();
     let store = disk.store_with(u64::MAX);
     for _ in 0..4 {
@@ -199,10 +201,10 @@ fn compaction_goes_on_when_there_is_space() {
     }
     let revision = apply_compact(&store, store.revision()).map(|_| store.revision()).unwrap();
     store.flush().unwrap();
-    assert!(store.compact_step().unwrap(), "what is dead is forgotten");
+    assert!(store.compact_step().unwrap(), "obsolete versions are removed from the index");
     disk.set_full(true);
     while store.compact_step().unwrap() {}
-    assert!(!store.wait_compacted(revision, Duration::ZERO), "the space was not given back");
+    assert!(!store.wait_compacted(revision, Duration::ZERO), "the space is not reclaimed yet");
 
     disk.set_full(false);
     for _ in 0..10 {
@@ -215,9 +217,9 @@ fn compaction_goes_on_when_there_is_space() {
     assert!(store.size_bytes() < size, "{} after {size}", store.size_bytes());
 }
 
-/// A process that ends does not wait for a full disk, whoever is waiting.
+/// Shutdown releases an apply that is blocked by backpressure.
 #[test]
-fn nobody_waits_for_space_at_the_end() {
+fn shutdown_does_not_wait_for_space() {
     let disk = Filling::default();
     let options = StoreOptions { pending_bytes_max: 1000, ..StoreOptions::default() };
     let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
@@ -227,7 +229,7 @@ fn nobody_waits_for_space_at_the_end() {
         while !store.is_full() {
             thread::yield_now();
         }
-        assert!(!writer.is_finished(), "it waits for room");
+        assert!(!writer.is_finished(), "backpressure blocks the writer");
         store.wait_no_more();
         writer.join().unwrap();
     });
@@ -235,16 +237,143 @@ fn nobody_waits_for_space_at_the_end() {
     assert_eq!((store.applied().0, store.durable_applied()), (10, 0));
 }
 
-/// What an earlier process has renamed may be lost with the power, and what it stands for must
-/// be there then.
+/// A rename by an earlier process may not survive a power failure, so the files that it supersedes
+/// must remain until the directory is synced.
 #[test]
-fn names_are_durable_before_others_are_removed_for_them() {
+fn the_directory_is_synced_before_obsolete_files_are_removed() {
     let disk = Filling::default();
     drop(disk.store());
     let left = Path::new(DIR).join("00000000-0000000000000001-00000000.seg");
     disk.create(&left).unwrap();
     disk.of_names.lock().clear();
     drop(disk.store());
-    assert!(disk.open(&left).is_err(), "it is of an epoch that is over");
+    assert!(disk.open(&left).is_err(), "a file of an old epoch is removed");
     assert_eq!(disk.of_names.lock()[..2], ["sync", "remove"]);
+}
+
+/// A full cluster accepts no writes, so compaction must not depend on them to resume.
+#[test]
+fn compaction_resumes_without_writes_when_space_returns() {
+    // The disk is full either when `STATE` is updated, or when the first segment is rewritten.
+    for steps_with_space in [0, 1] {
+        let disk = Filling::default();
+        let store = disk.store_with(u64::MAX);
+        (0..4).for_each(|_| put_some(&store, 0));
+        let revision = store.revision();
+        apply_compact(&store, revision).unwrap();
+        store.flush().unwrap();
+        (0..steps_with_space).for_each(|_| assert!(store.compact_step().unwrap()));
+        disk.set_full(true);
+        while store.compact_step().unwrap() {}
+        assert!(!store.wait_compacted(revision, Duration::ZERO));
+
+        disk.set_full(false);
+        for _ in 0..200 {
+            store.compact_step().unwrap();
+        }
+        assert!(store.wait_compacted(revision, Duration::ZERO), "{steps_with_space} steps");
+    }
+}
+
+#[test]
+fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
+    let disk = Filling::default();
+    let store = disk.store_with(u64::MAX);
+    (0..4).for_each(|_| put_some(&store, 0));
+    let revision = store.revision();
+    apply_compact(&store, revision).unwrap();
+    store.close().unwrap();
+
+    disk.set_full(true);
+    let flush_interval = Duration::from_millis(1);
+    let options = StoreOptions { segment_bytes: 2000, flush_interval, ..StoreOptions::default() };
+    let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
+    let size = store.size_bytes();
+    // Each attempt to replace `STATE` begins by removing its temporary file.
+    disk.of_names.lock().clear();
+    assert!(eventually(|| 3 <= disk.of_names.lock().len()), "the compaction is not retried");
+    disk.set_full(false);
+    assert!(eventually(|| store.size_bytes() < size), "no space was reclaimed");
+}
+
+#[expect(clippy::disallowed_methods, reason = "a test polls the writer thread")]
+fn eventually(condition: impl Fn() -> bool) -> bool {
+    let interval = Duration::from_millis(1);
+    (0..PATIENCE.as_millis()).any(|_| {
+        thread::sleep(interval);
+        condition()
+    })
+}
+
+fn open_limited(disk: &SimDisk) -> Store {
+    let options = StoreOptions { segment_bytes: 4000, ..quiet() };
+    Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap()
+}
+
+fn put_batches(store: &Store, keys: &[String]) {
+    keys.chunks(10).for_each(|keys| apply_batch(store, &|key| Request::Put(put(key, "v")), keys));
+}
+
+#[test]
+fn the_footprint_bounds_the_size_after_any_deletion() {
+    let keys: Vec<_> = (0..300).map(|n| format!("k{n:0width$}", width = n % 70)).collect();
+    for is_one_by_one in [false, true] {
+        let disk = SimDisk::new();
+        let store = open_limited(&disk);
+        put_batches(&store, &keys);
+        put_batches(&store, &keys[..100]);
+        apply_delete(&store, delete("k1", "k2"));
+        let (before, request) = (store.footprint_bytes(), put("k1", "again"));
+        let growth = store.growth_bytes(&StoreCommand::Request(Request::Put(request)));
+        apply_put(&store, "k1", "again");
+        assert!((before + 1..=before + growth).contains(&store.footprint_bytes()));
+
+        store.flush().unwrap();
+        let footprint = store.footprint_bytes();
+        drop(store);
+        let store = open_limited(&disk);
+        assert_eq!(store.footprint_bytes(), footprint, "recovery counts the same keys");
+
+        for key in keys.iter().filter(|_| is_one_by_one) {
+            apply_delete(&store, delete(key, ""));
+        }
+        apply_delete(&store, delete("k", "l"));
+        store.flush().unwrap();
+        assert!(store.size_bytes() <= footprint, "{} > {footprint}", store.size_bytes());
+        assert!(store.footprint_bytes() < store.size_bytes() + 100, "no key is left to delete");
+    }
+}
+
+/// The tombstones must be retained while older segments hold the deleted puts. Their copy does not
+/// fit before those segments are rewritten.
+#[test]
+fn a_large_segment_of_tombstones_does_not_block_compaction() {
+    let disk = SimDisk::new();
+    let store = open_limited(&disk);
+    let prefix = |n: usize| if n.is_multiple_of(10) { "keep" } else { "drop" };
+    put_batches(&store, &(0..2000).map(|n| format!("{}{n:05}", prefix(n))).collect::<Vec<_>>());
+    apply_delete(&store, delete("drop", "droq"));
+    let revision = apply_put(&store, "later", "v");
+    apply_compact(&store, revision).unwrap();
+    store.flush().unwrap();
+    disk.set_capacity(disk.used() + 10_000);
+    compact_fully(&store);
+    assert!(store.wait_compacted(revision, Duration::ZERO));
+}
+
+#[test]
+fn the_checkpoint_is_removed_to_make_space_for_a_flush() {
+    let disk = SimDisk::new();
+    let store = open_limited(&disk);
+    put_batches(&store, &(0..500).map(|n| format!("k{n}")).collect::<Vec<_>>());
+    store.close().unwrap();
+    let store = open_limited(&disk);
+    disk.set_capacity(disk.used());
+    apply_delete(&store, delete("k1", ""));
+    store.flush().unwrap();
+    assert!(store.is_full());
+    store.flush().unwrap();
+    assert!(!store.is_full());
+    drop(store);
+    assert_eq!(open_limited(&disk).key_count(), 499);
 }
