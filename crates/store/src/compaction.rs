@@ -9,6 +9,7 @@ use parking_lot::RwLockWriteGuard;
 
 use crate::{
     error::Fatal,
+    files::DurableMark,
     key::Key,
     rewrite::{Planned, Progress, Rewrite},
     segments::Held,
@@ -126,29 +127,7 @@ impl Shared {
         if self.is_checkpointing() {
             return Ok(false); // a checkpoint depends on record locations
         }
-        // Data is removed only after the compact revision is durable. Otherwise, a crash could
-        // restore an earlier compact revision whose history is gone (etcd #17780). `STATE` must
-        // cover that frame too, or recovery would truncate it as a torn write if it became corrupt.
-        // A rewrite drops trailers, so a segment is rewritten only once `STATE` refers to a later
-        // segment that lists the tables.
-        let has_tables = self.state.read().tables.are_used();
-        let (due, mark, complete_seq) = {
-            let mut flushed = self.flushed.lock();
-            let is_begun =
-                has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
-            if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
-                self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
-                if flushed.told != flushed.mark && !flushed.is_replaced {
-                    self.retry_compaction();
-                }
-            }
-            let complete_seq = if has_tables {
-                flushed.told.last_frame_segment()
-            } else {
-                flushed.mark.segment_seq
-            };
-            (flushed.told_compact_revision, flushed.mark, complete_seq)
-        };
+        let (due, mark, complete_seq) = self.durable_limits()?;
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
         let Compaction { walked, done, left_seq, walk, rewrite, stall } = &mut *compaction;
@@ -202,6 +181,30 @@ impl Shared {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Returns the compact revision that may be acted on, the durable position, and the first
+    /// segment that may not be rewritten.
+    ///
+    /// Data is removed only after the compact revision is durable. Otherwise, a crash could restore
+    /// an earlier compact revision whose history is gone (etcd #17780). `STATE` must cover that
+    /// frame too, or recovery would truncate it as a torn write if it became corrupt. A rewrite
+    /// drops trailers, so a segment is rewritten only once `STATE` refers to a later segment that
+    /// lists the tables.
+    fn durable_limits(&self) -> Result<(i64, DurableMark, u64), Fatal> {
+        let has_tables = self.state.read().tables.are_used();
+        let mut flushed = self.flushed.lock();
+        let is_begun =
+            has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
+        if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
+            self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
+            if flushed.told != flushed.mark && !flushed.is_replaced {
+                self.retry_compaction();
+            }
+        }
+        let complete_seq =
+            if has_tables { flushed.told.last_frame_segment() } else { flushed.mark.segment_seq };
+        Ok((flushed.told_compact_revision, flushed.mark, complete_seq))
     }
 
     /// Frees what it can after compaction found the disk full, and schedules another step. The
