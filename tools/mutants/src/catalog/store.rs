@@ -246,7 +246,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "remove history before the promise is durable (etcd #17780)",
         krate: "store",
         patches: &[(
-            "compact_step",
+            "durable_limits",
             "(flushed.told_compact_revision, flushed.mark,",
             "(self.state.read().position.compact_revision, flushed.mark,",
         )],
@@ -256,12 +256,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[
             (
-                "compact_step",
+                "durable_limits",
                 "if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {",
                 "if is_begun {",
             ),
             (
-                "compact_step",
+                "durable_limits",
                 "(flushed.told_compact_revision, flushed.mark,",
                 "(flushed.position.compact_revision, flushed.mark,",
             ),
@@ -516,7 +516,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "take the frame that has all leases for torn (pitfall D7)",
         krate: "store",
         patches: &[(
-            "compact_step",
+            "durable_limits",
             "let has_tables = self.state.read().tables.are_used();",
             "let has_tables = self.state.read().tables.are_used() && self.options.segment_bytes == 0;",
         )],
@@ -577,7 +577,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "compact_step",
-            "if *done < *walked && left_seq.is_none() && stalled_until.is_none() {",
+            "if *done < *walked && left_seq.is_none() && stall.is_none() {",
             "if *done < *walked {",
         )],
     },
