@@ -10,7 +10,6 @@ mod faults;
 mod hosts;
 mod ledger;
 mod outcome;
-mod pools;
 mod workload;
 
 use std::{

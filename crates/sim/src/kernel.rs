@@ -15,7 +15,7 @@ pub(crate) use channel::Channel;
 pub(crate) use events::{EventId, EventQueue};
 pub(crate) use meter::{Meter, MeteredDisk, Usage};
 pub(crate) use tasks::{Tasks, Wakeups};
-pub(crate) use threads::{Thread, ThreadPool};
+pub(crate) use threads::ThreadPool;
 pub(crate) use timers::Timers;
 
 /// Locks a mutex even if it is poisoned, because simulated code may panic on purpose.

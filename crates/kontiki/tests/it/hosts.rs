@@ -1,5 +1,7 @@
 //! Hosts with many groups, on real threads, disks and loopback sockets.
 
+mod isolation;
+
 use std::{
     collections::BTreeSet,
     io,

@@ -16,7 +16,7 @@ use std::{
 
 use kontiki::{
     Host, HostBuilder, LogOptions, StartError, Timestamp,
-    host_parts::{Assembled, HostLane},
+    host_parts::{Assembled, HostLane, JobQueue},
     with_causes,
 };
 
@@ -26,7 +26,6 @@ use super::{
     Coverage, Ledger,
     checker::SharedChecker,
     environment::{Actor, Environment, address_of},
-    pools::Pools,
 };
 use crate::{
     Dice, Draws, Failure, SimDisk, Stream,
@@ -58,7 +57,7 @@ struct Machine {
 /// A host's process.
 struct Running {
     parts: Assembled,
-    pools: Pools,
+    pools: JobQueue,
     drift: Drift,
     /// The dedicated threads that are in a turn, and whether they have been woken during it.
     busy: BTreeMap<Actor, bool>,
@@ -210,7 +209,7 @@ impl Hosts {
         let network = self.environment.network(host, self.queue_bytes);
         let parts = builder.assemble(seed, network, self.environment.executor(process))?;
         self.handles.borrow_mut().insert(host, parts.host.clone());
-        let (pools, busy) = (Pools::new(threads), BTreeMap::new());
+        let (pools, busy) = (JobQueue::new(threads), BTreeMap::new());
         self.machine(host).running = Some(Running { parts, pools, drift, busy });
         lock(&self.environment.connections).disconnected.retain(|(_, to)| *to != host);
         for actor in [Actor::Engine, Actor::Log, Actor::Preallocator] {

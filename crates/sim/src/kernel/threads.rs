@@ -4,10 +4,6 @@ use std::time::Duration;
 
 use kontiki_raft::Timestamp;
 
-/// A thread of a [`ThreadPool`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Thread(usize);
-
 /// Tracks when each thread is free. The caller runs the jobs.
 #[derive(Clone, Debug)]
 pub(crate) struct ThreadPool {
@@ -26,17 +22,6 @@ impl ThreadPool {
         *free_at = now.max(*free_at) + duration;
         *free_at
     }
-
-    /// Occupies an idle thread until [`release`](Self::release), for a job of unknown duration.
-    pub(crate) fn acquire(&mut self, now: Timestamp) -> Option<Thread> {
-        let index = self.free_at.iter().position(|free_at| *free_at <= now)?;
-        self.free_at[index] = Timestamp(u64::MAX);
-        Some(Thread(index))
-    }
-
-    pub(crate) fn release(&mut self, Thread(index): Thread) {
-        self.free_at[index] = Timestamp(0);
-    }
 }
 
 #[cfg(test)]
@@ -48,10 +33,5 @@ mod tests {
         let mut pool = ThreadPool::new(2);
         let ends = [10, 4, 3, 5].map(|it| pool.schedule(Timestamp(1), Duration::from_nanos(it)).0);
         assert_eq!(ends, [11, 5, 8, 13]);
-        assert_eq!(pool.acquire(Timestamp(10)), None);
-        let thread = pool.acquire(Timestamp(11)).unwrap();
-        assert_eq!(pool.acquire(Timestamp(12)), None);
-        pool.release(thread);
-        assert_eq!(pool.acquire(Timestamp(12)), Some(thread));
     }
 }

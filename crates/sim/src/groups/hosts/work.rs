@@ -13,13 +13,13 @@ use kontiki::{
 use super::{Hosts, event_loop::Event};
 use crate::{
     groups::environment::{Actor, Process},
-    kernel::{Thread, Usage, lock},
+    kernel::{Usage, lock},
 };
 
 /// The thread that a piece of work occupies.
 #[derive(Clone, Copy)]
 pub(super) enum Worker {
-    Pool(Pool, Thread),
+    Pool(Pool),
     /// A dedicated thread, and the result of its turn.
     Dedicated(Actor, Next),
 }
@@ -39,12 +39,10 @@ pub(super) struct Work {
 impl Hosts {
     /// Assigns queued jobs to the idle threads of a process.
     pub(super) fn start_jobs(&mut self, process: Process) {
-        let now = self.environment.now();
-        while let Some((pool, thread, job)) =
-            self.running(process).and_then(|it| it.pools.start(now))
-        {
-            let at = self.after(self.job_delay * if pool == Pool::Slow { 10 } else { 1 });
-            self.events.schedule(at, Event::Job(process, Worker::Pool(pool, thread), job));
+        while let Some((pool, job)) = self.running(process).and_then(|it| it.pools.start()) {
+            let is_brief = matches!(pool, Pool::Apply | Pool::Io | Pool::Transfer);
+            let at = self.after(self.job_delay * if is_brief { 1 } else { 10 });
+            self.events.schedule(at, Event::Job(process, Worker::Pool(pool), job));
         }
     }
 
@@ -87,8 +85,8 @@ impl Hosts {
     fn release(&mut self, process: Process, worker: Worker) {
         let Some(running) = self.running(process) else { return };
         match worker {
-            Worker::Pool(pool, thread) => {
-                running.pools.finish(pool, thread);
+            Worker::Pool(pool) => {
+                running.pools.finish(pool);
                 self.start_jobs(process);
             }
             Worker::Dedicated(actor, next) => {

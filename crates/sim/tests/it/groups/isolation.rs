@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{ProposeError, Rejection};
+use kontiki::{Compaction, ProposeError, Rejection};
 use kontiki_sim::groups::IN_MEMORY;
 
 use super::{Cluster, after, command};
@@ -112,4 +112,89 @@ fn a_group_that_exceeds_the_whole_budget_does_not_affect_a_quiet_group() {
     let rejected = cluster.write_bytes(host, 1, 8);
     assert!(matches!(rejected, Err(ProposeError::Rejected(Rejection::Busy))), "{rejected:?}");
     assert_eq!(cluster.write_bytes(host, 2, 10_000).unwrap(), 2);
+}
+
+#[test]
+fn many_followers_with_blocked_state_machines_stay_within_the_memory_bound() {
+    let mut cluster = Cluster::with_small_budget(GROUPS);
+    let followed: Vec<u64> = (1..=GROUPS).filter(|&group| cluster.leader(group) != 3).collect();
+    followed.iter().for_each(|&group| cluster.hosts.block(3, group));
+    for &group in &followed {
+        cluster.write_bytes(cluster.leader(group), group, 20_000).unwrap();
+        cluster.assert_memory_is_bounded();
+    }
+    followed.iter().for_each(|&group| cluster.hosts.unblock(3, group));
+    cluster.run(5_000);
+    followed.iter().for_each(|&group| assert_eq!(cluster.count(3, group), 1));
+}
+
+/// Two hosts, of which the returned one leads groups 1 and 2.
+fn two_groups_with_one_leader() -> (Cluster, u64) {
+    let mut cluster = Cluster::with(1, 2, |builder| builder);
+    (1..=2).for_each(|group| cluster.create(1, group, IN_MEMORY, [1, 2]).unwrap());
+    cluster.run(3_000);
+    let leader = cluster.leader(1);
+    if cluster.leader(2) != leader {
+        let raft = cluster.raft(3 - leader, 2);
+        cluster.wait(async move { raft.transfer_leadership(None).await }).unwrap();
+    }
+    (cluster, leader)
+}
+
+#[test]
+fn a_group_that_saturates_a_link_does_not_starve_a_quiet_group() {
+    let (mut cluster, leader) = two_groups_with_one_leader();
+    cluster.hosts.set_link_bandwidth(leader, 3 - leader, 1 << 20);
+    for _ in 0..40 {
+        cluster.submit(leader, 1, 200_000);
+        cluster.run(1);
+    }
+    let before = cluster.hosts.now();
+    assert_eq!(cluster.write(leader, 2), 1);
+    let waited = cluster.hosts.now() - before;
+    assert!(waited < Duration::from_secs(2), "{waited:?}");
+    cluster.run(20_000);
+    assert_eq!(cluster.count(3 - leader, 1), 40);
+}
+
+/// Groups `1..=count` on host 1 alone, whose new replicas need a snapshot.
+fn compacted_groups(count: u64, snapshot_bytes: usize) -> Cluster {
+    let compaction =
+        Compaction { keep_bytes: 0, slow_follower_bytes_max: 1, ..Compaction::default() };
+    let mut cluster = Cluster::with(1, 2, move |builder| builder.compaction(compaction));
+    for group in 1..=count {
+        cluster.hosts.set_costs(1, group, |costs| costs.snapshot_bytes = snapshot_bytes);
+        cluster.create(1, group, IN_MEMORY, [1]).unwrap();
+        (0..2).for_each(|_| _ = cluster.write(1, group));
+        let raft = cluster.raft(1, group);
+        cluster.wait(async move { raft.snapshot_now().await }).unwrap();
+    }
+    cluster.run(1_000);
+    cluster
+}
+
+#[test]
+fn a_snapshot_crosses_a_link_on_which_one_chunk_outlasts_the_timeout() {
+    let mut cluster = compacted_groups(1, 3 << 20);
+    cluster.hosts.set_link_bandwidth(1, 2, 250_000);
+    let before = cluster.hosts.sent_bytes();
+    cluster.move_replica(1, 1, 1, 2).unwrap();
+    let sent = cluster.hosts.sent_bytes() - before;
+    assert!((3 << 20..4 << 20).contains(&sent), "{sent} bytes were sent");
+}
+
+#[test]
+fn slow_restores_delay_neither_creations_nor_slow_state_machines() {
+    let mut cluster = compacted_groups(4, 0);
+    for group in 1..=4 {
+        cluster.hosts.set_costs(2, group, |costs| costs.restore = Duration::from_secs(100));
+        let host = cluster.host(1);
+        cluster.hosts.spawn(async move { drop(host.move_replica(group, 1, 2).await) });
+    }
+    cluster.run(3_000);
+    cluster.hosts.set_costs(2, 9, |costs| costs.apply = Duration::from_millis(60));
+    let before = cluster.hosts.now();
+    cluster.create(2, 9, IN_MEMORY, [2]).unwrap();
+    assert_eq!([cluster.write(2, 9), cluster.write(2, 9)], [1, 2]);
+    assert!(cluster.hosts.now() - before < Duration::from_secs(1));
 }

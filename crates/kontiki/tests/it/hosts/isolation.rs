@@ -1,0 +1,222 @@
+//! Slow snapshots and hung peers do not delay a host's other work.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
+    time::Duration,
+};
+
+use kontiki::{
+    Command, Compaction, Disk, DiskFile, DiskLock, EntryId, GroupError, Host, Raft, RealDisk,
+    SnapshotWriter, StateMachine,
+};
+use tokio::time::timeout;
+
+use super::{Hosts, replica};
+use crate::common::{List, PATIENCE, eventually};
+
+/// Blocks threads until its sender is dropped.
+#[derive(Debug)]
+struct Gate(Mutex<mpsc::Receiver<()>>);
+
+impl Gate {
+    fn new() -> (mpsc::Sender<()>, Self) {
+        let (sender, receiver) = mpsc::channel();
+        (sender, Self(Mutex::new(receiver)))
+    }
+
+    fn wait(&self) {
+        self.0.lock().unwrap().recv().unwrap_err();
+    }
+}
+
+struct Snapshots {
+    gate: Gate,
+    captured: AtomicUsize,
+    writing: AtomicUsize,
+    written: AtomicUsize,
+}
+
+/// A state machine whose snapshots wait at a gate, and also its snapshot.
+#[derive(Clone)]
+struct Gated(Arc<Snapshots>);
+
+impl StateMachine for Gated {
+    type Response = ();
+    type Snapshot = Self;
+
+    fn apply(&mut self, _: Command<'_>) {}
+
+    fn snapshot(&mut self) -> io::Result<Self> {
+        self.0.captured.fetch_add(1, Ordering::SeqCst);
+        Ok(self.clone())
+    }
+
+    fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl SnapshotWriter for Gated {
+    fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
+        self.0.writing.fetch_add(1, Ordering::SeqCst);
+        self.0.gate.wait();
+        to.write_all(b"state")?;
+        self.0.written.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+/// Starts a host whose groups `1..=count` have each requested a snapshot that waits at the gate.
+async fn blocked_snapshots(cluster: &Hosts, count: u64, gate: Gate) -> (Host, Arc<Snapshots>) {
+    let [captured, writing, written] = Default::default();
+    let snapshots = Arc::new(Snapshots { gate, captured, writing, written });
+    let machine = Gated(Arc::clone(&snapshots));
+    let builder = cluster.builder(1).apply_threads(4);
+    let host = builder.machines("gated", move |_| Ok(machine.clone())).start().await.unwrap();
+    let mut groups = Vec::new();
+    for group in 1..=count {
+        let raft: Raft<Gated> = host.create(group, "gated", [1]).await.unwrap();
+        raft.propose("command").await.unwrap();
+        groups.push(raft);
+    }
+    for raft in groups {
+        timeout(Duration::ZERO, raft.snapshot_now()).await.unwrap_err();
+        raft.read_stale(|_| ()).await.unwrap();
+    }
+    eventually("two snapshots are being written", || async {
+        (2 <= snapshots.writing.load(Ordering::SeqCst)).then_some(())
+    })
+    .await;
+    (host, snapshots)
+}
+
+#[tokio::test]
+async fn slow_snapshots_do_not_block_the_creation_snapshot_or_deletion_of_another_group() {
+    let (cluster, (_closed, gate)) = (Hosts::new(1), Gate::new());
+    let (host, _) = blocked_snapshots(&cluster, 2, gate).await;
+    let other_work = async {
+        let list: Raft<List> = host.create(9, "list", [1]).await.unwrap();
+        list.propose("item").await.unwrap();
+        list.snapshot_now().await.unwrap();
+        host.delete(9).await.unwrap();
+    };
+    timeout(PATIENCE, other_work).await.unwrap();
+}
+
+#[tokio::test]
+async fn at_most_four_groups_hold_a_captured_state() {
+    let (cluster, (closed, gate)) = (Hosts::new(1), Gate::new());
+    let (host, snapshots) = blocked_snapshots(&cluster, 12, gate).await;
+    for group in 1..=12 {
+        host.group::<Gated>(group).unwrap().propose("command").await.unwrap();
+    }
+    let captured = snapshots.captured.load(Ordering::SeqCst);
+    assert!(captured <= 4, "{captured} states were captured");
+    drop(closed);
+    eventually("all snapshots are written", || async {
+        (snapshots.written.load(Ordering::SeqCst) == 12).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_shutdown_cancels_queued_and_running_snapshots() {
+    let (cluster, (closed, gate)) = (Hosts::new(1), Gate::new());
+    let (host, snapshots) = blocked_snapshots(&cluster, 12, gate).await;
+    let shutdown = tokio::spawn(host.clone().shutdown());
+    eventually("all replicas have stopped", || async {
+        matches!(host.group::<Gated>(1), Err(GroupError::HostStopped(_))).then_some(())
+    })
+    .await;
+    drop(closed);
+    shutdown.await.unwrap().unwrap();
+    assert_eq!(snapshots.written.load(Ordering::SeqCst), 0);
+    assert!(snapshots.writing.load(Ordering::SeqCst) <= 4);
+}
+
+/// The real disk. It records the snapshot files that are opened, and can hang on them.
+#[derive(Debug, Default)]
+struct SnapshotDisk {
+    opened: Mutex<BTreeSet<PathBuf>>,
+    gate: Option<Gate>,
+}
+
+impl Disk for SnapshotDisk {
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        RealDisk.list(dir)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        if path.iter().any(|part| part == "snapshots") {
+            self.opened.lock().unwrap().insert(path.into());
+            self.gate.iter().for_each(Gate::wait);
+        }
+        RealDisk.open(path)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        RealDisk.create(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+}
+
+#[tokio::test]
+async fn a_hung_receiver_does_not_block_transfers_to_other_hosts() {
+    let (cluster, (_closed, gate)) = (Hosts::new(3), Gate::new());
+    let compaction =
+        Compaction { keep_bytes: 0, slow_follower_bytes_max: 1, ..Compaction::default() };
+    let disk = Arc::new(SnapshotDisk::default());
+    let hung_disk = Arc::new(SnapshotDisk { gate: Some(gate), ..SnapshotDisk::default() });
+    let sender = cluster.builder(1).compaction(compaction).disk(Arc::clone(&disk) as _);
+    let sender = sender.start().await.unwrap();
+    let _hung = cluster.builder(2).disk(hung_disk).start().await.unwrap();
+    let healthy = cluster.builder(3).start().await.unwrap();
+    for group in 1..=10 {
+        let list: Raft<List> = sender.create(group, "list", [1]).await.unwrap();
+        list.propose("first").await.unwrap();
+        list.propose("second").await.unwrap();
+        list.snapshot_now().await.unwrap();
+        eventually("the log is purged", || async {
+            (0 < list.status().await.unwrap().log_start.index.get()).then_some(())
+        })
+        .await;
+    }
+    disk.opened.lock().unwrap().clear();
+    for group in 1..10 {
+        let sender = sender.clone();
+        tokio::spawn(async move { sender.move_replica(group, 1, 2).await });
+    }
+    eventually("four transfers have started", || async {
+        (4 <= disk.opened.lock().unwrap().len()).then_some(())
+    })
+    .await;
+    timeout(PATIENCE, sender.move_replica(10, 1, 3)).await.unwrap().unwrap();
+    let moved = replica::<List>(&healthy, 10).await;
+    assert_eq!(moved.read_stale(|list| list.0.len()).await.unwrap(), 2);
+}
