@@ -294,10 +294,6 @@ impl GroupMessage {
 
     fn decode(tag: u8, mut reader: Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
-            // Small messages are copied, so that their entries do not pin the whole frame.
-            tag::RAFT if reader.0.len() <= COPIED_BYTES_MAX => {
-                Self::Raft(codec::decode(Bytes::copy_from_slice(&reader.0))?)
-            }
             tag::RAFT => Self::Raft(codec::decode(reader.0)?),
             tag::HASHES => Self::Hashes(codec::decode_hashes(reader.0)?),
             tag::QUIESCE => Self::Quiesce(offer(&mut reader)?),
@@ -320,23 +316,34 @@ impl GroupMessage {
 }
 
 /// Decodes the items of a frame one at a time.
-pub(super) struct FrameReader(Reader);
+pub(super) struct FrameReader {
+    reader: Reader,
+    /// Messages up to this size are copied. Their entries would otherwise keep the whole frame in
+    /// memory, which no budget counts.
+    copied_bytes_max: usize,
+}
 
 impl FrameReader {
     pub(super) fn new(frame: Bytes) -> Result<(Header, Self), DecodeError> {
+        let copied_bytes_max = COPIED_BYTES_MAX.max(frame.len() / 8 * 7);
         let mut reader = Reader(frame);
         let (store, incarnation) = (StoreId(fixed(&mut reader)?), fixed(&mut reader)?);
-        Ok((Header { store, incarnation, sequence: reader.number()? }, Self(reader)))
+        let header = Header { store, incarnation, sequence: reader.number()? };
+        Ok((header, Self { reader, copied_bytes_max }))
     }
 
     pub(super) fn next_item(&mut self) -> Result<Option<Item>, DecodeError> {
-        let reader = &mut self.0;
+        let reader = &mut self.reader;
         while !reader.0.is_empty() {
             let (tag, len) = (reader.u8()?, u32::from_le_bytes(reader.array()?) as usize);
             if reader.0.len() < len {
                 return Err(DecodeError::Truncated);
             }
-            if let Some(item) = Item::decode(tag, Reader(reader.0.split_to(len)))? {
+            let mut fields = reader.0.split_to(len);
+            if tag == tag::RAFT && len <= self.copied_bytes_max {
+                fields = Bytes::copy_from_slice(&fields);
+            }
+            if let Some(item) = Item::decode(tag, Reader(fields))? {
                 return Ok(Some(item));
             }
         }
@@ -362,7 +369,7 @@ fn offer(reader: &mut Reader) -> Result<Offer, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_raft::Body;
+    use kontiki_raft::{Body, Proposal, ProposalId};
 
     use super::*;
 
@@ -420,6 +427,22 @@ mod tests {
         Item::WrongStore(StoreId(1)).encode(&mut frame);
         let expected = [items(), vec![Item::WrongStore(StoreId(1))]].concat();
         assert_eq!(decode(&frame), Ok((HEADER, expected)));
+    }
+
+    #[test]
+    fn a_message_does_not_keep_a_larger_frame_in_memory() {
+        let route = Route { group: GroupId(1), cluster: 9, from: NodeId(1), to: NodeId(2) };
+        let command = Bytes::from(vec![0; 2 * COPIED_BYTES_MAX]);
+        let body = Body::Propose(vec![Proposal { id: ProposalId(1), command, is_session: false }]);
+        let item = Item::Group(route, GroupMessage::Raft(Message { term: Term(1), body }));
+        for (count, is_copied) in [(1, false), (2, true)] {
+            let mut frame = Vec::new();
+            HEADER.encode(&mut frame);
+            (0..count).for_each(|_| item.encode(&mut frame));
+            let frame = Bytes::from(frame);
+            let decoded = FrameReader::new(frame.clone()).unwrap().1.next_item().unwrap();
+            assert_eq!((decoded.as_ref(), frame.is_unique()), (Some(&item), is_copied));
+        }
     }
 
     #[test]
