@@ -178,8 +178,9 @@ async fn a_blocked_or_failed_state_machine_stops_only_its_group() {
         Ok(Unreliable { release: Arc::clone(&receiver), threads: Arc::clone(&seen), is_fixed })
     };
     let cluster = Hosts::new(1);
-    let host =
-        cluster.builder(1).apply_threads(2).machines("unreliable", open).start().await.unwrap();
+    // The blocked proposal must outlast the test, however slow the machine is.
+    let builder = cluster.builder(1).request_timeout(std::time::Duration::from_secs(600));
+    let host = builder.apply_threads(2).machines("unreliable", open).start().await.unwrap();
     let create = |group: u64| host.create::<Unreliable>(group, "unreliable", [1]);
     let (blocked, failing) = (create(1).await.unwrap(), create(2).await.unwrap());
     let blocking = tokio::spawn(async move { blocked.propose("block").await });

@@ -128,33 +128,25 @@ fn many_followers_with_blocked_state_machines_stay_within_the_memory_bound() {
     followed.iter().for_each(|&group| assert_eq!(cluster.count(3, group), 1));
 }
 
-/// Two hosts, of which the returned one leads groups 1 and 2.
-fn two_groups_with_one_leader() -> (Cluster, u64) {
-    let mut cluster = Cluster::with(1, 2, |builder| builder);
-    (1..=2).for_each(|group| cluster.create(1, group, IN_MEMORY, [1, 2]).unwrap());
-    cluster.run(3_000);
-    let leader = cluster.leader(1);
-    if cluster.leader(2) != leader {
-        let raft = cluster.raft(3 - leader, 2);
-        cluster.wait(async move { raft.transfer_leadership(None).await }).unwrap();
-    }
-    (cluster, leader)
-}
-
 #[test]
 fn a_group_that_saturates_a_link_does_not_starve_a_quiet_group() {
-    let (mut cluster, leader) = two_groups_with_one_leader();
+    let mut cluster = Cluster::new(2);
+    (1..=3).for_each(|group| cluster.create(1, group, IN_MEMORY, [1, 2]).unwrap());
+    cluster.run(3_000);
+    let share_a_leader = |&(a, b): &(u64, u64)| cluster.leader(a) == cluster.leader(b);
+    let (heavy, quiet) = [(1, 2), (1, 3), (2, 3)].into_iter().find(share_a_leader).unwrap();
+    let leader = cluster.leader(heavy);
     cluster.hosts.set_link_bandwidth(leader, 3 - leader, 1 << 20);
     for _ in 0..40 {
-        cluster.submit(leader, 1, 200_000);
+        cluster.submit(leader, heavy, 200_000);
         cluster.run(1);
     }
     let before = cluster.hosts.now();
-    assert_eq!(cluster.write(leader, 2), 1);
+    assert_eq!(cluster.write(leader, quiet), 1);
     let waited = cluster.hosts.now() - before;
     assert!(waited < Duration::from_secs(2), "{waited:?}");
     cluster.run(20_000);
-    assert_eq!(cluster.count(3 - leader, 1), 40);
+    assert_eq!(cluster.count(3 - leader, heavy), 40);
 }
 
 /// Groups `1..=count` on host 1 alone, whose new replicas need a snapshot.
