@@ -386,8 +386,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "count_live",
-            "(self.deleted == 0).then(|| self.keys.count(bounds))",
-            "Some(self.keys.count(bounds))",
+            "(self.deleted == 0).then(|| self.count(bounds))",
+            "Some(self.count(bounds))",
         )],
     },
     Mutant {
