@@ -96,8 +96,21 @@ impl Disk for RealDisk {
 
     fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(dir)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Ok(DiskSpace { capacity: bytes(found.f_blocks), free: bytes(found.f_bavail) })
+        Ok(space_of(found.f_blocks, found.f_bavail, found.f_frsize))
+    }
+}
+
+/// Larger than any disk, and small enough for sums not to overflow.
+const UNLIMITED_BYTES: u64 = 1 << 60;
+
+/// ramfs, an unlimited tmpfs and some FUSE file systems report no blocks. They count as unlimited.
+const fn space_of(blocks: u64, free_blocks: u64, block_bytes: u64) -> DiskSpace {
+    if blocks == 0 {
+        return DiskSpace { capacity: UNLIMITED_BYTES, free: UNLIMITED_BYTES };
+    }
+    DiskSpace {
+        capacity: blocks.saturating_mul(block_bytes),
+        free: free_blocks.saturating_mul(block_bytes),
     }
 }
 
@@ -177,6 +190,12 @@ mod tests {
 
     /// Like some network and FUSE file systems, procfs does not support `fsync` on directories.
     #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_system_without_a_size_is_unlimited() {
+        assert_eq!(space_of(0, 0, 4096).free, UNLIMITED_BYTES);
+        assert_eq!(space_of(8, 0, 4096), DiskSpace { capacity: 32_768, free: 0 });
+    }
+
     #[test]
     fn an_unsupported_directory_sync_is_not_an_error() {
         let dir = Path::new("/proc");
