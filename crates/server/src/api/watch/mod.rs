@@ -18,7 +18,7 @@ use kontiki_store::{
     MissedEvents, ReadBounds, StoreError, Told, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
 use prost::Message as _;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
 use crate::{
@@ -168,6 +168,28 @@ struct History {
 /// The result of reading a watcher's history.
 type Read = (WatcherId, Result<Result<History, StoreError>, Failure>);
 
+/// Starts a history read, which is canceled when the returned future is dropped.
+///
+/// The read is a separate task because it holds the connection's turn in the bulk lane while it
+/// waits. If only the session polled it, a session that awaits another bulk job would deadlock.
+fn spawn_read(
+    service: Arc<Service>,
+    connection: ConnectionId,
+    watcher: WatcherId,
+) -> BoxFuture<'static, Read> {
+    let (mut sender, result) = oneshot::channel();
+    Arc::clone(&service.env).spawn(Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            read = read_missed(service, connection, watcher) => drop(sender.send(read)),
+        }
+    }));
+    Box::pin(
+        async move { result.await.unwrap_or_else(|_| (watcher, Err(Refusal::Stopped.into()))) },
+    )
+}
+
 impl Session {
     async fn run(mut self, mut requests: Requests<pb::WatchRequest>, responses: ResponseSender) {
         let service = Arc::clone(&self.service);
@@ -249,7 +271,7 @@ impl Session {
         {
             let (service, connection) = (Arc::clone(&self.service), self.share.connection_id());
             self.reading = Some(watcher);
-            *read = Some(Box::pin(read_missed(service, connection, watcher)));
+            *read = Some(spawn_read(service, connection, watcher));
         }
     }
 
