@@ -127,7 +127,7 @@ pub(crate) async fn run(arguments: &[String]) -> ExitCode {
         let round = Round::generate(&mut rng, min_mib, max_mib);
         println!("seed {seed}: {round:?}");
         let began = Instant::now();
-        match run_round(Rc::new(round), rng).await {
+        match Box::pin(run_round(Rc::new(round), rng)).await {
             Ok(()) => {
                 recovered += 1;
                 println!("  recovered; the round took {:.0?}", began.elapsed());

@@ -334,7 +334,7 @@ impl Service {
                 }
                 // Leave headroom for concurrent writes.
                 Err(Some(bytes)) => {
-                    (lane, bytes_max) = (Lane::Bulk, bytes.saturating_add(bytes / 8))
+                    (lane, bytes_max) = (Lane::Bulk, bytes.saturating_add(bytes / 8));
                 }
             }
         }

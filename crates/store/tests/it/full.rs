@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
+use kontiki_disk::sim::SimDisk;
 use kontiki_disk::{Disk, DiskFile, DiskLock};
-use kontiki_sim::disk::SimDisk;
 use kontiki_store::{Request, Store, StoreCommand, StoreOptions};
 use parking_lot::Mutex;
 

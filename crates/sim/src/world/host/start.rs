@@ -11,13 +11,13 @@ use kontiki::{
     LogReader, NodeIdentity, Replica, StartError,
     host::{
         Applier, ApplierParts, LogWorker, NodeSettings, Position, SessionCodec, Sessions,
-        SpaceSources, recover,
+        SpaceSources, Start, recover,
     },
     host_parts::SteppedNode,
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
-use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
+use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId, Timestamp};
 
 use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
@@ -157,13 +157,7 @@ impl World {
         self.lost_states += u64::from(!position.has_state);
         let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
         let store = opened.identity.store;
-        let node = SteppedNode::new(
-            (replica, start),
-            NodeIdentity { id, cluster: CLUSTER_ID, store },
-            self.settings(),
-            self.setup.config.uncommitted_bytes_max,
-            clock.at(self.now),
-        );
+        let node = self.new_node((replica, start), store, clock.at(self.now));
         let server = self.node_mut(id);
         server.kv_is_lost = !position.has_state;
         server.incarnations += 1;
@@ -192,6 +186,17 @@ impl World {
             Err(LogError::NoSpace { .. }) => Ok(None),
             Err(error) => Err(format!("cannot open the snapshots of {id}: {error}")),
         }
+    }
+
+    fn new_node(
+        &self,
+        parts: (Replica, Start),
+        store: StoreId,
+        now: Timestamp,
+    ) -> SteppedNode<SimMachine> {
+        let identity = NodeIdentity { id: parts.0.id(), cluster: CLUSTER_ID, store };
+        let queue_bytes_max = self.setup.config.uncommitted_bytes_max;
+        SteppedNode::new(parts, identity, self.settings(), queue_bytes_max, now)
     }
 
     fn settings(&self) -> NodeSettings {
