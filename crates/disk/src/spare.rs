@@ -271,6 +271,12 @@ impl SparePool {
         self.ready().len()
     }
 
+    /// Returns the total size of the available spares.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.ready().iter().map(|blank| blank.bytes).sum()
+    }
+
     /// Creates a spare of the next size, and of at least `bytes`. If that does not fit, it falls
     /// back to the current size, so that growth alone never makes the disk count as full.
     fn make_next(&self, bytes: u64) -> Result<Blank, DiskError> {

@@ -47,6 +47,18 @@ impl Sending {
 }
 
 impl RaftCore {
+    /// Returns the index up to which no replica is known to need this node's entries.
+    ///
+    /// A leader that is sending a snapshot needs its whole log, because the receiver continues from
+    /// the end of that snapshot.
+    #[must_use]
+    pub fn unneeded_index(&self) -> Index {
+        let followers = self.state.leading().into_iter().flat_map(|it| it.progress.values());
+        followers
+            .map(|it| if it.sending.is_in_flight() { Index::ZERO } else { it.match_index() })
+            .fold(self.node.held_by_all, Index::min)
+    }
+
     /// Handles a snapshot that is complete and durable on this node. It covers only committed
     /// entries, regardless of its sender. Its metadata is untrusted and is validated here (pitfall
     /// D15).

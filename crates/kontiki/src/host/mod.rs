@@ -30,6 +30,7 @@ pub use comparison::{Comparison, Finding};
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
 };
+pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use recovery::{Start, recover, remove_snapshots};
 pub use space::{SpaceSource, SpaceSources};

@@ -98,6 +98,17 @@ pub struct NodeSettings {
     pub snapshot_after_bytes: u64,
 }
 
+/// How much a shared log needs the space of a group's entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PurgeUrgency {
+    /// The entries that another replica needs are kept.
+    Optional,
+    /// A replica that needs the entries receives a snapshot instead.
+    Required,
+    /// A required purge is late, so even a persistent state machine takes a snapshot.
+    Overdue,
+}
+
 /// A complete node without I/O. It turns requests and job results into actions.
 pub struct Node<S: StateMachine, W> {
     replica: Replica,
@@ -296,9 +307,15 @@ impl<S: StateMachine, W> Node<S, W> {
     }
 
     /// Purges the log up to `upto`, after taking a snapshot if that is necessary.
-    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index) {
+    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) {
+        let upto = match urgency {
+            PurgeUrgency::Optional => upto.min(self.replica.core().unneeded_index()),
+            PurgeUrgency::Required | PurgeUrgency::Overdue => upto,
+        };
         self.core_mut().request_purge(upto);
-        if self.machine_durable < upto {
+        // A persistent state machine normally makes the entries durable without a snapshot.
+        let is_late = urgency == PurgeUrgency::Overdue && upto <= self.applied_index;
+        if self.machine_durable < upto && (self.scheduler.is_in_memory() || is_late) {
             self.scheduler.cover(now, upto);
         }
     }

@@ -58,6 +58,9 @@ pub(super) struct SnapshotScheduler<R> {
 /// most likely the disk is full, and each attempt writes a lot.
 const RETRY: Duration = Duration::from_secs(30);
 
+/// The delay after a failure if a shared log waits for the snapshot to free space.
+const COVER_RETRY: Duration = Duration::from_secs(5);
+
 impl<R> SnapshotScheduler<R> {
     /// `can_save`: there is a place for snapshots. `after_bytes`: the state machine is saved after so
     /// much log, or saves itself. `newest` is durable, and the state machine is at `applied_index`.
@@ -198,9 +201,15 @@ impl<R> SnapshotScheduler<R> {
     /// The log needs a snapshot that reaches `upto`, or as far as possible.
     pub(super) fn cover(&mut self, now: Timestamp, upto: Index) {
         self.take_received();
-        if self.durable_index() < upto.min(self.applied_index) && self.not_before <= now {
+        let may_retry = self.not_before + COVER_RETRY <= now + RETRY;
+        if self.durable_index() < upto.min(self.applied_index) && may_retry {
             self.take();
         }
+    }
+
+    /// Whether only snapshots make the state durable.
+    pub(super) const fn is_in_memory(&self) -> bool {
+        self.after_bytes.is_some()
     }
 
     /// The snapshot that was taken is durable, or there is none.

@@ -201,10 +201,11 @@ impl HostBuilder {
     }
 
     /// Sets the approximate size limit of the shared log. As it is approached, the groups with the
-    /// largest logs take snapshots. Defaults to 4 GiB.
+    /// largest logs purge, and a replica that cannot purge stops accepting entries. Defaults to
+    /// 4 GiB.
     ///
-    /// The log shrinks by whole segments, and may keep three of them despite a lower limit. See
-    /// [`log_options`](Self::log_options).
+    /// The log can briefly reach one and a half times this size. Its segments are at most an eighth
+    /// of it, whatever [`log_options`](Self::log_options) sets.
     pub fn log_bytes_max(mut self, bytes: u64) -> Self {
         self.log_bytes_max = bytes;
         self

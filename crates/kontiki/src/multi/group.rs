@@ -12,7 +12,7 @@ use super::{
     commit_updates::CommitUpdates,
     handle::AnyRaft,
     instance::{GroupFiles, Instance, Outputs, TransferOrder},
-    log_writer::LogRequest,
+    log_writer::{Admission, Hold, LogRequest},
     memory::{Account, Charge, MemoryBudget},
     peers::Peers,
     placement,
@@ -33,6 +33,7 @@ pub(super) struct Context {
     pub(super) is_quiescence_enabled: bool,
     pub(super) memory: MemoryBudget,
     pub(super) is_full: bool,
+    pub(super) admission: Admission,
     /// Whether the log has exceeded the storage stall timeout.
     pub(super) is_stalled: bool,
     pub(super) peers: Peers,
@@ -76,6 +77,7 @@ pub(super) struct Group {
     pub(super) committed: Option<(EntryId, Arc<Membership>)>,
     routes: Vec<(NodeId, HostId)>,
     pub(super) quiescence: Quiescence,
+    pub(super) hold: Hold,
     commit_updates: CommitUpdates,
     usage: Usage,
     memory: Charge,
@@ -102,6 +104,7 @@ impl Group {
             committed: None,
             routes: Vec::new(),
             quiescence: Quiescence::default(),
+            hold: Hold::None,
             commit_updates: CommitUpdates::default(),
             usage: Usage::default(),
             memory: Charge::default(),
@@ -186,6 +189,7 @@ impl Group {
         let commands = append.entries.iter().filter(|entry| is_command(&entry.payload));
         match commands.map(Entry::byte_len).sum() {
             0 => Some(Account::Shared),
+            _ if self.hold != Hold::None => None,
             bytes => memory.admit_entries(&self.memory, bytes),
         }
     }
@@ -240,7 +244,10 @@ impl Group {
             context.memory.update(&mut self.memory, bytes, Account::Shared);
         }
         self.instance.set_allowance(context.memory.allowance(&self.memory));
-        let now = self.instance.poll(waker, context.is_full, &mut context.outputs);
+        let is_full =
+            context.is_full || context.admission.is_exhausted() || self.hold == Hold::Lasting;
+        let now = self.instance.poll(waker, is_full, &mut context.outputs);
+        context.admission.charge(&context.outputs.log);
         let has_sent_append = self.dispatch(now, context);
         self.check_retirement();
         if context.is_stalled && self.is_leader() {

@@ -19,7 +19,7 @@ use kontiki_log::{
     shared::{GroupId, GroupReader},
 };
 use kontiki_raft::{
-    Apply, Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState, Timestamp,
+    Apply, Bytes, Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState, Timestamp,
 };
 use tokio::sync::watch;
 use tracing::Span;
@@ -30,7 +30,8 @@ use crate::{
     StateMachine,
     api::handle::{Phase, applying_for},
     host::{
-        Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, StoredRead, remove_snapshots,
+        Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
+        remove_snapshots,
     },
     runtime::{
         apply_thread,
@@ -160,7 +161,10 @@ pub(super) trait Instance: Send {
     fn handle(&mut self, now: Timestamp, event: Event);
     fn on_log(&mut self, now: Timestamp, event: LogEvent);
     fn on_notice(&mut self, now: Timestamp, notice: Notice);
-    fn compact(&mut self, now: Timestamp, upto: Index);
+    fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency);
+    /// Whether the state machine is idle, and cannot continue before it has restored a snapshot.
+    fn awaits_snapshot(&self) -> bool;
+    fn needs_no_space(&self) -> fn(&Bytes) -> bool;
     fn fail(&mut self, fault: Fault);
     /// Stops the replica, after transferring its leadership.
     fn shut_down(&mut self);
@@ -402,8 +406,17 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         self.driver.on_notice(now, notice);
     }
 
-    fn compact(&mut self, now: Timestamp, upto: Index) {
-        self.driver.node.compact(now, upto);
+    fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) {
+        self.driver.node.compact(now, upto, urgency);
+    }
+
+    fn awaits_snapshot(&self) -> bool {
+        let status = self.driver.node.status();
+        self.machine.is_some() && status.applied_index < status.log_start.index
+    }
+
+    fn needs_no_space(&self) -> fn(&Bytes) -> bool {
+        S::needs_no_space
     }
 
     fn fail(&mut self, fault: Fault) {

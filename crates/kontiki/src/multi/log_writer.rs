@@ -1,24 +1,32 @@
 //! The single writer of the shared log, and the preallocation of its segments.
 //!
-//! Each turn writes the queued jobs of all groups with one `fdatasync`. When the disk is full,
-//! entries wait for space, but terms, votes and purges are written to the reserve.
+//! Each turn writes the queued jobs of all groups with one `fdatasync`. As the disk fills up, the
+//! host first rejects proposals. Then accepted entries wait for space, except those that let a group
+//! serve reads or free space. Terms, votes and purges are written until the very end.
+
+mod admission;
+mod purges;
+mod queue;
 
 use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::{
     LogError, SpareMaker,
     shared::{
-        GroupId, GroupReader, GroupWrite, RegistryRecord, ReplicaSpec, SharedLog, SharedLogUsage,
+        GroupId, GroupReader, GroupWrite, LogSpace, PurgeRequest, RegistryRecord, ReplicaSpec,
+        SharedLog, SharedLogUsage,
     },
 };
-use kontiki_raft::{HardState, Index, Recovered, Timestamp, WriteBatch};
+use kontiki_raft::{Bytes, HardState, Index, Recovered, Timestamp, WriteBatch};
 use metrics::Histogram;
 
+pub(super) use self::{admission::Admission, purges::Hold};
+use self::{purges::Purges, queue::Queued};
 use super::engine::Input;
 use crate::{
     Clock,
     host::{
-        FULL_RETRY, LogEvent, LogJob, UPKEEP_RETRY, UpkeepNext,
+        FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
         log_worker::{WRITE_BYTES_MAX, Waiting},
         upkeep_step,
     },
@@ -31,6 +39,19 @@ use crate::{
 /// The log repeats its latest manifests after this long without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
+/// The interval between purge requests while the disk is full or a required purge is pending.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Snapshots have the rest of the reserve to themselves for this long after the disk has filled up.
+const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
+
+/// A frame takes at most half of a segment, but may always have this size.
+const FRAME_BYTES_MIN: u64 = 1 << 20;
+
+/// A frame with entries takes at most this fraction of a segment from the reserve, or one block.
+const RESERVED_FRAME_DIVISOR: u64 = 16;
+const RESERVED_FRAME_BYTES_MIN: u64 = 4 << 10;
+
 pub(super) enum LogRequest {
     Job(GroupId, LogJob),
     /// Creates and registers a replica, and then loads it.
@@ -38,6 +59,10 @@ pub(super) enum LogRequest {
     /// Loads a replica that is not running.
     Load(GroupId),
     Record(RegistryRecord),
+    /// Sets the predicate for a group's commands that may use the reserve.
+    NeedsNoSpace(GroupId, fn(&Bytes) -> bool),
+    /// The group cannot purge until its held entries are written.
+    Release(GroupId),
     /// Is echoed in [`LogReport::Progress`], which shows that the disk does not hang.
     Mark(u64),
     /// Whether preallocation has failed for lack of space.
@@ -53,21 +78,17 @@ pub(super) enum LogReport {
     /// The record is durable.
     Recorded(RegistryRecord),
     /// The log needs the space of a group's entries up to this index.
-    Compact(GroupId, Index),
+    Compact(GroupId, Index, PurgeUrgency),
+    /// Whether a group's entries wait for it to purge. It is repeated for as long as they do.
+    Held(GroupId, Hold),
     Progress {
         mark: u64,
         is_full: bool,
+        /// The total size of the entries that the log can take, including all that it has received.
+        admission_limit: u64,
         usage: SharedLogUsage,
     },
     Failed(LogError),
-}
-
-/// The queued jobs of one group.
-#[derive(Default)]
-struct Queued {
-    jobs: Waiting,
-    /// The term and vote that were written ahead of the entries, with commit index 0.
-    voted: Option<HardState>,
 }
 
 pub(super) struct LogWriter {
@@ -78,6 +99,12 @@ pub(super) struct LogWriter {
     preallocator: Mailbox<bool>,
     syncs: Histogram,
     queued: BTreeMap<GroupId, Queued>,
+    needs_no_space: BTreeMap<GroupId, fn(&Bytes) -> bool>,
+    /// The total size of all entries that were ever queued.
+    received_bytes: u64,
+    /// The space outside the reserve at the last measurement.
+    admission_bytes: u64,
+    purges: Purges,
     creating: Vec<ReplicaSpec>,
     loading: Vec<GroupId>,
     records: Vec<RegistryRecord>,
@@ -88,6 +115,10 @@ pub(super) struct LogWriter {
     /// When to retry after finding the disk full.
     retry_at: Option<Timestamp>,
     is_preallocation_full: bool,
+    /// Since when the written and the queued entries have reached the reserve.
+    low_since: Option<Timestamp>,
+    /// When to repeat the purge requests.
+    remind_at: Option<Timestamp>,
     /// Whether garbage collection should use the thresholds for a full disk once.
     must_free_space: bool,
     idle_at: Option<Timestamp>,
@@ -104,7 +135,6 @@ impl LogWriter {
     ) -> (Self, Preallocator) {
         let preallocator = Preallocator {
             spares: log.spares(),
-            clock: Arc::clone(&clock),
             signals: Mailbox::default(),
             writer: requests.clone(),
         };
@@ -116,6 +146,10 @@ impl LogWriter {
             preallocator: preallocator.signals.clone(),
             syncs,
             queued: BTreeMap::new(),
+            needs_no_space: BTreeMap::new(),
+            received_bytes: 0,
+            admission_bytes: 0,
+            purges: Purges::default(),
             creating: Vec::new(),
             loading: Vec::new(),
             records: Vec::new(),
@@ -124,6 +158,8 @@ impl LogWriter {
             mark: 0,
             retry_at: None,
             is_preallocation_full: false,
+            low_since: None,
+            remind_at: None,
             must_free_space: false,
             idle_at: Some(Timestamp(0)),
             segment_bytes: 0,
@@ -134,7 +170,12 @@ impl LogWriter {
 
     fn add(&mut self, request: LogRequest) {
         match request {
-            LogRequest::Job(group, job) => self.queued.entry(group).or_default().jobs.add(job),
+            LogRequest::Job(group, job) => {
+                let queued = self.queued.entry(group).or_default();
+                let before = queued.bytes();
+                queued.jobs.add(job);
+                self.received_bytes += queued.bytes() - before;
+            }
             LogRequest::Create(spec) => self.creating.push(spec),
             // The replica has stopped, so its queued writes were never acknowledged.
             LogRequest::Load(group) => {
@@ -144,9 +185,12 @@ impl LogWriter {
             LogRequest::Record(record) => {
                 if let RegistryRecord::Removed(group) | RegistryRecord::Deleted(group) = &record {
                     self.queued.remove(group);
+                    self.needs_no_space.remove(group);
                 }
                 self.records.push(record);
             }
+            LogRequest::NeedsNoSpace(group, test) => _ = self.needs_no_space.insert(group, test),
+            LogRequest::Release(group) => self.log.cancel_purge(group),
             LogRequest::Mark(mark) => self.mark = mark,
             LogRequest::Preallocation { is_full } => {
                 self.is_preallocation_full = is_full;
@@ -159,13 +203,12 @@ impl LogWriter {
     /// Returns whether more work is ready.
     fn step(&mut self, now: Timestamp) -> Result<bool, LogError> {
         self.must_free_space |= self.retry_at.take_if(|at| *at <= now).is_some();
-        if !self.queued.is_empty() || !self.creating.is_empty() {
-            self.idle_at = Some(now + IDLE_AFTER);
-        }
+        let space = self.measure(now);
         if self.retry_at.is_none() {
-            self.attempt(now, Self::write_queued)?;
+            self.attempt(now, |writer| writer.write_queued(now, space))?;
         }
         if !self.queued.is_empty() {
+            self.attempt(now, |writer| writer.write_urgent(space))?;
             self.attempt(now, Self::write_essential)?;
         }
         if self.retry_at.is_none() && !self.creating.is_empty() {
@@ -180,16 +223,67 @@ impl LogWriter {
         if self.is_stopping || self.idle_at.take_if(|at| *at <= now).is_some() {
             self.attempt(now, |writer| writer.log.repeat_manifests())?;
         }
-        let mut purges = Vec::new();
-        let is_full = self.must_free_space;
-        let has_more = self.attempt(now, |writer| writer.log.collect(is_full, &mut purges))?;
-        self.reports
-            .extend(purges.into_iter().map(|(group, upto)| LogReport::Compact(group, upto)));
+        self.free_space(now)
+    }
+
+    /// Measures the remaining space, and notes whether the entries reach the reserve.
+    fn measure(&mut self, now: Timestamp) -> LogSpace {
+        let space = self.log.space();
+        self.admission_bytes = space.admission_bytes;
+        let left = space.admission_bytes.saturating_sub(self.queued_bytes());
+        if left == 0 {
+            self.low_since.get_or_insert(now);
+        } else if self.low_since.take_if(|_| space.segment_bytes <= left).is_some() {
+            self.preallocator.push(true);
+        }
+        space
+    }
+
+    fn is_full(&self) -> bool {
+        self.low_since.is_some() || self.retry_at.is_some() || self.is_preallocation_full
+    }
+
+    fn queued_bytes(&self) -> u64 {
+        self.queued.values().map(Queued::bytes).sum()
+    }
+
+    /// Collects garbage and requests purges. Returns whether more work is ready.
+    fn free_space(&mut self, now: Timestamp) -> Result<bool, LogError> {
+        let mut requests: Vec<PurgeRequest> = Vec::new();
+        self.measure(now);
+        let is_full = self.is_full();
+        let is_due = self.remind_at.is_none_or(|at| at <= now);
+        if is_due && is_full {
+            self.log.request_all_purges(&mut requests);
+            self.must_free_space = true;
+            if self.low_since.is_none() {
+                self.preallocator.push(true);
+            }
+        }
+        let must_free = self.must_free_space;
+        let has_more = self.attempt(now, |it| it.log.collect_garbage(must_free, &mut requests))?;
         self.must_free_space &= has_more;
         if has_more {
-            self.idle_at = Some(now + IDLE_AFTER);
+            self.note_write();
         }
-        Ok(has_more)
+        self.reports.extend(requests.iter().map(
+            |&PurgeRequest { group, upto, is_required, .. }| {
+                let urgency =
+                    if is_required { PurgeUrgency::Required } else { PurgeUrgency::Optional };
+                LogReport::Compact(group, upto, urgency)
+            },
+        ));
+        // On a full disk, a group may need its next entries to free the space for its snapshot.
+        let pending = if is_full { Vec::new() } else { self.log.pending_purges() };
+        let is_released = self.purges.update(&pending, is_due, &mut self.reports);
+        if is_due {
+            self.remind_at = (is_full || !pending.is_empty()).then(|| now + REMINDER_INTERVAL);
+        }
+        Ok(has_more || is_released)
+    }
+
+    fn note_write(&mut self) {
+        self.idle_at = Some(self.clock.now() + IDLE_AFTER);
     }
 
     /// Runs `work`, and schedules a retry if the disk is full.
@@ -207,25 +301,73 @@ impl LogWriter {
         }
     }
 
-    /// Writes all queued jobs, in frames of bounded size.
-    fn write_queued(&mut self) -> Result<(), LogError> {
+    /// Writes the queued jobs that the disk has space for, in frames of bounded size.
+    fn write_queued(&mut self, now: Timestamp, mut space: LogSpace) -> Result<(), LogError> {
+        let may_catch_up = self.low_since.is_some_and(|since| since + CATCH_UP_AFTER <= now);
         while !self.queued.is_empty() {
-            let mut bytes = 0;
-            let has_room = |(_, queued): &(&GroupId, &Queued)| {
-                bytes += queued.jobs.bytes;
-                bytes - queued.jobs.bytes < WRITE_BYTES_MAX
-            };
-            let writes: Vec<_> = self.queued.iter().take_while(has_room).map(group_write).collect();
-            let began = self.clock.now();
-            self.log.write(&writes)?;
-            self.syncs.record((self.clock.now() - began).as_secs_f64());
-            for _ in 0..writes.len() {
-                let Some((group, queued)) = self.queued.pop_first() else { break };
-                self.report_written(group, queued.jobs);
+            let frame_bytes =
+                (space.segment_bytes / 2).clamp(FRAME_BYTES_MIN, WRITE_BYTES_MAX as u64);
+            let mut groups = self.select(space.entry_bytes, frame_bytes, false);
+            if groups.is_empty() && may_catch_up {
+                groups = self.select(space.catch_up_bytes, 0, true);
             }
+            if groups.is_empty() {
+                break;
+            }
+            let began = self.clock.now();
+            self.log.write(&queue::writes_of(&self.queued, &groups))?;
+            self.syncs.record((self.clock.now() - began).as_secs_f64());
+            self.complete(groups);
             self.inbox.push(Input::Log(std::mem::take(&mut self.reports)));
+            if !self.queued.is_empty() {
+                space = self.log.space();
+            }
         }
         Ok(())
+    }
+
+    /// Writes the short queues that let a group serve reads or free space, using the reserve.
+    fn write_urgent(&mut self, space: LogSpace) -> Result<(), LogError> {
+        let bytes_max =
+            (space.segment_bytes / RESERVED_FRAME_DIVISOR).max(RESERVED_FRAME_BYTES_MIN);
+        loop {
+            let groups = self.select(bytes_max, bytes_max, true);
+            if groups.is_empty()
+                || !self.log.write_reserved(&queue::writes_of(&self.queued, &groups))?
+            {
+                return Ok(());
+            }
+            self.complete(groups);
+        }
+    }
+
+    /// Chooses the groups of the next frame. Their entries fit into `space_bytes`, and only the last
+    /// group exceeds `frame_bytes`. If not all fit, the shortest queues come first.
+    fn select(&mut self, space_bytes: u64, frame_bytes: u64, must_be_urgent: bool) -> Vec<GroupId> {
+        let mut candidates: Vec<(u64, GroupId)> = Vec::new();
+        for (&group, queued) in &mut self.queued {
+            let is_ready = !self.purges.is_held(group)
+                && (!must_be_urgent || queued.is_urgent(self.needs_no_space.get(&group).copied()));
+            candidates.extend(is_ready.then(|| (queued.bytes(), group)));
+        }
+        if space_bytes < candidates.iter().map(|(bytes, _)| bytes).sum::<u64>() {
+            candidates.sort_unstable();
+        }
+        let mut total: u64 = 0;
+        let fits = |&(bytes, _): &(u64, GroupId)| {
+            total += bytes;
+            total - bytes <= frame_bytes && total <= space_bytes
+        };
+        candidates.into_iter().take_while(fits).map(|(_, group)| group).collect()
+    }
+
+    /// Reports that the whole queues of `groups` are durable.
+    fn complete(&mut self, groups: Vec<GroupId>) {
+        self.note_write();
+        for group in groups {
+            let Some(queued) = self.queued.remove(&group) else { continue };
+            self.report_written(group, queued.jobs);
+        }
     }
 
     /// Writes everything that may use the reserve: purges, terms, votes and jobs without entries.
@@ -242,14 +384,19 @@ impl LogWriter {
                 (group, [WriteBatch { hard_state: Some(vote), ..Default::default() }])
             })
             .collect();
-        let mut writes: Vec<_> = self.queued.iter().map(group_write).collect();
+        let mut writes: Vec<GroupWrite<'_>> =
+            self.queued.iter().map(|(&group, queued)| queued.write(group)).collect();
         for (write, queued) in writes.iter_mut().zip(self.queued.values()) {
             if queued.jobs.last().is_some() {
                 write.batches = votes.get(&write.group).map_or(&[], |vote| vote);
             }
         }
         writes.retain(|it| !it.batches.is_empty() || it.purge.is_some() || it.lost.is_some());
+        if writes.is_empty() {
+            return Ok(());
+        }
         self.log.write(&writes)?;
+        self.note_write();
         for (group, mut queued) in std::mem::take(&mut self.queued) {
             if queued.jobs.last().is_none() {
                 self.report_written(group, queued.jobs);
@@ -276,6 +423,7 @@ impl LogWriter {
 
     fn prepare(&mut self) -> Result<(), LogError> {
         self.log.prepare(&self.creating)?;
+        self.note_write();
         self.records.extend(self.creating.drain(..).map(RegistryRecord::Replica));
         Ok(())
     }
@@ -305,18 +453,16 @@ impl LogWriter {
 
     fn flush_reports(&mut self) {
         let usage = self.log.usage();
-        if std::mem::replace(&mut self.segment_bytes, usage.segment_bytes) != usage.segment_bytes {
+        let before = std::mem::replace(&mut self.segment_bytes, usage.segment_bytes);
+        // Spares would take the space that snapshots need.
+        if before != usage.segment_bytes && self.low_since.is_none() {
             self.preallocator.push(true);
         }
-        let is_full = self.retry_at.is_some() || self.is_preallocation_full;
-        self.reports.push(LogReport::Progress { mark: self.mark, is_full, usage });
+        let admission_limit = self.received_bytes - self.queued_bytes() + self.admission_bytes;
+        let (mark, is_full) = (self.mark, self.is_full());
+        self.reports.push(LogReport::Progress { mark, is_full, admission_limit, usage });
         self.inbox.push(Input::Log(std::mem::take(&mut self.reports)));
     }
-}
-
-fn group_write<'a>((&group, queued): (&GroupId, &'a Queued)) -> GroupWrite<'a> {
-    let Waiting { batches, lost, purge, .. } = &queued.jobs;
-    GroupWrite { group, batches, lost: lost.clone(), purge: *purge }
 }
 
 impl Runnable for LogWriter {
@@ -325,7 +471,9 @@ impl Runnable for LogWriter {
         let next = match self.step(self.clock.now()) {
             Ok(_) if self.is_stopping => Next::Stop,
             Ok(true) => Next::Again,
-            Ok(false) => Next::Wait(self.retry_at.into_iter().chain(self.idle_at).min()),
+            Ok(false) => Next::Wait(
+                [self.retry_at, self.idle_at, self.remind_at].into_iter().flatten().min(),
+            ),
             Err(error) => {
                 self.reports.push(LogReport::Failed(error));
                 Next::Stop
@@ -346,10 +494,9 @@ impl Drop for LogWriter {
     }
 }
 
-/// Preallocates segments, so that the writer does not have to.
+/// Preallocates segments, so that the writer does not have to. The writer schedules the retries.
 pub(super) struct Preallocator {
     spares: SpareMaker,
-    clock: Arc<dyn Clock>,
     /// `true` asks for a check, and `false` means that the writer has stopped.
     signals: Mailbox<bool>,
     writer: Mailbox<LogRequest>,
@@ -364,8 +511,7 @@ impl Runnable for Preallocator {
         if next == UpkeepNext::Again {
             return Next::Again;
         }
-        let is_full = next == UpkeepNext::Retry;
-        self.writer.push(LogRequest::Preallocation { is_full });
-        Next::Wait(is_full.then(|| self.clock.now() + UPKEEP_RETRY))
+        self.writer.push(LogRequest::Preallocation { is_full: next == UpkeepNext::Retry });
+        Next::Wait(None)
     }
 }

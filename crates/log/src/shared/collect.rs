@@ -1,17 +1,21 @@
 //! Garbage collection: frees the oldest segment by moving or purging the data that pins it.
 //!
 //! A small log is copied forward as one checkpoint. The writer builds the copy from its current
-//! index, so it cannot overtake a truncation or a deletion. A larger log must be purged by its
-//! group. Segments are deleted oldest first, and only after their replacements are durable.
+//! index, so it cannot overtake a truncation or a deletion. A larger group is asked to purge what no
+//! replica needs. If the segment stays pinned, the segments are [rewritten](super::rewrite) instead.
+//! Segments are deleted oldest first, and only after their replacements are durable.
 
-use std::cmp::Reverse;
+use std::ops::RangeInclusive;
 
-use kontiki_raft::{Entry, Index};
+use kontiki_raft::Entry;
 
 use super::{
-    GroupId, GroupReader,
+    GroupId, GroupReader, PurgeRequest,
+    directory::BLOCK_BYTES,
     frames::{Body, FrameWriter},
-    index::SharedIndex,
+    index::{GroupLog, SharedIndex},
+    layout::ignore_missing,
+    rewrite::{self, Progress, Rewrite},
     section::Head,
 };
 use crate::LogError;
@@ -22,17 +26,37 @@ const COPY_BYTES_MAX: u64 = 256 << 10;
 /// The size of the copies in one frame. It bounds the delay for other writes.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
-/// The space per group that copies leave for votes on a full disk.
-const VOTE_BYTES: u64 = 128;
+/// An upper bound of the header, padding and seal of a rewritten segment.
+const REWRITE_OVERHEAD_BYTES: u64 = 3 * BLOCK_BYTES;
+
+/// A generous estimate of the space for one group's restated log start.
+const RESTATEMENT_BYTES: u64 = 512;
+
+/// Rewritten segments are merged once there are this many more than their size justifies.
+const SPARSE_SEGMENTS_MAX: u64 = 16;
+
+/// The lowest possible pin.
+const FIRST: (u32, GroupId) = (0, GroupId(0));
+
+/// How much space the log may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pressure {
+    /// The size limit of the log.
+    pub(super) limit: u64,
+    pub(super) is_disk_full: bool,
+    /// The file system's free space, if it is known.
+    pub(super) free_bytes: Option<u64>,
+}
 
 #[derive(Debug)]
 pub(super) struct Collector {
     index: SharedIndex,
-    segment_bytes: u64,
-    bytes_max: u64,
     pass: Option<Pass>,
-    /// The current segment at the last check of `bytes_max`.
-    limit_checked_in: u32,
+    rewrite: Option<Rewrite>,
+    /// While rewritten segments are being merged, the one that is filled next.
+    merge_into: Option<u32>,
+    /// The current segment at the last check for sparse segments.
+    merge_checked_in: u32,
 }
 
 /// One visit of all groups that pin the oldest segment.
@@ -43,56 +67,68 @@ struct Pass {
     began_in: u32,
     /// The next pin to visit, or `None` at the end.
     next: Option<(u32, GroupId)>,
-    /// Whether an earlier pass failed to free the segment.
-    is_retry: bool,
+    /// Whether segments are rewritten after the visit, because waiting for purges is not enough.
+    may_rewrite: bool,
 }
 
 impl Collector {
-    pub(super) fn new(index: SharedIndex, segment_bytes: u64, bytes_max: u64) -> Self {
-        Self { index, segment_bytes, bytes_max, pass: None, limit_checked_in: 0 }
+    pub(super) fn new(index: SharedIndex) -> Self {
+        Self { index, pass: None, rewrite: None, merge_into: None, merge_checked_in: 0 }
     }
 
     /// Returns whether more work is ready.
     pub(super) fn step(
         &mut self,
         frames: &mut FrameWriter,
-        is_disk_full: bool,
-        purges: &mut Vec<(GroupId, Index)>,
+        pressure: Pressure,
+        requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
-        let current = frames.position.segment.number;
-        if self.delete_oldest(frames)? {
+        if self.rewrite.is_none() && self.delete_oldest(frames)? {
             return Ok(true);
         }
         frames.finish()?;
-        if std::mem::replace(&mut self.limit_checked_in, current) != current {
-            self.enforce_limit(purges);
+        if let Some(rewrite) = self.rewrite.take() {
+            let result = self.continue_rewrite(rewrite, frames, requests);
+            return self.after_rewrite_step(result, frames);
         }
-        let Some(oldest) = self.segment_to_free(frames, is_disk_full) else { return Ok(false) };
-        let restart = |is_retry| Pass { oldest, began_in: current, next: Some(FIRST), is_retry };
-        let mut pass = match self.pass.filter(|pass| pass.oldest == oldest) {
-            None => restart(false),
-            Some(pass) if pass.next.is_some() => pass,
-            Some(pass) if pass.began_in < current || is_disk_full => restart(true),
-            Some(_) => return Ok(false),
+        let Some(oldest) = self.segment_to_free(frames, pressure) else {
+            self.pass.iter_mut().for_each(|pass| pass.may_rewrite = false);
+            return self.merge(frames, pressure);
         };
-        let mut body = Body::default();
-        while (body.len() as u64) < STEP_BYTES_MAX.min(self.segment_bytes / 8)
+        let current = frames.position.segment.number;
+        let restart =
+            |may_rewrite| Pass { oldest, began_in: current, next: Some(FIRST), may_rewrite };
+        let mut pass = match self.pass.filter(|pass| pass.oldest == oldest) {
+            None => {
+                restart(pressure.is_disk_full || pressure.limit < self.index.lock().file_bytes())
+            }
+            Some(pass) if pass.next.is_some() || pass.may_rewrite => pass,
+            Some(pass) if pass.began_in < current || pressure.is_disk_full => restart(true),
+            Some(_) => return self.merge(frames, pressure),
+        };
+        let (mut body, segment_bytes) = (Body::default(), frames.maker.size_limit);
+        // On a full disk, copies would use up the reserve.
+        let copy_bytes_max = if pressure.is_disk_full { 0 } else { segment_bytes / 16 };
+        while (body.len() as u64) < STEP_BYTES_MAX.min(segment_bytes / 8)
             && let Some(from) = pass.next
         {
             let pin = self.index.lock().pins().range(from..).next().copied();
             pass.next = pin.filter(|(segment, _)| *segment <= oldest).and_then(|pin| {
-                self.release(pin.1, &pass, &mut body, purges);
+                requests.extend(self.release(pin.1, (oldest, copy_bytes_max), &mut body));
                 Some((pin.0, GroupId(pin.1.0.checked_add(1)?)))
             });
         }
-        let has_copies = !body.is_empty();
-        if has_copies && self.has_room_for(&body, frames) {
-            frames.append(body, true)?;
-        } else if has_copies {
-            return Ok(false);
+        if !body.is_empty() {
+            let has_room = append_if_room(frames, body)?;
+            self.pass = if has_room { Some(pass) } else { self.pass };
+            return Ok(has_room);
         }
-        self.pass = Some(pass);
-        Ok(has_copies)
+        let target = pass.may_rewrite.then(|| self.segment_to_rewrite(current)).flatten();
+        self.pass = Some(Pass { may_rewrite: target.is_some(), ..pass });
+        match target {
+            Some(number) => self.begin_rewrite(number..=number, frames, pressure),
+            None => self.merge(frames, pressure),
+        }
     }
 
     /// Deletes the oldest segment if no group needs it.
@@ -112,91 +148,191 @@ impl Collector {
         Ok(true)
     }
 
-    /// Asks the largest groups to purge their logs if the live data exceeds half of the limit.
-    /// Garbage may take the other half.
-    fn enforce_limit(&self, purges: &mut Vec<(GroupId, Index)>) {
-        let index = self.index.lock();
-        let mut live = index.live_bytes();
-        if live <= self.bytes_max / 2 {
-            return;
-        }
-        let mut groups: Vec<_> = index.groups().iter().filter(|(_, log)| 0 < log.bytes).collect();
-        groups.sort_by_key(|(_, log)| Reverse(log.bytes));
-        for (&group, log) in groups {
-            if live <= self.bytes_max / 8 * 3 {
-                break;
-            }
-            live -= log.bytes;
-            purges.push((group, log.next.prev()));
-        }
-    }
-
     /// Returns the oldest segment if the log has enough garbage to justify freeing it.
-    fn segment_to_free(&self, frames: &FrameWriter, is_disk_full: bool) -> Option<u32> {
+    fn segment_to_free(&self, frames: &FrameWriter, pressure: Pressure) -> Option<u32> {
         let index = self.index.lock();
-        let (&oldest, (_, oldest_bytes)) = index.segments.first_key_value()?;
-        let total: u64 = index.segments.values().map(|(_, bytes)| bytes).sum();
-        let live = index.live_bytes();
-        let garbage = (total - frames.free_bytes()).saturating_sub(live);
-        let tolerated = match is_disk_full {
-            true => (live / 2).max(oldest_bytes / 2),
-            false => live.max(2 * self.segment_bytes),
+        let (&oldest, _) = index.segments.first_key_value()?;
+        let (live, segment_bytes) = (index.live_bytes(), frames.maker.size_limit);
+        let garbage = (index.file_bytes() - frames.free_bytes()).saturating_sub(live);
+        let below_limit = pressure.limit.saturating_sub(live + segment_bytes);
+        let tolerated = match pressure.is_disk_full {
+            // Restated log starts must not count as garbage, or they would be moved forever.
+            true => RESTATEMENT_BYTES * index.groups().len() as u64 + segment_bytes / 4,
+            false => live.min(below_limit).max(2 * segment_bytes),
         };
         (oldest < frames.position.segment.number && tolerated < garbage).then_some(oldest)
     }
 
-    /// Adds the section that unpins the oldest segment for `group`, or asks the group to purge.
+    /// Adds the section that unpins segment `oldest` for `group`, or asks the group to purge.
     fn release(
         &self,
         group: GroupId,
-        pass: &Pass,
+        (oldest, copy_bytes_max): (u32, u64),
         body: &mut Body,
-        purges: &mut Vec<(GroupId, Index)>,
-    ) {
+    ) -> Option<PurgeRequest> {
         let index = self.index.lock();
-        let Some(log) = index.get(group) else { return };
-        let head = Head { start: Some(log.start.clone()), ..log.head() };
-        let pinning = log.runs.iter().take_while(|run| run.place.segment <= pass.oldest);
-        let Some(last_pinning) = pinning.last().map(|run| run.end().prev()) else {
-            return body.push(group, head, &[]); // only the start of the log is that old
+        let log = index.get(group)?;
+        let head = restatement(log);
+        let pinning = log.runs.iter().take_while(|run| run.place.segment <= oldest);
+        let Some(upto) = pinning.last().map(|run| run.end().prev()) else {
+            body.push(group, head, &[]); // only the start of the log is that old
+            return None;
         };
-        // A group that did not purge when asked may be stopped, or its entries uncommitted.
-        let bytes_max = match pass.is_retry {
-            true => RETRY_BYTES_MAX.min(self.segment_bytes),
-            false => COPY_BYTES_MAX.min(self.segment_bytes / 16),
-        };
-        let is_small = log.bytes <= bytes_max;
         let (first, last) = (log.start.at.index.next(), log.next.prev());
+        if first <= last && COPY_BYTES_MAX.min(copy_bytes_max) < log.bytes {
+            return Some(PurgeRequest { group, upto, is_required: false });
+        }
         let reader = GroupReader { index: self.index.clone(), group, node: log.node };
         drop(index);
-        let entries = match first <= last {
-            true => is_small.then(|| reader.read(first..=last, usize::MAX).ok()).flatten(),
-            false => Some(Vec::new()),
+        let read = if first <= last { reader.read(first..=last, usize::MAX) } else { Ok(vec![]) };
+        // A snapshot also replaces entries that have become unreadable.
+        let Ok(entries) = read else {
+            return Some(PurgeRequest { group, upto, is_required: true });
         };
-        match entries {
-            Some(entries) => {
-                let entries: Vec<&Entry> = entries.iter().collect();
-                body.push(group, Head { is_checkpoint: true, first, ..head }, &entries);
+        let entries: Vec<&Entry> = entries.iter().collect();
+        body.push(group, Head { is_checkpoint: true, first, ..head }, &entries);
+        None
+    }
+
+    /// Returns the next segment to rewrite, if any segment would shrink by an eighth.
+    fn segment_to_rewrite(&self, current: u32) -> Option<u32> {
+        let index = self.index.lock();
+        let (&shrinking, _) = index.segments.range(..current).find(|(number, (_, bytes))| {
+            index.live_bytes_in(**number) + REWRITE_OVERHEAD_BYTES <= bytes / 8 * 7
+        })?;
+        let (&ordinary, _) = index.segments.range(index.rewritten_upto + 1..).next()?;
+        Some(shrinking.min(ordinary))
+    }
+
+    /// Nearly empty segments accumulate behind one that stays pinned. This moves the entries of the
+    /// rewritten segments into the newest of them, so that the others can be deleted.
+    fn merge(&mut self, frames: &mut FrameWriter, pressure: Pressure) -> Result<bool, LogError> {
+        let (index, segment_bytes) = (self.index.lock(), frames.maker.size_limit);
+        let current = frames.position.segment.number;
+        if std::mem::replace(&mut self.merge_checked_in, current) != current {
+            let sizes = || index.segments.range(..=index.rewritten_upto).map(|(_, (_, it))| it);
+            let (count, bytes) = (sizes().count() as u64, sizes().sum::<u64>());
+            let dense_count =
+                4 * bytes.saturating_sub(count * REWRITE_OVERHEAD_BYTES) / segment_bytes;
+            // The old copies remain until the merge ends.
+            let fits = pressure.free_bytes.is_none_or(|free| 2 * bytes < free);
+            if SPARSE_SEGMENTS_MAX + dense_count < count && fits {
+                self.merge_into.get_or_insert(index.rewritten_upto);
             }
-            // A snapshot also replaces entries that have become unreadable.
-            None => purges.push((group, last_pinning)),
+        }
+        let Some(upto) = self.merge_into.take().filter(|_| !pressure.is_disk_full) else {
+            return Ok(false);
+        };
+        let mut numbers = index.segments.range(..=upto).rev().map(|(&number, _)| number);
+        let Some(target) = numbers.next() else { return Ok(false) };
+        let (mut first, mut bytes) = (target, index.live_bytes_in(target));
+        for number in numbers {
+            let more = index.live_bytes_in(number);
+            if 0 < bytes && segment_bytes < bytes + more {
+                break;
+            }
+            (first, bytes) = (number, bytes + more);
+        }
+        drop(index);
+        self.merge_into = target.checked_sub(1);
+        if first == target {
+            Ok(true)
+        } else {
+            self.begin_rewrite(first..=target, frames, pressure)
         }
     }
 
-    /// Whether the copies leave room for a vote from every group.
-    fn has_room_for(&self, body: &Body, frames: &FrameWriter) -> bool {
-        let votes = VOTE_BYTES * self.index.lock().groups().len() as u64;
-        0 < frames.maker.spares.count()
-            || 2 * body.len() as u64 + votes + BLOCKS_BYTES <= frames.free_bytes()
-            || frames.maker.spares.fill().is_ok()
+    fn begin_rewrite(
+        &mut self,
+        sources: RangeInclusive<u32>,
+        frames: &mut FrameWriter,
+        pressure: Pressure,
+    ) -> Result<bool, LogError> {
+        let bytes = self.index.lock().live_bytes_in(*sources.end()) + REWRITE_OVERHEAD_BYTES;
+        let lacks_space = pressure.free_bytes.map_or(pressure.is_disk_full, |free| free < bytes);
+        let uses_spare = lacks_space && 0 < frames.maker.spares.count();
+        let result = self.restate(*sources.end(), frames).and_then(|has_room| {
+            if has_room {
+                let index = self.index.clone();
+                self.rewrite = Some(Rewrite::begin(index, &frames.maker, sources, uses_spare)?);
+            }
+            Ok(has_room)
+        });
+        self.after_rewrite_step(result, frames)
+    }
+
+    /// Returns `false` if the rewrite is abandoned.
+    fn continue_rewrite(
+        &mut self,
+        mut rewrite: Rewrite,
+        frames: &mut FrameWriter,
+        requests: &mut Vec<PurgeRequest>,
+    ) -> Result<bool, LogError> {
+        match rewrite.step()? {
+            Progress::More => self.rewrite = Some(rewrite),
+            // A replica may have been found damaged since the rewrite began.
+            Progress::Done if self.restate(rewrite.number(), frames)? => {
+                rewrite.install(&frames.maker)?;
+            }
+            Progress::Done => return Ok(false),
+            Progress::Unreadable(request) => {
+                requests.push(request);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Cleans up after an abandoned rewrite, and replaces the spare that a rewrite has used.
+    fn after_rewrite_step(
+        &mut self,
+        result: Result<bool, LogError>,
+        frames: &FrameWriter,
+    ) -> Result<bool, LogError> {
+        let maker = &frames.maker;
+        if matches!(result, Ok(false) | Err(LogError::NoSpace { .. })) {
+            self.pass.iter_mut().for_each(|pass| pass.may_rewrite = false);
+            self.merge_into = None;
+            let path = rewrite::temporary_path(&maker.dir);
+            ignore_missing(maker.disk.remove(&path)).map_err(LogError::io("remove", &path))?;
+        }
+        if self.rewrite.is_none() && maker.spares.count() == 0 {
+            drop(maker.spares.fill()); // the next write of entries tries again
+        }
+        result
+    }
+
+    /// Writes again whatever a rewrite of `segment` would lose, which is everything but entries.
+    /// Returns `false` if the disk is too full.
+    fn restate(&self, segment: u32, frames: &mut FrameWriter) -> Result<bool, LogError> {
+        // The truncation of a damaged log may exist only in memory.
+        let is_needed = |log: &GroupLog| log.start_segment <= segment || log.is_damaged();
+        let index = self.index.lock();
+        let needed = index.groups().iter().filter(|(_, log)| is_needed(log));
+        let heads: Vec<_> = needed.map(|(&group, log)| (group, restatement(log))).collect();
+        drop(index);
+        let mut body = Body::default();
+        for (group, head) in heads {
+            body.push(group, head, &[]);
+            let is_complete = STEP_BYTES_MAX.min(frames.maker.size_limit / 8) <= body.len() as u64;
+            if is_complete && !append_if_room(frames, std::mem::take(&mut body))? {
+                return Ok(false);
+            }
+        }
+        Ok(body.is_empty() || append_if_room(frames, body)?)
     }
 }
 
-/// The limit for copying a group that has not purged when asked. It must fit into one frame.
-const RETRY_BYTES_MAX: u64 = 256 << 20;
+/// The head of a section that repeats the start of a log.
+fn restatement(log: &GroupLog) -> Head {
+    Head { start: Some(log.start.clone()), ..log.head() }
+}
 
-/// The lowest possible pin.
-const FIRST: (u32, GroupId) = (0, GroupId(0));
-
-/// The padding that two frames may need.
-const BLOCKS_BYTES: u64 = 2 * super::directory::BLOCK_BYTES;
+/// Returns `false`, without writing, if `body` would take the space that is left for votes.
+fn append_if_room(frames: &mut FrameWriter, body: Body) -> Result<bool, LogError> {
+    let has_room = frames.has_room_for(&body, 0);
+    if has_room {
+        frames.append(body, true)?;
+    }
+    Ok(has_room)
+}

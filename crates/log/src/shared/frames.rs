@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use kontiki_disk::{
     Disk, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader,
-    SegmentMagic, SparePool, encode_frame, frame_len,
+    SegmentMagic, SparePool, encode_frame, first_segment_bytes, frame_len,
 };
 use kontiki_raft::{Entry, StoreId};
 
@@ -34,6 +34,15 @@ const BODY_BYTES_MAX: usize = 1 << 30;
 
 /// The length of a frame without sections or repeated manifests.
 const EMPTY_FRAME_BYTES: usize = frame_len(Manifest::len_with(0));
+
+/// Smaller segments would consist mostly of headers and padding.
+pub(super) const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+
+/// A segment takes at most this fraction of the space that the log can use.
+const SEGMENT_SPACE_DIVISOR: u64 = 32;
+
+/// The space per group that is left for votes on a full disk.
+const VOTE_BYTES: u64 = 128;
 
 /// The sections of the next frame.
 #[derive(Debug, Default)]
@@ -84,50 +93,64 @@ pub(super) struct SegmentMaker {
     pub(super) store: StoreId,
     pub(super) seed: u64,
     pub(super) spares: SparePool,
+    /// The configured segment size.
+    pub(super) segment_bytes: u64,
+    /// The size of new segments is limited to this, which is smaller on a small disk.
+    pub(super) size_limit: u64,
 }
 
 impl SegmentMaker {
     /// Creates the segment that follows frame `seq`, with room for `bytes` bytes of frames.
     pub(super) fn create(
-        &self,
+        &mut self,
         (number, seq): (u32, u64),
         bytes: u64,
         may_take_reserve: bool,
         index: &SharedIndex,
     ) -> Result<Position, LogError> {
         let spare = self.spares.take(SEGMENT_HEADER_BYTES + bytes, may_take_reserve)?;
-        let (salt, bytes) = (segment::salt(self.seed, self.store, number), spare.bytes());
-        let header = SegmentHeader {
+        let (header, path) =
+            (self.header((number, seq), spare.bytes()), segment::path(&self.dir, number));
+        let file = spare.become_segment(&*self.disk, &path, &header)?;
+        let segment = Arc::new(Segment { number, path, file, salt: header.salt });
+        index.lock().segments.insert(number, (Arc::clone(&segment), header.bytes));
+        self.resize_spares(number, header.bytes, index);
+        Ok(Position::start(segment, header.bytes, seq))
+    }
+
+    /// Returns the header of the segment that follows frame `seq`.
+    pub(super) fn header(&self, (number, seq): (u32, u64), bytes: u64) -> SegmentHeader {
+        SegmentHeader {
             magic: MAGIC,
-            salt,
+            salt: segment::salt(self.seed, self.store, number),
             seq: number.into(),
             bytes,
             prev_frame_seq: seq,
             prev_frame_crc: 0,
             store: self.store.get(),
             user: [0; SEGMENT_USER_BYTES],
-        };
-        let path = segment::path(&self.dir, number);
-        let file = spare.become_segment(&*self.disk, &path, &header)?;
-        let segment = Arc::new(Segment { number, path, file, salt });
-        index.lock().segments.insert(number, (Arc::clone(&segment), bytes));
-        self.spares.set_current(number.into(), bytes);
-        Ok(Position {
-            segment,
-            segment_bytes: bytes,
-            offset: SEGMENT_HEADER_BYTES,
-            seq,
-            crc: 0,
-            data_seq: seq,
-            unrepeated: Vec::new(),
-        })
+        }
+    }
+
+    /// Sets the size of new spares, given the current segment. They must stay small enough that an
+    /// empty log never fills the disk.
+    fn resize_spares(&mut self, number: u32, bytes: u64, index: &SharedIndex) {
+        let free = self.disk.space(&self.dir).map_or(u64::MAX, |it| it.free);
+        let usable = free.saturating_add(self.spares.bytes() + index.lock().file_bytes());
+        let smallest = first_segment_bytes(self.segment_bytes).max(SEGMENT_BYTES_MIN);
+        self.size_limit = (usable / SEGMENT_SPACE_DIVISOR).max(smallest).min(self.segment_bytes);
+        match self.size_limit < self.segment_bytes.min(2 * bytes) {
+            // The spares do not grow while the current segment is the first.
+            true => self.spares.set_current(1, bytes.min(self.size_limit)),
+            false => self.spares.set_current(number.into(), bytes),
+        }
     }
 }
 
 /// An encoded frame that is not durable yet.
 #[derive(Debug)]
-struct Unfinished {
-    bytes: Vec<u8>,
+pub(super) struct Unfinished {
+    pub(super) bytes: Vec<u8>,
     crc: u32,
     manifest: Manifest,
     sections: Vec<Section>,
@@ -143,8 +166,8 @@ pub(super) struct FrameWriter {
 }
 
 impl FrameWriter {
-    pub(super) fn new(maker: SegmentMaker, position: Position, index: SharedIndex) -> Self {
-        maker.spares.set_current(position.segment.number.into(), position.segment_bytes);
+    pub(super) fn new(mut maker: SegmentMaker, position: Position, index: SharedIndex) -> Self {
+        maker.resize_spares(position.segment.number, position.segment_bytes, &index);
         Self { maker, position, index, unfinished: None }
     }
 
@@ -172,6 +195,14 @@ impl FrameWriter {
         self.position.segment_bytes - self.position.offset
     }
 
+    /// Whether an essential frame leaves room for a vote from every group, and `margin` bytes more.
+    pub(super) fn has_room_for(&self, body: &Body, margin: u64) -> bool {
+        let votes = VOTE_BYTES * self.index.lock().groups().len() as u64;
+        0 < self.maker.spares.count()
+            || 2 * (body.len() as u64 + BLOCK_BYTES) + votes + margin <= self.free_bytes()
+            || self.maker.spares.fill().is_ok()
+    }
+
     /// An upper bound of the space for a frame, the repetition of its manifest, and the seal.
     fn space_for(&self, body: &Body) -> u64 {
         let unrepeated: usize = self.position.unrepeated.iter().map(Manifest::encoded_len).sum();
@@ -183,10 +214,8 @@ impl FrameWriter {
     /// Repeats the manifests of the latest frames, with padding to reach the next block.
     pub(super) fn repeat_manifests(&mut self) -> Result<(), LogError> {
         self.finish()?;
-        while let Some(last) = self.position.unrepeated.iter().rfind(|it| !it.listings.is_empty()) {
-            let block_end = u64::from(last.offset).next_multiple_of(BLOCK_BYTES);
-            let padding = block_end.saturating_sub(self.position.offset);
-            self.write(DATA, Body::default(), usize::try_from(padding).unwrap_or_default())?;
+        while let Some(padding) = self.position.padding_to_repeat() {
+            self.write(DATA, Body::default(), padding)?;
         }
         Ok(())
     }
@@ -207,7 +236,48 @@ impl FrameWriter {
 
     /// Encodes and writes a frame of at least `len_min` bytes.
     fn write(&mut self, kind: u8, body: Body, len_min: usize) -> Result<(), LogError> {
-        let Position { segment, offset, seq, crc, unrepeated, .. } = &self.position;
+        self.unfinished = Some(self.position.encode(kind, body, len_min));
+        self.finish()
+    }
+
+    /// Completes the frame that is being written, if any.
+    pub(super) fn finish(&mut self) -> Result<(), LogError> {
+        let Some(frame) = &self.unfinished else { return Ok(()) };
+        let position = &mut self.position;
+        let write = || write_durably(&position.segment, position.offset, &frame.bytes);
+        match write() {
+            // On a copy-on-write file system, even preallocated space can run out.
+            Err(LogError::NoSpace { .. }) if self.maker.spares.give_up() => write()?,
+            written => written?,
+        }
+        let (frame, mut index) = (self.unfinished.take().expect("above"), self.index.lock());
+        position.complete(frame, |group, section, place| {
+            index.update(group, |log| log.apply(section, place));
+        });
+        Ok(())
+    }
+}
+
+/// Nonzero, so that padding does not need a mask.
+const PADDING: u8 = 0xA5;
+
+impl Position {
+    /// The start of an empty segment that follows frame `seq`.
+    pub(super) fn start(segment: Arc<Segment>, segment_bytes: u64, seq: u64) -> Self {
+        let (offset, unrepeated) = (SEGMENT_HEADER_BYTES, Vec::new());
+        Self { segment, segment_bytes, offset, seq, crc: 0, data_seq: seq, unrepeated }
+    }
+
+    /// The length of the next frame that is needed to repeat the manifests, if any remain.
+    pub(super) fn padding_to_repeat(&self) -> Option<usize> {
+        let last = self.unrepeated.iter().rfind(|it| !it.listings.is_empty())?;
+        let block_end = u64::from(last.offset).next_multiple_of(BLOCK_BYTES);
+        Some(usize::try_from(block_end.saturating_sub(self.offset)).unwrap_or_default())
+    }
+
+    /// Encodes the next frame, with at least `len_min` bytes.
+    pub(super) fn encode(&self, kind: u8, body: Body, len_min: usize) -> Unfinished {
+        let Self { segment, offset, seq, crc, unrepeated, .. } = self;
         let repeated = || unrepeated.iter().filter(|manifest| manifest.is_repeated_at(*offset));
         let directory_end = FRAME_ALIGN
             + Manifest::len_with(body.listings.len())
@@ -224,38 +294,28 @@ impl FrameWriter {
         bytes.resize(bytes.len().max(len_min), PADDING);
         let spec = FrameSpec { kind, flags: 0, seq: manifest.seq, user };
         let encoded = encode_frame(&spec, *offset, *crc, segment.salt, &mut bytes);
-        assert!(bytes.len() as u64 <= self.free_bytes(), "space for the frame was reserved");
+        assert!(
+            bytes.len() as u64 <= self.segment_bytes - offset,
+            "space for the frame was reserved"
+        );
         manifest.mask = encoded.mask;
-        self.unfinished =
-            Some(Unfinished { bytes, crc: encoded.crc, manifest, sections: body.sections });
-        self.finish()
+        Unfinished { bytes, crc: encoded.crc, manifest, sections: body.sections }
     }
 
-    /// Completes the frame that is being written, if any.
-    pub(super) fn finish(&mut self) -> Result<(), LogError> {
-        let Some(frame) = &self.unfinished else { return Ok(()) };
-        let position = &mut self.position;
-        let write = || write_durably(&position.segment, position.offset, &frame.bytes);
-        match write() {
-            // On a copy-on-write file system, even preallocated space can run out.
-            Err(LogError::NoSpace { .. }) if self.maker.spares.give_up() => write()?,
-            written => written?,
-        }
-        let Unfinished { bytes, crc, manifest, sections } = self.unfinished.take().expect("above");
-        let mut index = self.index.lock();
+    /// Moves past a durable frame, and passes each of its sections to `on_section`.
+    pub(super) fn complete(
+        &mut self,
+        frame: Unfinished,
+        mut on_section: impl FnMut(GroupId, Section, Place),
+    ) {
+        let Unfinished { bytes, crc, manifest, sections } = frame;
         for ((offset, listing), section) in manifest.sections().zip(sections) {
-            let place = Place { segment: position.segment.number, offset, mask: manifest.mask };
-            index.update(listing.group, |log| log.apply(section, place));
+            let place = Place { segment: self.segment.number, offset, mask: manifest.mask };
+            on_section(listing.group, section, place);
         }
-        position.advance(bytes.len(), crc, manifest);
-        Ok(())
+        self.advance(bytes.len(), crc, manifest);
     }
-}
 
-/// Nonzero, so that padding does not need a mask.
-const PADDING: u8 = 0xA5;
-
-impl Position {
     /// Moves past a frame.
     pub(super) fn advance(&mut self, len: usize, crc: u32, manifest: Manifest) {
         self.unrepeated.retain(|earlier| !earlier.is_repeated_at(self.offset));

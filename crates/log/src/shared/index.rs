@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -16,6 +16,9 @@ use crate::{record::Start, segment::Segment};
 
 /// The approximate size of a checkpoint without entries.
 const EMPTY_GROUP_BYTES: u64 = 256;
+
+/// An upper bound of the size of a section without its entries, including its two listings.
+const SECTION_BYTES: u64 = 96;
 
 /// The index, shared between the writer and readers. It is never locked during I/O.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +35,8 @@ pub(super) struct LogIndex {
     groups: BTreeMap<GroupId, GroupLog>,
     /// Each segment with its file size.
     pub(super) segments: BTreeMap<u32, (Arc<Segment>, u64)>,
+    /// The number of the last rewritten segment, or 0.
+    pub(super) rewritten_upto: u32,
     /// The oldest segment that each group needs.
     pins: BTreeSet<(u32, GroupId)>,
     live_bytes: u64,
@@ -48,6 +53,25 @@ impl LogIndex {
 
     pub(super) fn pins(&self) -> &BTreeSet<(u32, GroupId)> {
         &self.pins
+    }
+
+    /// The groups that need `segment` or an older one.
+    pub(super) fn pinning(&self, segment: u32) -> impl Iterator<Item = (GroupId, &GroupLog)> {
+        let pins = self.pins.range(..=(segment, GroupId(u64::MAX)));
+        pins.map(|(_, group)| (*group, &self.groups[group]))
+    }
+
+    /// The size of all segment files.
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.segments.values().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// An upper bound of the size of the sections that a copy of the entries in `segment` needs.
+    pub(super) fn live_bytes_in(&self, segment: u32) -> u64 {
+        let runs = self
+            .pinning(segment)
+            .flat_map(|(_, it)| it.runs.range(it.runs_in(&(segment..=segment))));
+        runs.map(|run| u64::from(run.len) + SECTION_BYTES).sum()
     }
 
     /// The space that all groups would need without garbage.
@@ -96,7 +120,7 @@ pub(super) struct GroupLog {
     damaged: Option<RangeInclusive<Index>>,
     pub(super) start: Start,
     /// The segment that holds `start`, or 0 if none does.
-    start_segment: u32,
+    pub(super) start_segment: u32,
     /// The first run may include entries that were purged.
     pub(super) runs: VecDeque<Run>,
     /// The memberships after `start`.
@@ -107,6 +131,8 @@ pub(super) struct GroupLog {
     pub(super) bytes: u64,
     /// Whether the latest section may be lost, so that the hard state is unknown.
     is_uncertain: bool,
+    /// Whether entries from a rewritten segment have not been followed by the start of the log.
+    awaits_start: bool,
     /// The first entry that a reader has found to be corrupt.
     corrupt_at: Option<Index>,
 }
@@ -126,6 +152,7 @@ impl GroupLog {
             next: Index(1),
             bytes: 0,
             is_uncertain: true,
+            awaits_start: false,
             corrupt_at: None,
         }
     }
@@ -136,6 +163,44 @@ impl GroupLog {
 
     pub(super) fn is_damaged(&self) -> bool {
         self.damaged.is_some()
+    }
+
+    /// The recorded commit index.
+    pub(super) fn commit(&self) -> Index {
+        self.hard_state.commit
+    }
+
+    /// The positions in `runs` of the runs that lie in `segments`.
+    fn runs_in(&self, segments: &RangeInclusive<u32>) -> Range<usize> {
+        let first = self.runs.partition_point(|run| run.place.segment < *segments.start());
+        first..self.runs.partition_point(|run| run.place.segment <= *segments.end())
+    }
+
+    /// The entries that lie in `segments` and are not purged.
+    pub(super) fn entries_in(
+        &self,
+        segments: &RangeInclusive<u32>,
+    ) -> Option<RangeInclusive<Index>> {
+        let runs = || self.runs.range(self.runs_in(segments));
+        let first = runs().next()?.first.max(self.start.at.index.next());
+        Some(first..=runs().next_back()?.end().prev()).filter(|live| !live.is_empty())
+    }
+
+    /// Replaces the runs in `segments` with their copies, which may include entries that have been
+    /// purged or truncated since.
+    pub(super) fn relocate(&mut self, segments: &RangeInclusive<u32>, copies: Vec<Run>) {
+        let (live, at) = (self.entries_in(segments), self.runs_in(segments));
+        let mut later = self.runs.split_off(at.end);
+        self.bytes -= self.runs.drain(at.start..).map(|run| u64::from(run.len)).sum::<u64>();
+        let Some((first, last)) = live.map(RangeInclusive::into_inner) else {
+            return self.runs.append(&mut later);
+        };
+        for mut run in copies.into_iter().filter(|run| first < run.end() && run.first <= last) {
+            run.truncate(last.next());
+            self.bytes += u64::from(run.len);
+            self.runs.push_back(run);
+        }
+        self.runs.append(&mut later);
     }
 
     /// The head of a section that changes nothing.
@@ -155,8 +220,7 @@ impl GroupLog {
         self.next = runs.last().map_or(head.first, Run::end);
         for run in runs {
             self.bytes += u64::from(run.len);
-            let place = Place { offset: place.offset.saturating_add(run.place.offset), ..place };
-            self.runs.push_back(Run { place, ..run });
+            self.runs.push_back(run.in_section_at(place));
         }
         self.memberships.extend(memberships);
         if let Some(start) = head.start {
@@ -165,7 +229,7 @@ impl GroupLog {
             }
             self.runs.shrink_to(2 * self.runs.len());
             self.memberships.retain(|(at, _)| start.at.index < at.index);
-            (self.start, self.start_segment) = (start, place.segment);
+            (self.start, self.start_segment, self.awaits_start) = (start, place.segment, false);
         }
         (self.hard_state, self.damaged, self.is_uncertain) = (head.hard_state, head.damaged, false);
     }
@@ -174,6 +238,12 @@ impl GroupLog {
     pub(super) fn lose_section(&mut self) {
         self.truncate(self.hard_state.commit.max(self.start.at.index).next());
         self.is_uncertain = true;
+    }
+
+    /// Records that a rewritten segment was replayed. It may have held a checkpoint that replaced
+    /// older entries, which only a later start of the log reveals.
+    pub(super) fn note_rewritten(&mut self) {
+        self.awaits_start = !self.runs.is_empty();
     }
 
     pub(super) fn note_corrupt(&mut self, at: Index) {
@@ -190,6 +260,9 @@ impl GroupLog {
 
     /// Ends the log at the first missing entry, and marks it as damaged if anything is lost.
     pub(super) fn finish_recovery(&mut self) {
+        if std::mem::take(&mut self.awaits_start) {
+            self.truncate(Index::ZERO);
+        }
         let mut end = self.start.at.index.next();
         for run in &self.runs {
             if end < run.first {
@@ -210,8 +283,8 @@ impl GroupLog {
         while let Some(run) = self.runs.pop_back_if(|run| from <= run.first) {
             self.bytes -= u64::from(run.len);
         }
-        if let Some(run) = self.runs.back_mut().filter(|run| from < run.end()) {
-            run.count = u32::try_from(from.get() - run.first.get()).expect("it is below the count");
+        if let Some(run) = self.runs.back_mut() {
+            run.truncate(from);
         }
         self.memberships.retain(|(at, _)| at.index < from);
         self.corrupt_at.take_if(|at| from <= *at);

@@ -63,7 +63,7 @@ pub(super) fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result
     disk.sync_dir(dir).map_err(LogError::io("sync", dir))
 }
 
-fn ignore_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(super) fn ignore_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         result => result,

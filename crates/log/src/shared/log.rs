@@ -6,14 +6,16 @@ use kontiki_disk::{Disk, DiskLock, FRAME_ALIGN, SparePool};
 use kontiki_raft::{EntryId, HardState, Index, Recovered, WriteBatch};
 
 use super::{
-    GroupId, GroupReader, HostId, HostIdentity, PeerRecord, Registration, RegistryRecord,
-    ReplicaFiles, ReplicaSpec, ReplicaState,
-    collect::Collector,
-    frames::{Body, FrameWriter, SegmentMaker},
+    GroupId, GroupReader, HostId, HostIdentity, LogSpace, PeerRecord, PendingPurge, PurgeRequest,
+    Registration, RegistryRecord, ReplicaFiles, ReplicaSpec, ReplicaState,
+    collect::{Collector, Pressure},
+    frames::{Body, FrameWriter, SEGMENT_BYTES_MIN, SegmentMaker},
     index::{GroupLog, SharedIndex, union},
-    layout::{Marker, segments_dir},
+    layout::{Marker, ignore_missing, segments_dir},
+    quota::Quota,
     recover::{End, Recovery},
     registry::{Contents, Registry},
+    rewrite,
     section::Head,
 };
 use crate::{
@@ -23,8 +25,11 @@ use crate::{
     segment,
 };
 
-/// Smaller segments would consist mostly of headers and padding.
-const SEGMENT_BYTES: RangeInclusive<u64> = 64 << 10..=2 << 30;
+/// Offsets in a segment must fit in 32 bits.
+const SEGMENT_BYTES_MAX: u64 = 2 << 30;
+
+/// The size limit covers at least this many segments, unless they would be too small.
+const SEGMENTS_PER_LIMIT: u64 = 8;
 
 /// The pending changes of one group.
 #[derive(Clone, Debug)]
@@ -79,6 +84,8 @@ pub struct SharedLog {
     /// Groups whose tombstones are not durable yet.
     retiring: Vec<GroupId>,
     collector: Collector,
+    quota: Quota,
+    bytes_max: u64,
     is_poisoned: bool,
     _lock: Box<dyn DiskLock>,
 }
@@ -86,6 +93,7 @@ pub struct SharedLog {
 impl SharedLog {
     /// Opens or creates the log in `root`. The store ID of `identity` is used only for a new log.
     /// Once the log exceeds about `bytes_max` bytes, [`collect`](Self::collect) asks for snapshots.
+    /// Segments are at most an eighth of that size.
     ///
     /// # Errors
     ///
@@ -132,18 +140,22 @@ impl SharedLog {
 
         // A previous process may have exited before the names of its segments were durable.
         disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
-        let bytes = options.segment_bytes.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
-        let bytes = bytes - bytes % FRAME_ALIGN as u64;
+        let temporary = rewrite::temporary_path(&dir);
+        ignore_missing(disk.remove(&temporary)).map_err(LogError::io("remove", &temporary))?;
+        let bytes = segment_bytes(options, bytes_max);
         let spares = SparePool::open(Arc::clone(&disk), &dir, bytes, options.spares)?;
         let files = ReplicaFiles::new(Arc::clone(&disk), root);
-        let maker = SegmentMaker { disk, dir, store: identity.store, seed, spares };
+        let (store, segment_bytes, size_limit) = (identity.store, bytes, bytes);
+        let mut maker = SegmentMaker { disk, dir, store, seed, spares, segment_bytes, size_limit };
         let position = match end {
             End::Open(position) => position,
             End::Closed(number, seq) => maker.create((number, seq), 0, true, &index)?,
         };
         let log = Self {
             frames: FrameWriter::new(maker, position, index.clone()),
-            collector: Collector::new(index.clone(), bytes, bytes_max),
+            collector: Collector::new(index.clone()),
+            quota: Quota::default(),
+            bytes_max,
             index,
             registry,
             retiring: Vec::new(),
@@ -179,8 +191,14 @@ impl SharedLog {
     #[must_use]
     pub fn usage(&self) -> SharedLogUsage {
         let guard = self.index.lock();
-        let segment_bytes = guard.segments.values().map(|(_, bytes)| bytes).sum();
-        SharedLogUsage { segment_bytes, live_bytes: guard.live_bytes() }
+        SharedLogUsage { segment_bytes: guard.file_bytes(), live_bytes: guard.live_bytes() }
+    }
+
+    /// Measures the space that is left. If the disk does not report its free space, the result is
+    /// unlimited, and only [`LogError::NoSpace`] reveals a full disk.
+    #[must_use]
+    pub fn space(&self) -> LogSpace {
+        LogSpace::measure(&self.frames, self.usage().segment_bytes)
     }
 
     /// Writes the changes of all groups as one frame, with one `fdatasync`. Each group may occur
@@ -192,17 +210,42 @@ impl SharedLog {
     pub fn write(&mut self, writes: &[GroupWrite<'_>]) -> Result<(), LogError> {
         self.guarded(|log| {
             log.frames.finish()?;
-            let (mut body, mut is_essential) = (Body::default(), true);
-            for write in writes {
-                let merged = Merged::new(write.batches);
-                let head = log.index.lock().get(write.group).map(|it| head(it, write, &merged));
-                is_essential &= merged.entries.is_empty();
-                if let Some(head) = head {
-                    body.push(write.group, head, &merged.entries);
-                }
-            }
-            if body.is_empty() { Ok(()) } else { log.frames.append(body, is_essential) }
+            let (body, has_entries) = log.encode(writes);
+            if body.is_empty() { Ok(()) } else { log.frames.append(body, !has_entries) }
         })
+    }
+
+    /// Like [`write`](Self::write), but entries may use the reserve too. Use it for the few bytes
+    /// that let a group serve reads or free space. Returns `false`, without writing, if the rest of
+    /// the reserve is needed for votes and purges.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn write_reserved(&mut self, writes: &[GroupWrite<'_>]) -> Result<bool, LogError> {
+        self.guarded(|log| {
+            log.frames.finish()?;
+            let (body, _) = log.encode(writes);
+            let has_room = log.frames.has_room_for(&body, log.space().segment_bytes / 4);
+            if has_room && !body.is_empty() {
+                log.frames.append(body, true)?;
+            }
+            Ok(has_room)
+        })
+    }
+
+    /// Returns the sections for `writes`, and whether any has entries.
+    fn encode(&self, writes: &[GroupWrite<'_>]) -> (Body, bool) {
+        let (mut body, mut has_entries) = (Body::default(), false);
+        for write in writes {
+            let merged = Merged::new(write.batches);
+            let head = self.index.lock().get(write.group).map(|it| head(it, write, &merged));
+            has_entries |= !merged.entries.is_empty();
+            if let Some(head) = head {
+                body.push(write.group, head, &merged.entries);
+            }
+        }
+        (body, has_entries)
     }
 
     /// Writes the empty logs of new replicas. They exist once they are [registered](Self::register).
@@ -253,9 +296,9 @@ impl SharedLog {
         self.guarded(|log| log.frames.repeat_manifests())
     }
 
-    /// Performs one step of garbage collection, and returns whether to call it again.
-    ///
-    /// Adds to `purges` the groups that should take a snapshot and purge up to the given index.
+    /// Like [`collect_garbage`](Self::collect_garbage), followed by
+    /// [`request_all_purges`](Self::request_all_purges) once a full disk has no more garbage. It
+    /// does not distinguish required purges from optional ones.
     ///
     /// # Errors
     ///
@@ -265,7 +308,59 @@ impl SharedLog {
         is_disk_full: bool,
         purges: &mut Vec<(GroupId, Index)>,
     ) -> Result<bool, LogError> {
-        self.guarded(|log| log.collector.step(&mut log.frames, is_disk_full, purges))
+        let mut requests = Vec::new();
+        let has_more = self.collect_garbage(is_disk_full, &mut requests)?;
+        if is_disk_full && !has_more {
+            self.request_all_purges(&mut requests);
+        }
+        purges.extend(requests.iter().map(|request| (request.group, request.upto)));
+        Ok(has_more)
+    }
+
+    /// Performs one step of garbage collection, and returns whether to call it again. Adds the
+    /// groups that should purge their logs to `requests`.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn collect_garbage(
+        &mut self,
+        is_disk_full: bool,
+        requests: &mut Vec<PurgeRequest>,
+    ) -> Result<bool, LogError> {
+        self.guarded(|log| {
+            let (space, current) = (log.space(), log.frames.position.segment.number);
+            let affordable =
+                (space.usable_bytes / 4 * 3).max(SEGMENTS_PER_LIMIT * space.segment_bytes);
+            let limit = log.bytes_max.min(affordable);
+            log.quota.enforce(&log.index.lock(), (limit, current), requests);
+            let pressure = Pressure { limit, is_disk_full, free_bytes: space.free_bytes };
+            log.collector.step(&mut log.frames, pressure, requests)
+        })
+    }
+
+    /// Requires every group to purge its whole log. Call this periodically while the disk is full.
+    /// If there is no space for snapshots, it releases a preallocated segment for them.
+    pub fn request_all_purges(&mut self, requests: &mut Vec<PurgeRequest>) {
+        let (space, before) = (self.space(), requests.len());
+        for (&group, log) in self.index.lock().groups().iter().filter(|(_, log)| 0 < log.bytes) {
+            requests.push(PurgeRequest { group, upto: log.next.prev(), is_required: true });
+        }
+        let spares = &self.frames.maker.spares;
+        let is_exhausted = space.free_bytes.is_some_and(|free| free < space.segment_bytes);
+        if before < requests.len() && is_exhausted && 1 < spares.count() {
+            _ = spares.give_up();
+        }
+    }
+
+    /// Returns the purges that the size limit requires and that have not happened yet.
+    pub fn pending_purges(&mut self) -> Vec<PendingPurge> {
+        self.quota.pending(&self.index.lock())
+    }
+
+    /// Withdraws the pending purge of a group that needs more entries before it can purge.
+    pub fn cancel_purge(&mut self, group: GroupId) {
+        self.quota.cancel(group);
     }
 
     fn guarded<T>(
@@ -279,6 +374,13 @@ impl SharedLog {
         self.is_poisoned = !matches!(result, Ok(_) | Err(LogError::NoSpace { .. }));
         result
     }
+}
+
+/// The size that segments grow to.
+fn segment_bytes(options: &LogOptions, bytes_max: u64) -> u64 {
+    let bytes = options.segment_bytes.min(bytes_max / SEGMENTS_PER_LIMIT);
+    let bytes = bytes.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
+    bytes - bytes % FRAME_ALIGN as u64
 }
 
 /// The head of the section that applies `write` to `log`.

@@ -16,19 +16,24 @@ mod frames;
 mod index;
 mod layout;
 mod log;
+mod quota;
 mod reader;
 mod recover;
 mod registry;
+mod rewrite;
 mod section;
+mod space;
 
 use std::fmt;
 
 pub use layout::ReplicaFiles;
 pub use log::{GroupWrite, SharedLog, SharedLogUsage, SharedOpened};
+pub use quota::{PendingPurge, PurgeRequest};
 pub use reader::GroupReader;
 pub use registry::{
     HostIdentity, PeerRecord, Registration, RegistryRecord, ReplicaSpec, ReplicaState,
 };
+pub use space::LogSpace;
 
 /// The ID of a Raft group. The application chooses it, and must never reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

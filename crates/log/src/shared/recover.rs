@@ -17,6 +17,7 @@ use super::{
     directory::{self, Listing, Manifest},
     frames::{MAGIC, Position, SEAL},
     index::{GroupLog, LogIndex},
+    rewrite::is_rewritten,
     section::{Place, Section},
 };
 use crate::{
@@ -63,12 +64,21 @@ impl Recovery<'_> {
         let (last, earlier) = segments.split_last().expect("there is a segment");
         for (opened, next) in earlier.iter().zip(&segments[1..]) {
             let is_adjacent = opened.segment.number + 1 == next.segment.number;
-            self.replay(opened, next.prev_seq.filter(|_| is_adjacent))?;
+            if opened.prev_seq.is_some_and(is_rewritten) {
+                self.replay_rewritten(opened)?;
+            } else {
+                self.replay(opened, next.prev_seq.filter(|_| is_adjacent))?;
+            }
             if !is_adjacent {
                 self.lose_all(&opened.segment.path, "the next segment is missing");
             }
         }
         let mut replayed = self.replay(last, None)?;
+        if is_rewritten(replayed.seq) {
+            self.index.update_all(GroupLog::note_rewritten);
+            self.index.rewritten_upto = last.segment.number;
+            (replayed.is_sealed, replayed.seq) = (true, 0);
+        }
         if replayed.is_sealed {
             self.lose_all(&last.segment.path, "the next segment is missing");
             // The gap in the numbers lets later recoveries find the same loss.
@@ -120,6 +130,17 @@ impl Recovery<'_> {
     fn lose_all(&mut self, path: &Path, what: &str) {
         self.corruption.push(LogError::damaged(path, 0, what));
         self.index.update_all(GroupLog::lose_section);
+    }
+
+    /// The frame numbers of a rewritten segment are unrelated to those of the next segment, so only
+    /// its seal shows that it is complete.
+    fn replay_rewritten(&mut self, opened: &Opened) -> Result<(), LogError> {
+        if !self.replay(opened, None)?.is_sealed {
+            self.lose_all(&opened.segment.path, "the last frames of the segment are missing");
+        }
+        self.index.update_all(GroupLog::note_rewritten);
+        self.index.rewritten_upto = opened.segment.number;
+        Ok(())
     }
 
     /// `end` is the number of the segment's last frame with sections, if the next segment has it.

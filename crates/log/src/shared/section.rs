@@ -58,6 +58,18 @@ impl Run {
     pub(super) fn end(&self) -> Index {
         Index(self.first.get() + u64::from(self.count))
     }
+
+    /// Makes the run's offset absolute, given the position of its section.
+    pub(super) fn in_section_at(self, section: Place) -> Self {
+        let offset = section.offset.saturating_add(self.place.offset);
+        Self { place: Place { offset, ..section }, ..self }
+    }
+
+    /// Removes the entries from `from` on, which must follow the first entry.
+    pub(super) fn truncate(&mut self, from: Index) {
+        let kept = u32::try_from(from.get() - self.first.get()).unwrap_or(u32::MAX);
+        self.count = self.count.min(kept);
+    }
 }
 
 /// What the index keeps of a section.

@@ -295,6 +295,7 @@ impl Engine {
             self.setup.directory.set(group, Ok(Arc::clone(&handle)));
             entry.respond(false, &Ok(()));
         }
+        self.context.log.push(LogRequest::NeedsNoSpace(group, instance.needs_no_space()));
         let mut running = Group::new(group, entry.cluster, instance, handle, files);
         running.start_quiescent();
         self.groups.insert(group, running);

@@ -1,12 +1,17 @@
-//! Periodic work for replicas and peers that make no progress on their own.
+//! Maintenance for replicas and peers that make no progress on their own, or that hold disk space.
 
-use kontiki_log::shared::{HostId, ReplicaState};
-use kontiki_raft::NodeId;
+use kontiki_log::shared::{GroupId, HostId, ReplicaState};
+use kontiki_raft::{NodeId, Timestamp};
 
 use super::{Engine, lifecycle::Stage};
 use crate::{
     GroupError,
-    multi::wire::{GroupMessage, Route},
+    host::LogEvent,
+    multi::{
+        Pool,
+        log_writer::{Hold, LogRequest},
+        wire::{GroupMessage, Route},
+    },
 };
 
 impl Engine {
@@ -23,7 +28,7 @@ impl Engine {
         }
     }
 
-    /// A stopped replica pins its part of the log until it learns of its removal.
+    /// A stopped replica keeps its entries in the log until it learns of its removal.
     fn probe_for_stopped(&mut self) {
         let (entries, peers) = (&self.entries, &mut self.context.peers);
         self.stopped.retain(|group| matches!(entries[group].stage, Stage::Stopped));
@@ -41,6 +46,40 @@ impl Engine {
     fn may_depend_on(&self, host: HostId) -> bool {
         let mut live = self.entries.iter().filter(|(_, entry)| entry.state == ReplicaState::Live);
         live.any(|(&id, _)| self.groups.get(id).is_none_or(|group| group.has_route_to(host)))
+    }
+
+    /// The log has started or stopped to hold back the entries of a group.
+    pub(super) fn on_held(&mut self, now: Timestamp, id: GroupId, hold: Hold) {
+        let Some(group) = self.schedule(now, id) else { return };
+        if hold == Hold::Lasting && group.hold != hold {
+            tracing::warn!(
+                group = id.0,
+                "the log is at its size limit, and this replica has not purged; it accepts no \
+                 entries until its state machine has caught up and its snapshot is written",
+            );
+        }
+        group.hold = hold;
+        // A received snapshot is restored only once the log is durable up to its end.
+        if hold != Hold::None && group.instance.awaits_snapshot() {
+            self.context.log.push(LogRequest::Release(id));
+        }
+    }
+
+    /// After a purge, removes the snapshots that the log no longer continues from.
+    pub(super) fn remove_stale_snapshots(&mut self, id: GroupId, event: &LogEvent) {
+        let (&LogEvent::Purged { upto }, Some(group)) = (event, self.groups.get(id)) else {
+            return;
+        };
+        let mut stale = group.files.snapshots().list();
+        stale.retain(|info| info.meta.last.index < upto.index);
+        if stale.is_empty() {
+            return;
+        }
+        // If this fails, the next start removes the files.
+        let job = group.files.job(move |files| {
+            stale.iter().for_each(|info| drop(files.snapshots().remove(info.meta.last)));
+        });
+        self.context.outputs.jobs.push((Pool::Io, job));
     }
 
     /// Fails the callers that wait for a new replica. It still opens once there is space.

@@ -32,7 +32,7 @@ use super::{
     group::{Context, Group, Usage},
     handle::Directory,
     instance::Outputs,
-    log_writer::{LogReport, LogRequest},
+    log_writer::{Admission, LogReport, LogRequest},
     machines::{Kind, Opened},
     memory::MemoryBudget,
     peers::Peers,
@@ -211,6 +211,7 @@ impl Engine {
             is_quiescence_enabled: setup.is_quiescence_enabled,
             memory: MemoryBudget::new(setup.memory_budget),
             is_full: false,
+            admission: Admission::default(),
             is_stalled: false,
             peers,
             transfers: Transfers::new(setup.inbox.clone(), setup.random()),
@@ -296,15 +297,17 @@ impl Engine {
     fn on_log(&mut self, now: Timestamp, report: LogReport) {
         match report {
             LogReport::Event(group, event) => {
+                self.remove_stale_snapshots(group, &event);
                 if let Some(group) = self.schedule(now, group) {
                     group.instance.on_log(now, event);
                 }
             }
-            LogReport::Compact(group, upto) => {
+            LogReport::Compact(group, upto, urgency) => {
                 if let Some(group) = self.schedule(now, group) {
-                    group.instance.compact(now, upto);
+                    group.instance.compact(now, upto, urgency);
                 }
             }
+            LogReport::Held(group, hold) => self.on_held(now, group, hold),
             LogReport::Loaded(group, loaded) => self.on_loaded(group, *loaded),
             LogReport::Recorded(RegistryRecord::Peer(host, record)) => {
                 self.context.peers.on_recorded(host, record);
@@ -316,7 +319,8 @@ impl Engine {
             }
             LogReport::Recorded(RegistryRecord::Cleaned(group)) => self.on_gone(group),
             LogReport::Recorded(RegistryRecord::Replica(_)) => {} // reported as `Loaded`
-            LogReport::Progress { mark, is_full, usage } => {
+            LogReport::Progress { mark, is_full, admission_limit, usage } => {
+                self.context.admission.set_limit(admission_limit);
                 while self.marks.pop_front_if(|(sent, _)| *sent <= mark).is_some() {}
                 self.log_bytes = usage.segment_bytes;
                 match (std::mem::replace(&mut self.context.is_full, is_full), is_full) {

@@ -146,6 +146,21 @@ impl Script {
         }
         Ok(())
     }
+
+    /// Mixes groups that never purge, and are too large to be copied, with groups that do.
+    fn pin_and_churn(&mut self, rounds: u64) -> Result<(), LogError> {
+        for round in 0..rounds {
+            self.write(&[1, 2], 24_000, true)?;
+            if round < 30 {
+                self.write(&[3, 4], 1_500, false)?;
+            }
+            // A single step lets the groups truncate and purge entries that are being rewritten.
+            for _ in 0..if round % 4 == 0 { 100 } else { 1 } {
+                self.log.collect(false, &mut Vec::new())?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn marker(group: GroupId) -> u8 {
@@ -198,6 +213,79 @@ fn a_power_failure_at_any_operation_loses_nothing_while_segments_are_collected()
             script.durable.keys().map(|&it| (it, Replica::load(&mut log, it).0)).collect();
         assert!(found == script.durable || found == script.pending, "after operation {operations}");
     }
+}
+
+/// The segments that were replaced with a copy of their live entries. Only their headers have a
+/// previous frame number whose highest byte is set.
+fn rewritten(disk: &SimDisk) -> Vec<PathBuf> {
+    segments(disk).into_iter().filter(|path| disk.content(path)[39] != 0).collect()
+}
+
+#[test]
+fn the_size_and_number_of_segments_stay_bounded_when_groups_never_purge() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 5);
+    for _ in 0..2 {
+        script.pin_and_churn(400).unwrap();
+        let (usage, count) = (script.log.usage(), segments(&disk).len());
+        assert!(usage.segment_bytes <= 2 * usage.live_bytes + (384 << 10), "{usage:?}");
+        assert!(count <= 32, "{count} segments");
+        for (&group, expected) in &script.durable {
+            assert!(Replica::load(&mut script.log, group) == (expected.clone(), false), "{group}");
+        }
+        let copy = disk.fork();
+        copy.crash(1);
+        assert_eq!(check_recovery(&copy, &script.durable, "restart"), BTreeSet::new());
+    }
+}
+
+#[test]
+fn a_power_failure_at_any_operation_loses_nothing_while_segments_are_rewritten() {
+    const ROUNDS: u64 = 42;
+    let [before, after] = [30, ROUNDS].map(|rounds| {
+        let disk = SimDisk::new();
+        Script::new(&disk, 6).pin_and_churn(rounds).unwrap();
+        disk
+    });
+    assert_ne!(rewritten(&before), rewritten(&after));
+    for operations in before.ops()..after.ops() {
+        let disk = SimDisk::new();
+        let mut script = Script::new(&disk, 6);
+        disk.halt_after(operations);
+        drop(script.pin_and_churn(ROUNDS));
+        disk.crash(operations);
+        let (mut log, opened) = open(&disk).unwrap();
+        assert!(opened.corruption.is_empty(), "after {operations}: {:?}", opened.corruption);
+        let found: Model =
+            script.durable.keys().map(|&it| (it, Replica::load(&mut log, it).0)).collect();
+        assert!(found == script.durable || found == script.pending, "after operation {operations}");
+    }
+}
+
+#[test]
+fn corruption_or_loss_of_a_rewritten_segment_is_noticed() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 7);
+    script.pin_and_churn(60).unwrap();
+    script.log.repeat_manifests().unwrap();
+    disk.kill();
+    let mut damaged = BTreeSet::new();
+    for path in rewritten(&disk) {
+        let len = disk.content(&path).len() as u64;
+        for start in (0..len).step_by(1024) {
+            let (corrupt, truncated) = (disk.fork(), disk.fork());
+            corrupt.make_unreadable(&path, start..len.min(start + 512));
+            truncated.cut(&path, start);
+            for disk in [corrupt, truncated] {
+                let context = format!("{} at {start}", path.display());
+                damaged.extend(check_recovery(&disk, &script.durable, &context));
+            }
+        }
+        let missing = disk.fork();
+        missing.lose(&path);
+        check_recovery(&missing, &script.durable, &path.display().to_string());
+    }
+    assert!(damaged.contains(&GroupId(3)) && !damaged.contains(&GroupId(8)), "{damaged:?}");
 }
 
 /// A log of several segments with frames of all sizes.

@@ -6,6 +6,7 @@ mod isolation;
 mod lifecycle;
 mod limits;
 mod log;
+mod log_space;
 mod quiescence;
 mod resources;
 

@@ -1,0 +1,187 @@
+//! The shared log stays within its limit and recovers from a full disk, without starving replicas.
+
+use std::{cell::Cell, rc::Rc};
+
+use kontiki::{Compaction, ProposeError, Rejection};
+use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
+
+use super::{Cluster, after, command};
+
+const MIB: u64 = 1 << 20;
+const COMMAND_BYTES: usize = 16_000;
+
+/// Three hosts with the groups `1..=count`.
+fn cluster(kind: &'static str, count: u64, log_bytes_max: u64) -> Cluster {
+    let mut cluster = Cluster::with(1, 3, move |builder| builder.log_bytes_max(log_bytes_max));
+    (1..=count).for_each(|group| cluster.create(1, group, kind, [1, 2, 3]).unwrap());
+    cluster.run(3_000);
+    cluster
+}
+
+fn is_no_space<T>(result: &Result<T, ProposeError>) -> bool {
+    matches!(result, Err(ProposeError::Rejected(Rejection::NoSpace)))
+}
+
+/// Writes one command, and retries for 20 seconds.
+#[track_caller]
+fn write_eventually(cluster: &mut Cluster, host: u64, group: u64) {
+    let until = cluster.hosts.now().as_secs() + 20;
+    while let Err(error) = cluster.write_bytes(host, group, COMMAND_BYTES) {
+        assert!(cluster.hosts.now().as_secs() < until, "group {group}: {error}");
+        cluster.run(200);
+    }
+}
+
+fn restart_all(cluster: &mut Cluster) {
+    (1..=3).for_each(|host| cluster.hosts.crash(host));
+    (1..=3).for_each(|host| cluster.hosts.start(host));
+    cluster.run(5_000);
+}
+
+#[test]
+fn the_log_fits_itself_to_a_disk_that_is_smaller_than_its_limit() {
+    for kind in [IN_MEMORY, PERSISTENT] {
+        let mut cluster = cluster(kind, 4, 1 << 30);
+        (1..=3).for_each(|host| cluster.hosts.disk(host).set_capacity(2 * MIB));
+        for round in 0..300 {
+            cluster.write_bytes(1, 1 + round % 4, COMMAND_BYTES).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_disk_that_is_full_of_applied_entries_recovers() {
+    for kind in [IN_MEMORY, PERSISTENT] {
+        let mut cluster = cluster(kind, 4, 1 << 30);
+        (0..100).for_each(|round| write_eventually(&mut cluster, 1, 1 + round % 4));
+        cluster.run(1_000);
+        for host in 1..=3 {
+            let disk = cluster.hosts.disk(host);
+            disk.set_capacity(disk.used());
+        }
+        (0..100).for_each(|round| write_eventually(&mut cluster, 1, 1 + round % 4));
+        cluster.run(3_000);
+        (1..=3).for_each(|host| assert!(!cluster.status(host).is_storage_full, "{kind}"));
+    }
+}
+
+#[test]
+fn after_a_burst_and_a_restart_on_full_disks_groups_serve_reads_and_can_be_deleted() {
+    let mut cluster = cluster(IN_MEMORY, 8, 1 << 30);
+    for host in 1..=3 {
+        cluster.hosts.disk(host).set_capacity(3 * MIB);
+        // No snapshot fits, so only deleting groups frees space.
+        for group in 1..=8 {
+            cluster.hosts.set_costs(host, group, |costs| costs.snapshot_bytes = 4 << 20);
+        }
+    }
+    for _ in 0..12 {
+        for group in (1..=8).cycle().take(24) {
+            let raft = cluster.raft(1 + group % 3, group);
+            cluster.hosts.spawn(async move { drop(raft.propose(command(COMMAND_BYTES)).await) });
+        }
+        cluster.run(100);
+    }
+    cluster.run(2_000);
+    assert!(is_no_space(&cluster.write_bytes(1, 1, COMMAND_BYTES)));
+    // The elections use up the rest of the current segment.
+    (0..8).for_each(|_| restart_all(&mut cluster));
+    for (host, group) in (1..=3).flat_map(|host| (1..=8).map(move |group| (host, group))) {
+        let raft = cluster.raft(host, group);
+        let count = cluster.wait(async move { raft.read(Ledger::count).await });
+        assert!(count.is_ok(), "host {host}, group {group}: {count:?}");
+    }
+    // Every segment also holds entries of the remaining groups.
+    (1..=4).for_each(|group| cluster.delete(1, group).unwrap());
+    (5..=8).for_each(|group| write_eventually(&mut cluster, 1, group));
+}
+
+/// Writes four times the limit of 1 MiB, and checks the size of the log on `observed` throughout.
+fn write_within_limit(cluster: &mut Cluster, (host, group): (u64, u64), observed: u64) {
+    for _ in 0..260 {
+        write_eventually(cluster, host, group);
+        let log_bytes = cluster.status(observed).log_bytes;
+        assert!(log_bytes <= MIB + MIB / 2, "the log has {log_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_panicked_replica_does_not_keep_the_log_above_its_limit() {
+    let mut cluster = cluster(IN_MEMORY, 2, MIB);
+    (0..15).for_each(|_| write_eventually(&mut cluster, 1, 2));
+    let raft = cluster.raft(1, 2);
+    cluster.wait(async move {
+        raft.read(Ledger::poison).await.unwrap();
+        drop(raft.snapshot_now().await);
+    });
+    cluster.run(100);
+    assert!(cluster.try_raft(1, 2).is_err());
+    write_within_limit(&mut cluster, (1, 1), 1);
+    restart_all(&mut cluster);
+    assert_eq!([1, 2].map(|group| cluster.count(1, group)), [260, 15]);
+}
+
+#[test]
+fn a_blocked_replica_falls_behind_instead_of_filling_the_log() {
+    for kind in [IN_MEMORY, PERSISTENT] {
+        let mut cluster = cluster(kind, 2, MIB);
+        let leader = cluster.leader(1);
+        let blocked = after(leader);
+        cluster.hosts.block(blocked, 1);
+        write_within_limit(&mut cluster, (leader, 1), blocked);
+        write_within_limit(&mut cluster, (blocked, 2), blocked);
+        assert!(!cluster.status(blocked).is_storage_full);
+        cluster.hosts.unblock(blocked, 1);
+        cluster.run(10_000);
+        assert_eq!(cluster.count(blocked, 1), 260, "{kind}");
+    }
+}
+
+#[test]
+fn a_replica_moves_over_a_slow_link_while_another_group_is_busy() {
+    for kind in [IN_MEMORY, PERSISTENT] {
+        // The busy group purges often, so most of each segment is garbage.
+        let (snapshot_after_bytes, keep_bytes) = (150_000, 150_000);
+        let compaction = Compaction { snapshot_after_bytes, keep_bytes, ..Compaction::default() };
+        let mut cluster = Cluster::with(1, 4, move |builder| {
+            builder.compaction(compaction).tune(|config| config.purge_entries_min = 1)
+        });
+        (1..=2).for_each(|group| cluster.create(1, group, kind, [1, 2, 3]).unwrap());
+        for host in 1..=3 {
+            cluster.hosts.set_link_bandwidth(host, 4, 100_000);
+            cluster.hosts.set_costs(host, 1, |costs| costs.snapshot_bytes = 200_000);
+        }
+        let write = |cluster: &mut Cluster| {
+            cluster.write_bytes(1, 1, 2_000).unwrap();
+            cluster.write_bytes(1, 2, 40_000).unwrap();
+            cluster.run(100);
+        };
+        (0..30).for_each(|_| write(&mut cluster));
+        let (host, is_moved) = (cluster.host(1), Rc::new(Cell::new(false)));
+        let flag = Rc::clone(&is_moved);
+        cluster.hosts.spawn(async move { flag.set(host.move_replica(1, 3, 4).await.is_ok()) });
+        for _ in (0..150).take_while(|_| !is_moved.get()) {
+            write(&mut cluster);
+        }
+        assert!(is_moved.get(), "{kind}");
+        assert!(cluster.hosts.coverage().contains_key("snapshots restored"), "{kind}");
+    }
+}
+
+#[test]
+fn persistent_state_machines_purge_without_snapshots() {
+    let mut cluster = cluster(PERSISTENT, 2, MIB);
+    for _ in 0..30 {
+        for group in (1..=2).cycle().take(8) {
+            let raft = cluster.raft(1, group);
+            cluster
+                .hosts
+                .spawn(async move { _ = raft.propose(command(COMMAND_BYTES)).await.unwrap() });
+            cluster.run(1);
+        }
+        cluster.run(10);
+    }
+    cluster.run(1_000);
+    assert!(cluster.status(1).log_bytes <= MIB);
+    assert_eq!(cluster.hosts.coverage().get("snapshots taken"), None);
+}
