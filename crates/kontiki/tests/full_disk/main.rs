@@ -1,0 +1,260 @@
+//! Fills the disks of three host processes, and recovers by the documented procedure.
+//!
+//! `cargo test -p kontiki --test full_disk -- RUNS MIB_MIN MIB_MAX [FIRST_SEED]`
+//!
+//! It requires root on Linux, because each host gets its own tmpfs. A plain `cargo test` neither
+//! builds nor runs it. The seed determines the sizes and the faults, but not the timing.
+
+#![expect(clippy::print_stdout, reason = "the processes communicate through stdout")]
+
+mod machine;
+mod member;
+
+use std::{
+    env,
+    error::Error,
+    fs::File,
+    io::{self, BufRead, BufReader, Write},
+    net::TcpListener,
+    path::Path,
+    process::{Child, ChildStdout, Command, Stdio},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use tempfile::TempDir;
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+const USAGE: &str = "usage: full_disk RUNS MIB_MIN MIB_MAX [FIRST_SEED]";
+
+/// A step that keeps failing for this long fails the run.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The time that the hosts get to free space before the next group is deleted.
+const DELETE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A host process, which is killed when this is dropped.
+struct Process(Child, BufReader<ChildStdout>);
+
+impl Process {
+    fn start(dir: &Path, id: usize, addresses: &[String]) -> Result<Self> {
+        let mut command = Command::new(env::current_exe()?);
+        command.arg("member").arg(dir).arg(id.to_string()).args(addresses);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let stdout = BufReader::new(child.stdout.take().ok_or("no stdout")?);
+        let mut process = Self(child, stdout);
+        process.receive()?;
+        Ok(process)
+    }
+
+    fn send(&mut self, command: &str) -> Result<()> {
+        Ok(writeln!(self.0.stdin.as_mut().ok_or("no stdin")?, "{command}")?)
+    }
+
+    fn receive(&mut self) -> Result<Vec<u64>> {
+        let mut line = String::new();
+        if self.1.read_line(&mut line)? == 0 {
+            return Err("a host process has exited".into());
+        }
+        line.split_whitespace().map(|word| word.parse().map_err(|_| line.trim().into())).collect()
+    }
+
+    /// Repeats a command until it succeeds.
+    fn run(&mut self, command: &str) -> Result<Vec<u64>> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            self.send(command)?;
+            match self.receive() {
+                // An attempt that timed out may have taken effect.
+                Err(error) if command.starts_with("delete") && is_deleted(&*error) => {
+                    return Ok(vec![]);
+                }
+                Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(200)),
+                result => return result,
+            }
+        }
+    }
+}
+
+fn is_deleted(error: &dyn Error) -> bool {
+    error.to_string().contains("deleted")
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+/// A tmpfs, which is unmounted when this is dropped.
+struct Mount(TempDir);
+
+impl Mount {
+    fn new(mib: u64) -> Result<Self> {
+        let (dir, size) = (tempfile::tempdir()?, format!("size={mib}m"));
+        let mut command = Command::new("mount");
+        let status =
+            command.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(dir.path()).status()?;
+        status
+            .success()
+            .then_some(Self(dir))
+            .ok_or_else(|| "cannot mount a tmpfs; run as root".into())
+    }
+
+    /// Takes all remaining space with a file that is never deleted.
+    fn exhaust(&self) -> Result<()> {
+        let mut file = File::create(self.0.path().join("filler"))?;
+        match io::copy(&mut io::repeat(7), &mut file) {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg(self.0.path()).status());
+    }
+}
+
+/// The random parameters of one run.
+#[derive(Debug)]
+struct Plan {
+    disk_mib: u64,
+    groups: u64,
+    /// The concurrent callers on each host.
+    callers: u64,
+    value_bytes: u64,
+    /// Whether another file takes the rest of each disk once it is full.
+    has_filler: bool,
+    /// The number of hosts that are killed and restarted on their full disks.
+    restarts: u64,
+}
+
+impl Plan {
+    fn new(mut seed: u64, (mib_min, mib_max): (u64, u64)) -> Self {
+        let mut within = |min: u64, max: u64| {
+            seed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+            let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+            min + ((mixed ^ (mixed >> 27)) >> 16) % (max.saturating_sub(min) + 1)
+        };
+        let disk_mib = within(mib_min, mib_max);
+        Self {
+            disk_mib,
+            groups: within(6, 40),
+            callers: 4 << within(0, 6),
+            // At most about 65,000 commands fill the disk.
+            value_bytes: ((disk_mib * within(16, 32)) << within(0, 8)).min(1 << 20),
+            has_filler: within(0, 3) == 0,
+            restarts: [0, 1, 3, 3][usize::from(within(0, 3).to_le_bytes()[0])],
+        }
+    }
+}
+
+/// Returns the number of groups that had to be deleted.
+fn run(plan: &Plan) -> Result<u64> {
+    let mounts = (0..3).map(|_| Mount::new(plan.disk_mib)).collect::<Result<Vec<_>>>()?;
+    let sockets = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
+    let addresses = sockets.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
+    let addresses = addresses.collect::<Result<Vec<_>>>()?;
+    let start = |at: usize| Process::start(mounts[at].0.path(), at + 1, &addresses);
+    let mut hosts = (0..3).map(start).collect::<Result<Vec<_>>>()?;
+    for group in 0..plan.groups {
+        hosts[0].run(&format!("create {group}"))?;
+    }
+    let mut acknowledged = vec![0; usize::try_from(plan.groups)?];
+    check_reads(&mut hosts, &acknowledged, 0)?;
+
+    let fill = format!("fill {} {} {}", plan.groups, plan.callers, plan.value_bytes);
+    hosts.iter_mut().try_for_each(|host| host.send(&fill))?;
+    for host in &mut hosts {
+        let counts = acknowledged.iter_mut().zip(host.receive()?);
+        counts.for_each(|(highest, count)| *highest = count.max(*highest));
+    }
+    if plan.has_filler {
+        mounts.iter().try_for_each(Mount::exhaust)?;
+    }
+    hosts.truncate(3 - usize::try_from(plan.restarts)?);
+    while hosts.len() < 3 {
+        hosts.push(start(hosts.len())?);
+    }
+
+    let deleted = recover(&mut hosts, plan.groups)?;
+    check_reads(&mut hosts, &acknowledged, deleted)?;
+    for (host, group) in (0..3).flat_map(|host| (deleted..plan.groups).map(move |it| (host, it))) {
+        hosts[host].run(&format!("write {group} 100"))?;
+    }
+    Ok(deleted)
+}
+
+/// The documented procedure: deletes groups until no host reports a full disk.
+fn recover(hosts: &mut [Process], groups: u64) -> Result<u64> {
+    let mut deleted = 0;
+    let mut quiet_intervals = 0;
+    // A lagging replica may fill its disk again as it catches up.
+    while quiet_intervals < 3 {
+        sleep(DELETE_INTERVAL);
+        let reports =
+            hosts.iter_mut().map(|host| host.run("is-full")).collect::<Result<Vec<_>>>()?;
+        if reports.concat() == [0; 3] {
+            quiet_intervals += 1;
+            continue;
+        }
+        if groups <= deleted + 2 {
+            return Err("a disk is still full, with only two groups left".into());
+        }
+        for group in deleted..deleted + 2 {
+            hosts[0].run(&format!("delete {group}"))?;
+        }
+        (deleted, quiet_intervals) = (deleted + 2, 0);
+    }
+    Ok(deleted)
+}
+
+/// Checks that every host has all acknowledged writes of the groups from `first` on.
+fn check_reads(hosts: &mut [Process], acknowledged: &[u64], first: u64) -> Result<()> {
+    for (group, &expected) in (0..).zip(acknowledged).filter(|(group, _)| first <= *group) {
+        for host in hosts.iter_mut() {
+            let found = host.run(&format!("read {group}"))?;
+            if found.first().is_none_or(|&count| count < expected) {
+                return Err(format!("group {group} has {found:?} of {expected} writes").into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if let ["member", dir, id, addresses @ ..] = &arguments[..] {
+        if env::var_os("FULL_DISK_LOG").is_some() {
+            tracing_subscriber::fmt().with_writer(io::stderr).init();
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        return runtime.block_on(member::run(Path::new(dir), id.parse()?, addresses));
+    }
+    let numbers = arguments.iter().map(|it| it.parse().map_err(|_| USAGE.into()));
+    let (runs, sizes, first) = match numbers.collect::<Result<Vec<u64>>>()?[..] {
+        [runs, min, max] => (runs, (min, max), 1),
+        [runs, min, max, first] => (runs, (min, max), first),
+        _ => return Err(USAGE.into()),
+    };
+    let mut failures = 0;
+    for seed in (first..).take(usize::try_from(runs)?) {
+        let (plan, began) = (Plan::new(seed, sizes), Instant::now());
+        println!("seed {seed}: {plan:?}");
+        match run(&plan) {
+            Ok(deleted) => {
+                println!("  recovered by deleting {deleted} groups; {:.0?}", began.elapsed())
+            }
+            Err(error) => {
+                failures += 1;
+                println!("  FAILED: {error}");
+            }
+        }
+    }
+    println!("{} of {runs} runs recovered", runs - failures);
+    if failures == 0 { Ok(()) } else { Err("some runs did not recover".into()) }
+}
