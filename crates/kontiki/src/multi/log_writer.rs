@@ -46,7 +46,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
 const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
 
 /// A frame takes at most half of a segment, but may always have this size.
-const FRAME_BYTES_MIN: u64 = 1 << 20;
+const FRAME_BYTES_MIN: u64 = 32 << 10;
 
 /// A frame with entries takes at most this fraction of a segment from the reserve, or one block.
 const RESERVED_FRAME_DIVISOR: u64 = 16;

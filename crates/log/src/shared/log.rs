@@ -198,7 +198,7 @@ impl SharedLog {
     /// unlimited, and only [`LogError::NoSpace`] reveals a full disk.
     #[must_use]
     pub fn space(&self) -> LogSpace {
-        LogSpace::measure(&self.frames, self.usage().segment_bytes)
+        LogSpace::measure(&self.frames, &self.index)
     }
 
     /// Writes the changes of all groups as one frame, with one `fdatasync`. Each group may occur

@@ -3,14 +3,14 @@
 //! Proposals are rejected first, and votes last. The space in between holds the entries that were
 //! already accepted, and the snapshots and rewritten segments that shrink the log.
 
-use super::frames::FrameWriter;
+use super::{frames::FrameWriter, index::SharedIndex};
 
 /// The reserve includes this fraction of the disk, up to [`HEADROOM_BYTES_MAX`].
 const HEADROOM_DIVISOR: u64 = 8;
 const HEADROOM_BYTES_MAX: u64 = 128 << 20;
 
-/// The reserve also includes the current segment and two preallocated ones.
-const RESERVE_SEGMENTS: u64 = 3;
+/// The reserve also includes this many regular segments, and space to rewrite the largest one.
+const RESERVE_SEGMENTS: u64 = 2;
 
 /// Stands for the free space of a disk that does not report it. Sums with it do not overflow.
 const UNLIMITED: u64 = u64::MAX / 4;
@@ -34,19 +34,23 @@ pub struct LogSpace {
 }
 
 impl LogSpace {
-    /// `log_bytes` is the size of the segment files.
-    pub(super) fn measure(frames: &FrameWriter, log_bytes: u64) -> Self {
+    pub(super) fn measure(frames: &FrameWriter, index: &SharedIndex) -> Self {
+        let (log_bytes, largest) = {
+            let index = index.lock();
+            (index.file_bytes(), index.segments.values().map(|(_, bytes)| *bytes).max())
+        };
         let maker = &frames.maker;
         let disk = maker.disk.space(&maker.dir).ok();
         let free_bytes = disk.map(|it| it.free.min(UNLIMITED));
         let segment_bytes = frames.position.segment_bytes.min(maker.size_limit);
         let headroom = disk.map_or(0, |it| HEADROOM_BYTES_MAX.min(it.capacity / HEADROOM_DIVISOR));
-        let reserve = headroom + RESERVE_SEGMENTS * segment_bytes;
+        let rewrite_bytes = largest.unwrap_or(segment_bytes);
+        let reserve = headroom + RESERVE_SEGMENTS * segment_bytes + rewrite_bytes;
         let unused = free_bytes.unwrap_or(UNLIMITED) + maker.spares.bytes() + frames.free_bytes();
         Self {
             admission_bytes: unused.saturating_sub(reserve),
-            entry_bytes: unused.saturating_sub(reserve / 2),
-            catch_up_bytes: unused.saturating_sub(segment_bytes),
+            entry_bytes: unused.saturating_sub((reserve / 2).max(rewrite_bytes + segment_bytes)),
+            catch_up_bytes: unused.saturating_sub(rewrite_bytes + segment_bytes / 2),
             segment_bytes,
             free_bytes,
             usable_bytes: (unused + log_bytes - frames.free_bytes()).saturating_sub(reserve),

@@ -141,8 +141,11 @@ fn a_blocked_replica_falls_behind_instead_of_filling_the_log() {
 fn a_replica_moves_over_a_slow_link_while_another_group_is_busy() {
     for kind in [IN_MEMORY, PERSISTENT] {
         // The busy group purges often, so most of each segment is garbage.
-        let (snapshot_after_bytes, keep_bytes) = (150_000, 150_000);
-        let compaction = Compaction { snapshot_after_bytes, keep_bytes, ..Compaction::default() };
+        let compaction = Compaction {
+            snapshot_after_bytes: 150_000,
+            keep_bytes: 150_000,
+            slow_follower_bytes_max: 4 * MIB,
+        };
         let mut cluster = Cluster::with(1, 4, move |builder| {
             builder.compaction(compaction).tune(|config| config.purge_entries_min = 1)
         });
