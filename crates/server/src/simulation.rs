@@ -2,10 +2,16 @@
 //!
 //! This is the interface to `kontiki-sim`. It is not part of the stable API.
 
-use std::{error::Error, fmt, io, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    fmt, io,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use bytes::Bytes;
-use kontiki::{Disk, Membership, NodeId, StateMachine};
+use kontiki::{Disk, Fault, Membership, NodeId, StateMachine};
 use kontiki_store::{Store, StoreOptions};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
@@ -14,7 +20,10 @@ use crate::{
     Restore, ServerConfig, ServerOptions,
     api::{access::Caller, routes},
     config::{features, settings::Settings},
-    net::grpc::{self, Body, Call, ResponseReceiver},
+    net::{
+        budget::{Budget, Share},
+        grpc::{self, Body, Call, ResponseReceiver},
+    },
     proto::StreamingRpc,
     shutdown::Shutdown,
     state::{
@@ -22,7 +31,7 @@ use crate::{
         service::Service,
     },
     status::Failure,
-    storage::{data_dir, reserve::Reserve},
+    storage::{data_dir, repair::NeedsStoreSpace, reserve::Reserve, sizing::Sizing},
     tasks,
 };
 
@@ -34,6 +43,29 @@ pub use tonic::{Code, Status};
 
 /// The feature level from which writes are authorized when they are applied.
 pub const GUARDS_LEVEL: u64 = features::GUARDS;
+
+/// The memory for requests. It must not depend on the host, and must suffice for the simulated
+/// clients, because waiting for memory needs a tokio runtime.
+const BUDGET_BYTES: usize = 512 << 20;
+
+/// The limits that the server derives from the capacity of its disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskLimits {
+    pub log_segment_bytes: u64,
+    pub log_bytes_max: u64,
+    pub purge_entries_min: u64,
+    pub store_segment_bytes: u64,
+}
+
+impl DiskLimits {
+    /// Unlike in production, segments have no minimum size, because simulated disks are tiny.
+    pub fn new(capacity: u64, config: &ServerConfig) -> Self {
+        let Sizing {
+            log_segment_bytes, log_bytes_max, purge_entries_min, store_segment_bytes, ..
+        } = Sizing::new(capacity, 1, config);
+        Self { log_segment_bytes, log_bytes_max, purge_entries_min, store_segment_bytes }
+    }
+}
 
 /// The data directory of a member.
 #[derive(Debug)]
@@ -88,12 +120,31 @@ impl Machine {
         KvMachine::needs_no_space(command)
     }
 
+    /// Whether the member must restart with an empty store, to make space for a snapshot.
+    pub fn needs_empty_store(fault: &Fault) -> bool {
+        let Fault::Restore { source, .. } = fault else { return false };
+        source.get_ref().is_some_and(|source| source.is::<NeedsStoreSpace>())
+    }
+
     pub fn has_level(&self, level: u64) -> bool {
         self.inner.registry.has_level(level)
     }
 
     pub fn is_removed(&self) -> bool {
         self.inner.registry.is_removed()
+    }
+
+    /// Lists the sizes of the store, for a failure message.
+    pub fn describe_store(&self) -> String {
+        let store = &self.inner.store;
+        format!(
+            "a store of {} bytes ({} in use, {} unflushed) at revision {}, compacted to {}",
+            store.size_bytes(),
+            store.size_in_use_bytes(),
+            store.unflushed_bytes(),
+            store.revision(),
+            store.compact_revision()
+        )
     }
 
     pub fn is_ready(&self) -> bool {
@@ -105,9 +156,12 @@ impl Machine {
         self.inner.on_node_started(status.identity.id, status.identity.cluster, status);
         let (running, shutdown) = Shutdown::channel();
         let (env, settings) = (Arc::clone(&self.env), self.settings.clone());
-        let service = Arc::new(Service::new(self.inner.clone(), raft, env, settings, shutdown));
+        let mut service = Service::new(self.inner.clone(), raft, env, settings, shutdown);
+        service.budget = Budget::with_bytes(BUDGET_BYTES);
+        let service = Arc::new(service);
         tasks::essential(&service, None).into_iter().for_each(|task| self.env.spawn(task));
-        Handlers { service, _running: running }
+        self.env.spawn(Box::pin(tasks::space::run(Arc::clone(&service))));
+        Handlers { service, connections: Mutex::default(), _running: running }
     }
 }
 
@@ -115,13 +169,16 @@ impl Machine {
 #[derive(Debug)]
 pub struct Handlers {
     service: Arc<Service>,
+    connections: Mutex<BTreeMap<u64, Arc<Share>>>,
     _running: watch::Sender<bool>,
 }
 
 impl Handlers {
-    /// Begins an RPC on a new connection. Returns the client's end and the task that serves it.
+    /// Begins an RPC on the connection with the given number, or on a new one. Returns the client's
+    /// end and the task that serves it.
     pub fn call(
         &self,
+        connection: Option<u64>,
         path: &'static str,
         token: Option<&str>,
         common_name: Option<&str>,
@@ -130,7 +187,10 @@ impl Handlers {
         let caller =
             Caller { token: token.map(Into::into), common_name: common_name.map(Into::into) };
         let service = Arc::clone(&self.service);
-        let share = Arc::new(service.budget.share());
+        let connect = || Arc::new(service.budget.share());
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let share = connection
+            .map_or_else(connect, |it| Arc::clone(connections.entry(it).or_insert_with(connect)));
         let (requests, received) = mpsc::unbounded_channel();
         let (sender, responses) = grpc::answers();
         let rpc = Rpc { requests, responses, frames: Bytes::new() };

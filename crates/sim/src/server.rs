@@ -16,6 +16,7 @@ mod founding;
 mod member;
 mod methods;
 mod replication;
+mod resources;
 mod simulation;
 mod workload;
 
@@ -26,10 +27,13 @@ use std::{
     time::Duration,
 };
 
+use kontiki::NodeId;
+
 use crate::{
     Failure, Recorder, World,
     scenario::Scenario,
     swarm::{self, Options, Play, Progress, Report, Seen},
+    world::node::Process,
 };
 use cluster::Phase;
 use draw::Parameters;
@@ -44,6 +48,15 @@ const TIME_BEFORE_BACKUP: Duration = Duration::from_secs(3);
 
 /// A backstop for clients that hang. Each final check has its own, shorter deadline.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A backstop for the phase under load, which includes up to two recoveries.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The operator reconnects all members if one in the quorum has needed a snapshot for this long.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The interval between checks for such a member.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a run that passed all checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,19 +95,58 @@ pub(crate) fn play(
     scenario: &Scenario,
     recorder: Rc<RefCell<Recorder>>,
 ) -> Result<Summary, Failure> {
-    let parameters = Parameters::draw(scenario.setup.seed);
+    let parameters = Parameters::of(&scenario.setup);
     let backup = parameters.is_restored.then(|| take_backup(scenario, parameters)).transpose()?;
     let (mut world, simulation) = founding::found(scenario.setup.clone(), parameters, backup)?;
     world.set_recorder(recorder);
     simulation.start_clients(scenario.clients);
     let mut play = Play::with_world(scenario, world);
     let mut connected = play.inject_faults()?;
+    if parameters.scarcity.is_some() {
+        finish_load(&mut play.world, &simulation, &connected)?;
+    }
     simulation.cluster.phase.set(Phase::Recovering);
     play.check_liveness(&mut connected)?;
     simulation.start_final_checks(&play.world, &connected);
     wait_for_clients(&mut play.world, &simulation)?;
     let (seen, digest) = play.finish()?;
     Ok(Summary { seen, coverage: simulation.cluster.coverage(), digest })
+}
+
+/// Keeps all clients running until the operator has filled and recovered the disks of a stable
+/// quorum. The faults of the other members are permanent, with one exception.
+fn finish_load(
+    world: &mut World,
+    simulation: &Simulation,
+    connected: &[NodeId],
+) -> Result<(), Failure> {
+    simulation.set_healthy(world, connected);
+    let cluster = &simulation.cluster;
+    cluster.stable_since.set(Some(world.now()));
+    let deadline = world.now() + LOAD_TIMEOUT;
+    let (mut lagging_for, mut is_reconnected) = (Duration::ZERO, false);
+    while !world.run_until(POLL_INTERVAL, |_| cluster.load.borrow().has_ended)? {
+        if deadline < world.now() {
+            return Err(world.failure("the operator did not finish recovering the disks"));
+        }
+        let is_lagging = needs_snapshot(world, connected);
+        lagging_for = if is_lagging { lagging_for + POLL_INTERVAL } else { Duration::ZERO };
+        // A known limit of the guarantee: a leader needs space for a copy of its store to send a
+        // snapshot. If the quorum depends on that snapshot, only other members can commit a deletion.
+        if SNAPSHOT_TIMEOUT <= lagging_for && !is_reconnected {
+            is_reconnected = true;
+            world.heal_all();
+            world.start_all()?;
+            cluster.stable_since.set(Some(world.now()));
+        }
+    }
+    Ok(())
+}
+
+/// Whether one of `nodes` has not applied entries that another has purged.
+fn needs_snapshot(world: &World, nodes: &[NodeId]) -> bool {
+    let processes = || nodes.iter().filter_map(|&id| world.node(id).process.as_ref());
+    processes().map(Process::applied).min() < processes().map(|it| it.purge_asked).max()
 }
 
 /// Runs the workload on a single fault-free member, and downloads a backup from it.

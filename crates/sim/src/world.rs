@@ -194,6 +194,8 @@ pub struct World {
     time_limit: Option<Duration>,
     /// The requests behind the committed commands, in the order of the log.
     pub(crate) committed_commands: Vec<u64>,
+    /// The capacity of every disk, unless a fault has reduced it.
+    pub(crate) disk_capacity: u64,
     pub(crate) stored_reads: u64,
     pub(crate) slow_reads: u64,
     /// Messages rejected because a link's queue was full.
@@ -291,6 +293,7 @@ impl World {
             messages: 0,
             time_limit: None,
             committed_commands: Vec::new(),
+            disk_capacity: u64::MAX,
             stored_reads: 0,
             slow_reads: 0,
             refused_messages: 0,
@@ -331,6 +334,7 @@ impl World {
         let id = NodeId(u64::try_from(self.nodes.len()).unwrap_or(u64::MAX) + 1);
         let disk = SimDisk::with_seed(self.dice.roll(Stream::Crash, !id.get(), 0));
         disk.set_habits(self.setup.disk);
+        disk.set_capacity(self.disk_capacity);
         disk.make_dirs(&data_dir(id)); // as an operator does, or the server before it opens its log
         self.nodes.push(Node {
             disk: Arc::new(disk),

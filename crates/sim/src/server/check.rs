@@ -28,6 +28,10 @@ use crate::world::{Checked, application::open_envelope};
 
 pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT, Restriction};
 
+/// Keys below this prefix only take space. They sort last and are not in the model's states, but
+/// the store hashes cover them.
+pub(super) const BULK_PREFIX: &str = "~/";
+
 type Keys = BTreeMap<Bytes, KeyValue>;
 
 /// The replicated state after one entry.
@@ -93,9 +97,8 @@ fn hash_of(store: &Store) -> (u64, u64) {
 }
 
 fn keys_at(store: &Store, revision: i64) -> Checked<Keys> {
-    let all = Bytes::from_static(b"\0");
-    let request =
-        RangeRequest { key: all.clone(), range_end: all, revision, ..RangeRequest::default() };
+    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from(BULK_PREFIX));
+    let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
     let found = store.range(&request).map_err(|error| format!("cannot read the model: {error}"))?;
     let convert = |kv: kontiki_store::KeyValue| {
         let kontiki_store::KeyValue { key, value, create_revision, mod_revision, version, lease } =

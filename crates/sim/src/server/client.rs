@@ -35,6 +35,8 @@ pub(super) const USERS: [&str; 2] = ["alice", "bob"];
 
 pub(crate) struct Client {
     pub(super) cluster: Rc<Cluster>,
+    /// Clients with the same number share a connection. Otherwise each RPC has its own.
+    pub(super) connection: Option<u64>,
     rng: RefCell<Draws>,
     /// The principal and its token.
     credentials: RefCell<(Principal, Option<String>)>,
@@ -51,7 +53,12 @@ pub(super) struct Call<'a> {
 impl Client {
     /// A new client has root's certificate.
     pub(super) fn new(cluster: Rc<Cluster>, rng: Draws) -> Self {
-        Self { cluster, rng: RefCell::new(rng), credentials: RefCell::new((Principal::Root, None)) }
+        Self {
+            cluster,
+            connection: None,
+            rng: RefCell::new(rng),
+            credentials: RefCell::new((Principal::Root, None)),
+        }
     }
 
     fn rng(&self) -> RefMut<'_, Draws> {
@@ -75,9 +82,13 @@ impl Client {
         self.rng().bits()
     }
 
+    pub(super) fn log_uniform(&self, min: u64, max: u64) -> u64 {
+        self.rng().log_uniform(min..=max)
+    }
+
     /// A log-uniform duration.
     pub(super) fn millis(&self, min: u64, max: u64) -> Duration {
-        Duration::from_millis(self.rng().log_uniform(min..=max))
+        Duration::from_millis(self.log_uniform(min, max))
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -135,6 +146,12 @@ impl Client {
     pub(super) fn any_member(&self) -> NodeId {
         let running = self.running_members();
         if running.is_empty() { NodeId(1) } else { self.pick(&running) }
+    }
+
+    /// Picks a member of the stable quorum, or any member while faults are injected.
+    pub(super) fn any_healthy_member(&self) -> NodeId {
+        let healthy = self.cluster.healthy.borrow();
+        if healthy.is_empty() { self.any_member() } else { self.pick(&healthy) }
     }
 
     pub(super) fn principal(&self) -> Principal {
@@ -228,7 +245,13 @@ impl Client {
         }
         let (principal, token) = self.credentials.borrow().clone();
         let common_name = (principal == Principal::Root).then_some(ROOT);
-        let (rpc, task) = member.handlers.call(path, token.as_deref(), common_name, request.into());
+        let (rpc, task) = member.handlers.call(
+            self.connection,
+            path,
+            token.as_deref(),
+            common_name,
+            request.into(),
+        );
         let record = RpcRecord {
             method: path.rsplit('/').next().unwrap_or(path),
             member: id,

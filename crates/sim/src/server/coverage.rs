@@ -31,6 +31,10 @@ events! {
     Import "imports completed",
     RestrictedWrite "writes rejected during an import",
     Upgrade "members upgraded",
+    DiskRecovery "full disks recovered",
+    ResumedWatch "watches resumed in a surge",
+    HeavyRead "heavy reads",
+    LightRead "light reads with a latency limit",
     Probe "members probed after the faults",
 }
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use super::resources::{Scarcity, Threads};
 use crate::{
-    Dice, Draws, MachineKind, Setup, Stream,
+    Dice, Draws, MachineKind, NetworkSettings, Setup, Stream,
     scenario::{LEADER, Scenario, Step, What},
     swarm::{self, Kind, Trial},
 };
@@ -25,20 +26,32 @@ pub(super) struct Parameters {
     pub(super) wall_clock_speed: u32,
     /// The longest pause between two changes to users and roles.
     pub(super) auth_pause_millis: u64,
+    pub(super) threads: Threads,
+    /// The disks are small, and heavy clients run in addition to the ordinary workload.
+    pub(super) scarcity: Option<Scarcity>,
 }
 
 impl Parameters {
-    pub(super) fn draw(seed: u64) -> Self {
+    /// A setup with `watchers` selects a run with scarce resources.
+    pub(super) fn of(setup: &Setup) -> Self {
+        let seed = setup.seed;
+        let mut resources = Draws::new(Dice::new(seed), Stream::Shape, RNG_KEY + 1);
+        let threads = Threads::draw(&mut resources);
+        let scarcity = (0 < setup.watchers).then(|| Scarcity::draw(&mut resources, setup.watchers));
         let mut rng = Draws::new(Dice::new(seed), Stream::Shape, RNG_KEY);
-        let is_restored = rng.percent(15);
+        let is_restored = rng.percent(15) && scarcity.is_none();
+        // Long delays would hide the time that a request waits for other requests.
+        let delay_max = if scarcity.is_some() { 2_000 } else { 400_000 };
         Self {
+            threads,
+            scarcity,
             is_restored,
-            blocking_micros_max: rng.log_uniform(1_000..=400_000),
+            blocking_micros_max: rng.log_uniform(1_000..=delay_max),
             token_ttl: Duration::from_secs(*rng.pick(&[2, 300])),
             auth_pause_millis: rng.log_uniform(300..=8_000),
             wall_clock_speed: *rng.pick(&[1, 20]),
             // Not drawn, so that any range of seeds includes such runs.
-            is_maintenance: !is_restored && seed % 11 == 5,
+            is_maintenance: !is_restored && scarcity.is_none() && seed % 11 == 5,
         }
     }
 }
@@ -80,7 +93,45 @@ pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
         scenario.steps.push(Step { at: Duration::ZERO, what, args: [rng.within(1..=5), 0] });
     }
     scenario.steps.sort_by_key(|step| step.at);
+    // Not drawn, so that any range of seeds includes such runs.
+    if seed % 7 == 3 && !Parameters::of(&scenario.setup).is_maintenance {
+        make_scarce(&mut scenario, &mut rng);
+    }
     scenario
+}
+
+/// Turns a scenario into one that exhausts its disks and threads.
+fn make_scarce(scenario: &mut Scenario, rng: &mut Draws) {
+    let setup = &mut scenario.setup;
+    setup.watchers = rng.log_uniform(30..=300);
+    // The network and the flow control must be able to carry several MiB.
+    let defaults = Setup::new(0, 1);
+    setup.network = NetworkSettings {
+        delay: setup.network.delay,
+        loss: setup.network.loss.min(5_000),
+        ..defaults.network
+    };
+    setup.config.append_bytes_max = defaults.config.append_bytes_max;
+    setup.config.inflight_messages_max = defaults.config.inflight_messages_max;
+    setup.config.inflight_bytes_max = defaults.config.inflight_bytes_max;
+    (setup.chunk_bytes, setup.snapshot_bytes) = (64 << 10, 0);
+    if let Some(scarcity) = Parameters::of(setup).scarcity {
+        scarcity.configure(setup);
+    }
+    // The quorum must be stable as soon as the faults end. A pending membership change or repair
+    // could need other members.
+    scenario.steps.retain(|step| {
+        let is_change = matches!(
+            step.what,
+            What::AddLearner | What::Promote | What::Remove | What::Replace | What::Update
+        );
+        let is_loss = matches!(
+            step.what,
+            What::Rot | What::RotInChange | What::RotAtEnd | What::SetBack | What::Destroy
+        );
+        !is_change && !is_loss
+    });
+    scenario.clients = 1;
 }
 
 fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {

@@ -1,29 +1,24 @@
 //! A seeded, single-threaded executor on virtual time.
-//!
-//! The next task is drawn from the *set* of runnable tasks. The order of wakeups has no effect,
-//! which matters because tokio's watch channel wakes its receivers in random order.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    future::poll_fn,
-    mem,
+    collections::BTreeMap,
+    fmt, mem,
     pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
-    task::{Context, Poll, Wake, Waker},
+    sync::{Arc, Mutex, atomic::AtomicU64},
     time::Duration,
 };
 
+use kontiki::Timestamp;
 use kontiki_server::simulation::{BoxFuture, Completion, Environment};
 
 use super::draw::Parameters;
 use crate::{
-    Draws,
+    Draws, SimDisk,
+    kernel::{Tasks, ThreadPool, Timers},
     world::{network::nanos, node::Clock},
 };
+
+pub(super) use crate::kernel::lock;
 
 /// The wall-clock time at which every run starts.
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
@@ -31,26 +26,26 @@ const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 /// Identifies an RPC within a run.
 pub(super) type RpcId = usize;
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The part of an executor that its tasks use.
 #[derive(Clone)]
 pub(super) struct Scheduler {
-    /// The world's time in nanoseconds.
-    time: Arc<AtomicU64>,
+    /// On the world's time.
+    timers: Timers,
     clock: Clock,
     parameters: Parameters,
+    /// The reads from this disk determine the duration of a blocking job.
+    disk: Option<Arc<SimDisk>>,
     state: Arc<Mutex<State>>,
 }
 
 struct State {
     rng: Draws,
-    timers: BTreeMap<u64, Vec<Waker>>,
     spawned: Vec<(Option<RpcId>, BoxFuture<'static, ()>)>,
     /// The RPC that the running task works for. Spawned tasks inherit it.
     rpc: Option<RpcId>,
+    threads: ThreadPool,
+    /// The durations of the blocking jobs, by the time at which they end.
+    jobs: BTreeMap<Duration, Duration>,
 }
 
 impl fmt::Debug for Scheduler {
@@ -68,13 +63,52 @@ impl Scheduler {
         parameters: Parameters,
     ) -> Self {
         let rate = rng.within(1_000_000 - drift_ppm..=1_000_000 + drift_ppm);
-        let clock = Clock { started: time.load(Ordering::Relaxed), offset: 0, rate, jumped: 0 };
-        let state = State { rng, timers: BTreeMap::new(), spawned: Vec::new(), rpc: None };
-        Self { time, clock, parameters, state: Arc::new(Mutex::new(state)) }
+        let timers = Timers::new(time);
+        let clock = Clock { started: timers.now().0, offset: 0, rate, jumped: 0 };
+        let state = State {
+            rng,
+            spawned: Vec::new(),
+            rpc: None,
+            threads: ThreadPool::new(parameters.threads.count),
+            jobs: BTreeMap::new(),
+        };
+        Self { timers, clock, parameters, disk: None, state: Arc::new(Mutex::new(state)) }
+    }
+
+    pub(super) fn with_disk(self, disk: Arc<SimDisk>) -> Self {
+        Self { disk: Some(disk), ..self }
+    }
+
+    /// The duration of the longest blocking job that ended at or after `time` on this scheduler's
+    /// clock, or is still running. It excludes the wait for a thread.
+    pub(super) fn longest_job_since(&self, time: Duration) -> Duration {
+        lock(&self.state).jobs.range(time..).map(|(_, took)| *took).max().unwrap_or_default()
+    }
+
+    /// Runs a job at one instant, and completes it once a thread would have done the same work.
+    async fn run_job(self, work: Box<dyn FnOnce() -> Completion + Send>) {
+        let submitted_at = self.now();
+        self.sleep_up_to(self.parameters.blocking_micros_max).await;
+        let reads = || self.disk.as_ref().map_or((0, 0), |disk| disk.reads());
+        let (before, complete, after) = (reads(), work(), reads());
+        let duration = self.parameters.threads.duration(after.0 - before.0, after.1 - before.1);
+        let now = self.now();
+        let end = {
+            let mut state = lock(&self.state);
+            let end =
+                Duration::from_nanos(state.threads.schedule(Timestamp(nanos(now)), duration).0);
+            let longest = state.jobs.entry(end).or_default();
+            *longest = (now - submitted_at + duration).max(*longest);
+            end
+        };
+        if now < end {
+            self.sleep(end - now).await;
+        }
+        complete();
     }
 
     fn world_time(&self) -> u64 {
-        self.time.load(Ordering::Relaxed)
+        self.timers.now().0
     }
 
     pub(super) fn current_rpc(&self) -> Option<RpcId> {
@@ -87,7 +121,7 @@ impl Scheduler {
 
     /// The world time of the next timer.
     pub(super) fn next_timer(&self) -> Option<u64> {
-        lock(&self.state).timers.keys().next().copied()
+        self.timers.next().map(|at| at.0)
     }
 
     /// Occasionally delays the calling task, while the state machine keeps applying entries.
@@ -113,20 +147,8 @@ impl Environment for Scheduler {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let deadline =
-            self.clock.when(kontiki::Timestamp(nanos(self.now().saturating_add(duration))));
-        let scheduler = self.clone();
-        Box::pin(poll_fn(move |context| {
-            if deadline <= scheduler.world_time() {
-                return Poll::Ready(());
-            }
-            lock(&scheduler.state)
-                .timers
-                .entry(deadline)
-                .or_default()
-                .push(context.waker().clone());
-            Poll::Pending
-        }))
+        let deadline = self.clock.when(Timestamp(nanos(self.now().saturating_add(duration))));
+        self.timers.sleep_until(Timestamp(deadline))
     }
 
     fn yield_now(&self) -> BoxFuture<'static, ()> {
@@ -138,15 +160,11 @@ impl Environment for Scheduler {
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() -> Completion + Send>) {
-        let queued = self.sleep_up_to(self.parameters.blocking_micros_max);
-        self.spawn(Box::pin(async move {
-            queued.await;
-            work()();
-        }));
+        self.spawn(Box::pin(self.clone().run_job(work)));
     }
 
     fn parallelism(&self) -> usize {
-        4
+        self.parameters.threads.count.min(4)
     }
 
     fn fill_random(&self, bytes: &mut [u8]) {
@@ -158,31 +176,12 @@ impl Environment for Scheduler {
 /// The tasks of one process. Dropping it drops them all, as a crash does.
 pub(super) struct Executor {
     scheduler: Scheduler,
-    tasks: BTreeMap<u64, Task>,
-    next_task: u64,
-    runnable: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-struct Task {
-    future: Pin<Box<dyn Future<Output = ()>>>,
-    waker: Waker,
-    rpc: Option<RpcId>,
-}
-
-struct TaskWaker {
-    id: u64,
-    runnable: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-impl Wake for TaskWaker {
-    fn wake(self: Arc<Self>) {
-        lock(&self.runnable).insert(self.id);
-    }
+    tasks: Tasks<Option<RpcId>>,
 }
 
 impl Executor {
     pub(super) fn new(scheduler: Scheduler) -> Self {
-        Self { scheduler, tasks: BTreeMap::new(), next_task: 0, runnable: Arc::default() }
+        Self { scheduler, tasks: Tasks::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -190,45 +189,28 @@ impl Executor {
     }
 
     pub(super) fn spawn(&mut self, rpc: Option<RpcId>, future: Pin<Box<dyn Future<Output = ()>>>) {
-        let id = self.next_task;
-        self.next_task += 1;
-        let waker = Waker::from(Arc::new(TaskWaker { id, runnable: Arc::clone(&self.runnable) }));
-        waker.wake_by_ref();
-        self.tasks.insert(id, Task { future, waker, rpc });
+        self.tasks.spawn(rpc, future);
     }
 
-    /// Polls tasks until none is runnable. Returns whether any was.
+    /// Polls tasks in random order until none is runnable. Returns whether any was.
     pub(super) fn run(&mut self) -> bool {
         let mut has_run = false;
         while let Some(id) = self.next_runnable() {
-            let Some(task) = self.tasks.get_mut(&id) else { continue };
+            let Some(&rpc) = self.tasks.get(id) else { continue };
             has_run = true;
-            lock(&self.scheduler.state).rpc = task.rpc;
-            if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready() {
-                self.tasks.remove(&id);
-            }
+            lock(&self.scheduler.state).rpc = rpc;
+            self.tasks.poll(id);
         }
         has_run
     }
 
     fn next_runnable(&mut self) -> Option<u64> {
+        self.scheduler.timers.fire();
         let mut state = lock(&self.scheduler.state);
-        while let Some(timer) = state.timers.first_entry()
-            && *timer.key() <= self.scheduler.world_time()
-        {
-            timer.remove().into_iter().for_each(Waker::wake);
+        for (rpc, future) in mem::take(&mut state.spawned) {
+            self.tasks.spawn(rpc, future);
         }
-        let spawned = mem::take(&mut state.spawned);
-        drop(state);
-        for (rpc, future) in spawned {
-            self.spawn(rpc, future);
-        }
-        let mut runnable = lock(&self.runnable);
-        if runnable.is_empty() {
-            return None;
-        }
-        let ids: Vec<u64> = runnable.iter().copied().collect();
-        runnable.take(lock(&self.scheduler.state).rng.pick(&ids))
+        self.tasks.runnable.pop_random(&mut state.rng)
     }
 
     /// Drops all tasks, including those that their destructors spawn.

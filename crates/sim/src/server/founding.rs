@@ -49,6 +49,7 @@ pub(super) fn options(parameters: Parameters, is_outdated: bool) -> ServerOption
     options.auth_token_ttl = Some(parameters.token_ttl);
     options.feature_level_max = is_outdated.then_some(GUARDS_LEVEL - 1);
     options.watch_progress_notify_interval = Some(Duration::from_secs(2));
+    options.quota_bytes = parameters.scarcity.and_then(|it| it.quota_bytes);
     options
 }
 
@@ -58,8 +59,11 @@ pub(super) fn found(
     parameters: Parameters,
     backup: Option<Backup>,
 ) -> Result<(World, Rc<Simulation>), Failure> {
-    let setup =
+    let mut setup =
         Setup { machine: MachineKind::Store, watchers: 0, lease_holders: 0, lockers: 0, ..setup };
+    if let Some(scarcity) = parameters.scarcity {
+        scarcity.configure(&mut setup);
+    }
     try_found(setup, parameters, backup).map_err(|error| {
         let what = format!("cannot create the cluster: {}", kontiki::with_causes(&*error));
         Failure { what, at: Duration::ZERO, events: Vec::new() }
@@ -90,6 +94,10 @@ fn try_found(
         let founders = (1..=setup.nodes).map(NodeId).map(|id| (id, format!("{id}:2380")));
         World::with_genesis(setup, &Membership::of_voters(founders))
     };
+    if let Some(scarcity) = parameters.scarcity {
+        world.disk_capacity = scarcity.disk_bytes;
+        world.node_ids().for_each(|id| world.disk(id).set_capacity(scarcity.disk_bytes));
+    }
     let (node, genesis) = (NodeId(1), world.committed_membership().1.clone());
     let disk = Arc::new(SimDisk::new());
     disk.make_dirs(&data_dir(node));

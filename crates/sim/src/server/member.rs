@@ -21,7 +21,7 @@ use super::{
     replication::{HostedMachine, NodeRequest, RaftHandle},
 };
 use crate::{
-    Failure, Outcome, World,
+    Failure, Outcome, SimDisk, World,
     world::{
         CLUSTER_ID,
         application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
@@ -29,8 +29,13 @@ use crate::{
     },
 };
 
+/// How often the threads of an idle member check its store, as in production.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct Member {
     id: NodeId,
+    disk: Arc<SimDisk>,
+    next_idle_check: Duration,
     executor: Executor,
     pub(super) raft: Arc<RaftHandle>,
     /// Requests that the node has not answered, by request number.
@@ -70,6 +75,8 @@ impl Member {
         });
         Self {
             id,
+            disk: Arc::clone(world.disk(id)),
+            next_idle_check: world.now() + IDLE_INTERVAL,
             executor: Executor::new(hosted.scheduler.clone()),
             handlers: hosted.machine.serve(raft.clone(), &status),
             raft,
@@ -80,6 +87,13 @@ impl Member {
             responsive_since: None,
             background_proposal_at: Duration::ZERO,
         }
+    }
+
+    pub(super) fn describe_disk(&self) -> String {
+        let Self { id, disk, hosted, applied, .. } = self;
+        let (used, capacity, store) =
+            (disk.used(), disk.capacity(), hosted.machine.describe_store());
+        format!("{id} has applied {applied} and uses {used} of {capacity} bytes, with {store}")
     }
 
     /// Publishes the state of the node to the server and the checkers. Returns false if a real
@@ -110,6 +124,10 @@ impl Member {
         if world.is_paused(self.id) {
             self.responsive_since = None;
             return Ok(false);
+        }
+        if self.next_idle_check <= world.now() {
+            self.next_idle_check = world.now() + IDLE_INTERVAL;
+            world.maybe_flush(self.id).map_err(|broken| world.failure(broken))?;
         }
         let outcome = |number: &u64| Some((*number, world.request(*number)?.outcome.clone()?.1));
         while let Some((number, outcome)) = self.pending.keys().find_map(outcome) {

@@ -116,4 +116,8 @@ impl ApplicationMachine for HostedMachine {
     fn state_hash(&self) -> Option<StateHash> {
         self.machine.state_machine().state_hash()
     }
+
+    fn is_storage_full(&self) -> bool {
+        self.machine.state_machine().is_storage_full()
+    }
 }

@@ -11,6 +11,7 @@ use std::{
     },
 };
 
+use kontiki::Fault;
 use kontiki_raft::{Entry, Index, NodeId};
 use kontiki_server::simulation::{Environment as _, Machine, Storage};
 use kontiki_store::Store;
@@ -54,6 +55,8 @@ pub(super) struct Simulation {
     outdated: RefCell<BTreeSet<NodeId>>,
     /// Each node's count of store rollbacks at its last start.
     rollbacks: RefCell<BTreeMap<NodeId, u64>>,
+    /// Members that must restart with an empty store to make space for a snapshot.
+    outgrown: RefCell<BTreeSet<NodeId>>,
     /// The data directory in the members' configuration.
     scratch: TempDir,
 }
@@ -87,6 +90,7 @@ impl Simulation {
             wakeups: RefCell::default(),
             outdated: RefCell::new(world.node_ids().filter(|_| world.setup.has_versions).collect()),
             rollbacks: RefCell::default(),
+            outgrown: RefCell::default(),
             scratch,
         }
     }
@@ -106,6 +110,9 @@ impl Simulation {
             (0..count.min(2)).for_each(|_| self.spawn(workload::import));
             return self.spawn(workload::interfere);
         }
+        if let Some(scarcity) = self.cluster.parameters.scarcity {
+            self.start_heavy_clients(scarcity.watchers);
+        }
         self.spawn(workload::observe);
         for _ in 0..count {
             self.spawn(workload::read_and_write);
@@ -116,6 +123,18 @@ impl Simulation {
         }
     }
 
+    fn start_heavy_clients(&self, watchers: u64) {
+        self.spawn(workload::exhaust_and_recover);
+        self.spawn(workload::list_lightly);
+        for number in 0..workload::WRITERS_MAX {
+            self.spawn(async move |client| workload::write_bulk(client, number).await);
+        }
+        for number in 0..workload::READERS {
+            self.spawn(async move |client| workload::read_bulk(client, number).await);
+        }
+        (0..watchers).for_each(|_| self.spawn(workload::resume_watch));
+    }
+
     pub(super) fn stop_clients(&self) {
         self.clients.borrow_mut().clear();
     }
@@ -124,16 +143,20 @@ impl Simulation {
         !self.clients.borrow().is_empty()
     }
 
-    pub(super) fn start_final_checks(&self, world: &World, connected: &[NodeId]) {
+    /// Records the intact voters among the `connected` nodes.
+    pub(super) fn set_healthy(&self, world: &World, connected: &[NodeId]) {
         let (_, membership) = world.committed_membership();
         let is_healthy =
             |id: &NodeId| connected.contains(id) && world.is_up(*id) && !world.is_damaged(*id);
-        let healthy: Vec<NodeId> = membership.voters().filter(is_healthy).collect();
-        for &id in &healthy {
+        self.cluster.healthy.replace(membership.voters().filter(is_healthy).collect());
+    }
+
+    pub(super) fn start_final_checks(&self, world: &World, connected: &[NodeId]) {
+        self.set_healthy(world, connected);
+        for &id in &*self.cluster.healthy.borrow() {
             self.spawn(async move |client| workload::probe(client, id).await);
         }
         self.spawn(workload::await_expiry);
-        self.cluster.healthy.replace(healthy);
         self.cluster.phase.set(Phase::Recovered);
     }
 
@@ -180,6 +203,20 @@ impl Simulation {
     }
 }
 
+/// Does what a server does when a received snapshot fits only in place of its store.
+fn restart_with_empty_store(world: &mut World, id: NodeId) -> Result<(), Failure> {
+    if !world.is_up(id) {
+        return Ok(());
+    }
+    world.stop(id);
+    // If this fails, the member starts with its old store and tries again.
+    let opened = world.open_kv_on(id, Arc::clone(world.disk(id)));
+    if opened.is_ok_and(|kv| kv.store().clear().is_ok()) {
+        world.node_mut(id).kv_durable = Index::ZERO;
+    }
+    world.start(id)
+}
+
 impl Application for Simulation {
     fn set_time(&self, now: u64) {
         self.time.store(now, Ordering::Relaxed);
@@ -196,7 +233,8 @@ impl Application for Simulation {
         let (node, parameters) = (world.node(id), self.cluster.parameters);
         let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.incarnations);
         let scheduler =
-            Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters);
+            Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters)
+                .with_disk(Arc::clone(&node.disk));
         let config = founding::config(&world.setup, id, self.scratch.path());
         let options = founding::options(parameters, self.outdated.borrow().contains(&id));
         let genesis = node.genesis.clone().unwrap_or_default();
@@ -229,7 +267,16 @@ impl Application for Simulation {
         self.cluster.model.borrow().check_store(id, store)
     }
 
+    fn on_fault(&self, id: NodeId, fault: &Fault) -> bool {
+        let is_outgrown = Machine::needs_empty_store(fault);
+        self.outgrown.borrow_mut().extend(is_outgrown.then_some(id));
+        is_outgrown
+    }
+
     fn poll(&self, world: &mut World) -> Result<(), Failure> {
+        for id in self.outgrown.take() {
+            restart_with_empty_store(world, id)?;
+        }
         self.cluster.members.borrow_mut().retain(|_, member| member.observe(world));
         for _ in 0..ROUNDS_MAX {
             if !self.run_round(world)? {

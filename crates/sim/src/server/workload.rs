@@ -1,23 +1,27 @@
 //! What the simulated clients do. Each kind of client is one async function.
 
 mod auth;
+mod contention;
 mod kv;
 mod leases;
 mod locks;
 mod maintenance;
 mod operator;
 mod probe;
+mod space;
 mod watch;
 
 use kontiki::Bytes;
 
 pub(super) use auth::administer;
+pub(super) use contention::{READERS, list_lightly, read_bulk, resume_watch};
 pub(super) use kv::{read_and_write, scan_anonymously};
 pub(super) use leases::{await_expiry, detect_outages, hold_leases};
 pub(super) use locks::{contend, observe};
 pub(super) use maintenance::{import, interfere};
 pub(super) use operator::{back_up, change_members};
 pub(super) use probe::probe;
+pub(super) use space::{WRITERS_MAX, exhaust_and_recover, write_bulk};
 pub(super) use watch::watch;
 
 /// The prefixes that permissions are granted on. The last one holds the lock and election queues.

@@ -269,7 +269,7 @@ impl Play {
     fn trouble_disk(&mut self, what: What, id: NodeId, arg: u64) {
         if what == What::DiskSpace {
             for id in self.world.node_ids() {
-                self.world.disk(id).set_capacity(u64::MAX);
+                self.world.disk(id).set_capacity(self.world.disk_capacity);
             }
         }
         if !self.world.is_up(id) || self.failing.contains(&id) {
@@ -281,7 +281,7 @@ impl Play {
                 disk.fail_at(disk.ops() + 1 + arg, disk::Fault::Io);
                 self.failing.push(id);
             }
-            What::DiskFull => disk.set_capacity(disk.used() + arg),
+            What::DiskFull => disk.set_capacity(self.world.disk_capacity.min(disk.used() + arg)),
             What::Stall => {
                 self.seen.stalls += 1;
                 self.world.stall(id, Duration::from_millis(arg));
@@ -357,7 +357,7 @@ impl Play {
         self.world.setup.slow_reads = 0;
         self.world.heal_all();
         for id in self.world.node_ids() {
-            self.world.disk(id).set_capacity(u64::MAX);
+            self.world.disk(id).set_capacity(self.world.disk_capacity);
             self.world.end_stall(id);
             self.world.resume(id)?;
         }

@@ -6,7 +6,7 @@
 
 use std::{any::Any, fmt, io};
 
-use kontiki::StateHash;
+use kontiki::{Fault, StateHash};
 use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
 #[cfg(feature = "store")]
 use kontiki_store::Store;
@@ -93,6 +93,11 @@ pub(crate) trait Application: fmt::Debug {
         Ok(())
     }
 
+    /// Called when a node stops with `fault`. Returns true if the application recovers from it.
+    fn on_fault(&self, _id: NodeId, _fault: &Fault) -> bool {
+        false
+    }
+
     /// Runs everything that is runnable. Called after every event.
     fn poll(&self, world: &mut World) -> Result<(), Failure>;
 
@@ -120,4 +125,8 @@ pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
     fn membership_changed(&mut self, at: EntryId, membership: &Membership);
 
     fn state_hash(&self) -> Option<StateHash>;
+
+    fn is_storage_full(&self) -> bool {
+        false
+    }
 }

@@ -462,6 +462,10 @@ impl StateMachine for SimMachine {
         Some(kv.state_hash())
     }
 
+    fn is_storage_full(&self) -> bool {
+        self.application.as_ref().is_some_and(|application| application.is_storage_full())
+    }
+
     fn durable_applied(&self) -> Option<Index> {
         self.kv.as_ref().map(Kv::durable_applied).or(self.saved)
     }

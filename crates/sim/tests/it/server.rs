@@ -10,7 +10,7 @@ const SEEDS: u64 = 16;
 
 #[test]
 fn random_runs_pass_and_reach_every_check() {
-    // This range includes two runs with imports.
+    // This range includes two runs with imports, and two with scarce resources.
     let options =
         Options { seed: Some(60), seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
     let (report, coverage) = server::run_many(&options, &|_| ());

@@ -65,7 +65,8 @@ async fn operate(client: &Client, member: NodeId) -> Result<(), Status> {
                 .await
                 .map(drop)
         }
-        48..51 => {
+        // Otherwise only the operator compacts, so that history accumulates.
+        48..51 if client.cluster.parameters.scarcity.is_none() => {
             let revision = (client.model().current().revision - client.pick(&[0, 3, 20])).max(1);
             client
                 .call(

@@ -44,7 +44,11 @@ fn request(request: RequestUnion) -> pb::WatchRequest {
 
 impl<'a> Watcher<'a> {
     pub(super) fn new(client: &'a Client, prefix: &'static str) -> Self {
-        Self { client, prefix, next: 0 }
+        Self::resuming(client, prefix, 0)
+    }
+
+    pub(super) fn resuming(client: &'a Client, prefix: &'static str, next: i64) -> Self {
+        Self { client, prefix, next }
     }
 
     pub(super) async fn create(&mut self, member: NodeId) -> Result<Call<'a>, Status> {
@@ -101,19 +105,21 @@ impl<'a> Watcher<'a> {
 
     /// Checks that everything that is committed now arrives, unless the watch ends with an error.
     pub(super) async fn drain(&mut self, call: &mut Call<'_>) -> Result<(), Status> {
-        let Self { client, prefix, .. } = *self;
-        let (id, last) = (call.id, client.model().current().revision);
-        let receive_all = async {
-            while client.model().check_events(id, prefix.as_bytes(), self.next, last, &[]).is_err()
-            {
-                self.receive(call).await?;
-            }
-            Ok(())
-        };
-        client.timeout(DELIVERY_TIMEOUT, receive_all).await.unwrap_or_else(|| {
+        let (client, id) = (self.client, call.id);
+        client.timeout(DELIVERY_TIMEOUT, self.catch_up(call)).await.unwrap_or_else(|| {
             client.check(|model| Err(model.violation(id, "a watch stalled")));
             Ok(())
         })
+    }
+
+    /// Receives the events that are committed now.
+    pub(super) async fn catch_up(&mut self, call: &mut Call<'_>) -> Result<(), Status> {
+        let Self { client, prefix, .. } = *self;
+        let (id, last) = (call.id, client.model().current().revision);
+        while client.model().check_events(id, prefix.as_bytes(), self.next, last, &[]).is_err() {
+            self.receive(call).await?;
+        }
+        Ok(())
     }
 
     /// Receives and checks one response. Cancel safe.

@@ -102,6 +102,12 @@ impl World {
 
     /// Runs the next job, or all queued jobs.
     pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
+        #[cfg(feature = "store")]
+        self.report_store_space(id)?;
+        #[cfg(feature = "store")]
+        if self.wait_for_flush(id)? {
+            return Ok(());
+        }
         let count = self.node(id).apply_count;
         let takes_all = self.dice.chance(500_000, Stream::Apply, !id.get(), count);
         let process = self.process(id)?;
@@ -175,6 +181,8 @@ impl World {
         if let Some(frozen) = frozen {
             self.on_frozen(id, frozen)?;
         }
+        #[cfg(feature = "store")]
+        self.report_store_space(id)?;
         self.maybe_retry_restore(id)?;
         self.maybe_snapshot(id, applied_bytes)
     }
@@ -231,6 +239,9 @@ impl World {
 
     /// Checks that a state machine failure was caused by the disk.
     pub(super) fn on_apply_fault(&mut self, id: NodeId, fault: &Fault) -> Checked {
+        if self.application.as_ref().is_some_and(|application| application.on_fault(id, fault)) {
+            return Ok(());
+        }
         let source = match fault {
             Fault::Machine { source, .. } | Fault::Restore { source, .. } => source.get_ref(),
             _ => None,

@@ -3,9 +3,12 @@
 //! The store's background thread is a delayed event here. A crash can interrupt it after any disk
 //! operation.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use kontiki::host::{FULL_RETRY, SpaceSource};
+use kontiki::{
+    StateMachine as _,
+    host::{FULL_RETRY, SpaceSource},
+};
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};
 
@@ -31,6 +34,9 @@ const AUDITS: u64 = 50_000;
 
 /// The maximum number of disk operations that an interrupted flush completes.
 const INTERRUPTED_OPS: u64 = 12;
+
+/// How often an apply job that waits for a flush checks the store.
+const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl World {
     // ------------------------------------------------------------------------ starting
@@ -172,8 +178,8 @@ impl World {
 
     // ------------------------------------------------------------------------- writing
 
-    /// Schedules a flush after an apply.
-    pub(super) fn maybe_flush(&mut self, id: NodeId) -> Checked {
+    /// Schedules a flush, which also continues compaction and reports the free space.
+    pub(crate) fn maybe_flush(&mut self, id: NodeId) -> Checked {
         if self.process(id)?.kv().is_none() {
             return Ok(());
         }
@@ -210,7 +216,7 @@ impl World {
         let node = self.node_mut(id);
         node.kv_durable = node.kv_durable.max(durable);
         self.store_flushes += 1;
-        self.set_space(id, SpaceSource::Machine, is_full)?;
+        self.report_store_space(id)?;
         if is_full {
             self.schedule_flush(id, nanos(FULL_RETRY))?;
         } else if is_busy {
@@ -222,6 +228,28 @@ impl World {
             return self.audit_running(id);
         }
         Ok(())
+    }
+
+    /// Reports whether the store or its application considers the disk full.
+    pub(super) fn report_store_space(&mut self, id: NodeId) -> Checked {
+        let machine = self.process(id)?.applier.machine();
+        let Some(kv) = &machine.kv else { return Ok(()) };
+        let is_full = kv.store().is_full() || machine.is_storage_full();
+        self.set_space(id, SpaceSource::Machine, is_full)
+    }
+
+    /// Postpones the next apply job while the store applies backpressure. Returns whether it does.
+    pub(super) fn wait_for_flush(&mut self, id: NodeId) -> Checked<bool> {
+        let pending_bytes_max = self.setup.store.pending_bytes_max;
+        let process = self.process(id)?;
+        let incarnation = process.incarnation;
+        let kv = process.kv().filter(|kv| !kv.has_failed);
+        let must_wait = kv.is_some_and(|kv| pending_bytes_max < kv.store().unflushed_bytes());
+        if must_wait {
+            let at = self.now + nanos(BACKPRESSURE_INTERVAL);
+            self.schedule(at, id, NodeEvent::Applied { incarnation });
+        }
+        Ok(must_wait)
     }
 
     pub(super) fn audit_running(&mut self, id: NodeId) -> Checked {
