@@ -66,7 +66,7 @@ impl Mutant {
     pub fn is_tested_by(&self, krate: &str) -> bool {
         match self.krate {
             _ if self.concerns_groups() => krate == "sim",
-            "server" => false, // must be detected by simulation
+            _ if self.concerns_server() => false, // must be detected by simulation
             "disk" | "log" => ["disk", "log", "sim"].contains(&krate),
             own => own == krate,
         }
@@ -75,10 +75,12 @@ impl Mutant {
     /// The simulation that is run against this mutant.
     #[must_use]
     pub fn simulator(&self) -> &'static str {
-        match self.krate {
-            _ if self.concerns_groups() => "groups",
-            "server" => "server",
-            _ => "sim",
+        if self.concerns_groups() {
+            "groups"
+        } else if self.concerns_server() {
+            "server"
+        } else {
+            "sim"
         }
     }
 
@@ -90,6 +92,10 @@ impl Mutant {
 
     fn concerns_groups(&self) -> bool {
         groups::MUTANTS.iter().any(|mutant| mutant.name == self.name)
+    }
+
+    fn concerns_server(&self) -> bool {
+        self.krate == "server" || server::MUTANTS.iter().any(|mutant| mutant.name == self.name)
     }
 
     /// Scales the number of seeds: bugs that reached a release tend to be hard to trigger.

@@ -157,4 +157,39 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[("check_alarms", "&& command.needs_space()", "&& false")],
     },
+    Mutant {
+        name: "reserve no space for the tombstones of live keys (regression)",
+        krate: "store",
+        patches: &[(
+            "unallocated_bytes",
+            "self.tail.bytes() as u64 + tombstones",
+            "self.tail.bytes() as u64 + tombstones / u64::MAX",
+        )],
+    },
+    Mutant {
+        name: "accept any burst of writes between two samples of the free space (regression)",
+        krate: "server",
+        patches: &[
+            ("propose_within_window", "UNLIMITED_BYTES <= window", "true"),
+            (
+                "is_reached",
+                "usage.sample.filter(|_| !usage.is_full)",
+                "usage.sample.filter(|_| false)",
+            ),
+        ],
+    },
+    Mutant {
+        name: "scan the history for each resuming watcher, ahead of small reads (regression)",
+        krate: "server",
+        patches: &[
+            ("read_missed", "Lane::Bulk", "Lane::Quick"),
+            (
+                "read_missed",
+                "let revision = service.store.revision();",
+                "let oldest = service.store.compact_revision();
+                 drop(service.store.scan_events(oldest, &mut |_| std::ops::ControlFlow::Continue(())));
+                 let revision = service.store.revision();",
+            ),
+        ],
+    },
 ];
