@@ -52,8 +52,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 /// A backstop for the phase under load, which includes up to two recoveries.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The operator reconnects all members if one in the quorum has needed a snapshot for this long.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The operator intervenes once a member has been outside the guarantee for this long.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The interval between checks for such a member.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ pub(crate) fn play(
 }
 
 /// Keeps all clients running until the operator has filled and recovered the disks of a stable
-/// quorum. The faults of the other members are permanent, with one exception.
+/// quorum. The faults of the other members are permanent, unless the quorum needs a snapshot.
 fn finish_load(
     world: &mut World,
     simulation: &Simulation,
@@ -125,15 +125,24 @@ fn finish_load(
     cluster.stable_since.set(Some(world.now()));
     let deadline = world.now() + LOAD_TIMEOUT;
     let (mut lagging_for, mut is_reconnected) = (Duration::ZERO, false);
+    let mut overrun_for = Duration::ZERO;
     while !world.run_until(POLL_INTERVAL, |_| cluster.load.borrow().has_ended)? {
         if deadline < world.now() {
             return Err(world.failure("the operator did not finish recovering the disks"));
+        }
+        let overrun = overrun_minority(world, connected);
+        overrun_for = if overrun.is_empty() { Duration::ZERO } else { overrun_for + POLL_INTERVAL };
+        // The guarantee does not cover a member that is full while a quorum has space. The manual
+        // replaces such a member. A larger disk has the same effect.
+        if STUCK_TIMEOUT <= overrun_for {
+            overrun.into_iter().for_each(|id| world.disk(id).set_capacity(u64::MAX));
+            cluster.stable_since.set(Some(world.now()));
         }
         let is_lagging = needs_snapshot(world, connected);
         lagging_for = if is_lagging { lagging_for + POLL_INTERVAL } else { Duration::ZERO };
         // A known limit of the guarantee: a leader needs space for a copy of its store to send a
         // snapshot. If the quorum depends on that snapshot, only other members can commit a deletion.
-        if SNAPSHOT_TIMEOUT <= lagging_for && !is_reconnected {
+        if STUCK_TIMEOUT <= lagging_for && !is_reconnected {
             is_reconnected = true;
             world.heal_all();
             world.start_all()?;
@@ -141,6 +150,17 @@ fn finish_load(
         }
     }
     Ok(())
+}
+
+/// Returns the `nodes` whose stores cannot flush for lack of space, if the others are a quorum.
+fn overrun_minority(world: &World, nodes: &[NodeId]) -> Vec<NodeId> {
+    let is_overrun = |id: &NodeId| {
+        let process = world.node(*id).process.as_ref();
+        let kv = process.and_then(|process| process.applier.machine().kv.as_ref());
+        kv.is_some_and(|kv| kv.store().is_full())
+    };
+    let (overrun, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(is_overrun);
+    if world.is_quorum(&others) { overrun } else { Vec::new() }
 }
 
 /// Whether one of `nodes` has not applied entries that another has purged.
