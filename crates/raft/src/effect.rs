@@ -187,6 +187,20 @@ impl WriteTicket {
         Self { node: self.node, sequence: self.sequence, is_hard_state_only: true }
     }
 
+    /// Returns the write's position among the writes of this core.
+    #[doc(hidden)] // public for the simulator
+    #[must_use]
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Returns whether the ticket comes from [`hard_state_only`](Self::hard_state_only).
+    #[doc(hidden)] // public for the simulator
+    #[must_use]
+    pub fn is_hard_state_only(&self) -> bool {
+        self.is_hard_state_only
+    }
+
     /// Combines the tickets of two writes that share one `fdatasync`, and returns the later one.
     ///
     /// # Panics

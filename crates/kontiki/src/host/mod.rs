@@ -11,6 +11,7 @@ mod comparison;
 pub(crate) mod event;
 pub(crate) mod log_worker;
 mod node;
+mod observation;
 mod promotions;
 mod recovery;
 pub(crate) mod replica;
@@ -32,6 +33,7 @@ pub use log_worker::{
 };
 pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
+pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover, remove_snapshots};
 pub use space::{SpaceSource, SpaceSources};
 pub use stored_read::{StoredEvent, StoredRead};

@@ -20,6 +20,7 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, Start, StoredEvent, StoredRead, WatchFn,
+    observation::{Observation, Observer, report_poll},
     promotions::{Promoted, Promotions},
     sequence_map::SequenceMap,
     snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
@@ -142,6 +143,8 @@ pub struct Node<S: StateMachine, W> {
     actions: Vec<NodeAction<S, W>>,
     /// Empty between two polls.
     replica_actions: Vec<Action>,
+    /// Set only by the simulator.
+    pub(crate) observer: Option<Observer>,
 }
 
 /// Who waits for an answer.
@@ -182,6 +185,7 @@ impl<S: StateMachine, W> Node<S, W> {
             is_poll_due: true,
             actions: Vec::new(),
             replica_actions: Vec::new(),
+            observer: None,
             replica,
         };
         node.tell_applied(now);
@@ -383,6 +387,9 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Handles an event from a peer, the transport or an operator.
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         self.is_poll_due = true;
+        if let Some(observer) = &mut self.observer {
+            observer(&Observation::Input(&event));
+        }
         if let Event::SnapshotReceived { meta, .. } = &event {
             self.scheduler.on_received(meta);
         }
@@ -391,6 +398,9 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Handles the result of a log job.
     pub fn on_log(&mut self, now: Timestamp, event: LogEvent) {
+        if let Some(observer) = &mut self.observer {
+            observer(&Observation::Logged(&event));
+        }
         match event {
             LogEvent::Persisted { ticket, .. } => {
                 self.handle(now, Event::Persisted(ticket));
@@ -517,6 +527,9 @@ impl<S: StateMachine, W> Node<S, W> {
         self.unclaimed.expire(now);
         self.maybe_compare(now);
         self.maybe_stop(now);
+        if let Some(observer) = &mut self.observer {
+            report_poll(observer, &self.replica.status(), &self.actions);
+        }
         actions.append(&mut self.actions);
     }
 

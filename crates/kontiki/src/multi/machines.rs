@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Clock, NodeIdentity, Raft, Replica, SessionResponse, StartError, StateMachine,
     api::handle::{HandleParts, QueueBudget},
-    host::{Applier, ApplierParts, Node, NodeSettings, recover},
+    host::{Applier, ApplierParts, Node, NodeSettings, Observer, recover},
     metrics::NodeMetrics,
     runtime::{
         driver::{Driver, DriverParts},
@@ -22,6 +22,7 @@ use crate::{
 };
 
 type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;
+type Observe = Box<dyn Fn(&ReplicaSpec, &Recovered) -> Observer + Send + Sync>;
 
 /// Opens and removes the state machines of one kind. See
 /// [`HostBuilder::machines_with`](crate::HostBuilder::machines_with).
@@ -30,12 +31,13 @@ pub struct Machines<S: StateMachine> {
     open: Callback<S>,
     remove: Option<Callback<()>>,
     sessions: Option<SessionCodec<S::Response>>,
+    observe: Option<Observe>,
 }
 
 impl<S: StateMachine> Machines<S> {
     /// `open` returns the state machine of a new or existing replica. It may block.
     pub fn new(open: impl Fn(GroupId) -> io::Result<S> + Send + Sync + 'static) -> Self {
-        Self { open: Box::new(open), remove: None, sessions: None }
+        Self { open: Box::new(open), remove: None, sessions: None, observe: None }
     }
 
     /// Sets the function that durably deletes a persistent state machine's data after its replica
@@ -48,6 +50,16 @@ impl<S: StateMachine> Machines<S> {
         remove: impl Fn(GroupId) -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
         self.remove = Some(Box::new(remove));
+        self
+    }
+
+    /// Attaches an observer to each replica that is opened.
+    #[doc(hidden)] // public for the simulator
+    pub fn observed_by(
+        mut self,
+        observe: impl Fn(&ReplicaSpec, &Recovered) -> Observer + Send + Sync + 'static,
+    ) -> Self {
+        self.observe = Some(Box::new(observe));
         self
     }
 
@@ -113,6 +125,7 @@ impl<S: StateMachine> Kind for Machines<S> {
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
         let (id, machine) = (spec.node, &mut builder.machine);
         let start = recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?;
+        let observer = self.observe.as_ref().map(|observe| observe(&spec, &recovered));
         log_corruption(id, &recovered);
         log_needs_snapshot(id, &recovered);
         let label = parts.has_metrics.then(|| spec.group.0.to_string());
@@ -134,6 +147,7 @@ impl<S: StateMachine> Kind for Machines<S> {
         let (mut driver, handle) =
             Driver::new(DriverParts { node, identity, clock: driver_clock, room, meters });
         driver.is_hosted = true;
+        driver.node.observer = observer;
         let raft =
             Raft::new(HandleParts { session_limits, extension: builder.extension, ..handle });
         (builder.on_start)(&raft);
