@@ -2,14 +2,23 @@
 //!
 //! The hosts run the production scheduler, shared log, host protocol and public API. Only sockets,
 //! threads, disks and clocks are replaced. [`run`] injects random faults while clients write, read,
-//! and create, move and delete groups. [`Hosts`] runs scripted scenarios.
+//! and create, move and delete groups. It then checks progress and resource bounds under continuous
+//! load and permanent faults. [`Hosts`] runs scripted scenarios.
 
 mod checker;
+mod draw;
 mod environment;
 mod faults;
+mod guarantees;
 mod hosts;
 mod ledger;
+mod load;
 mod outcome;
+mod play;
+mod replicas;
+mod scenario;
+mod shrink;
+mod trace;
 mod workload;
 
 use std::{
@@ -20,13 +29,15 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Compaction, HostBuilder};
-
+pub use draw::draw;
 pub use hosts::{Hosts, Links};
 pub use ledger::{Costs, IN_MEMORY, Ledger, LedgerSnapshot, PERSISTENT};
+pub use play::{play, play_traced};
+pub use scenario::Scenario;
+pub use shrink::shrink;
 
 use crate::{
-    Dice, Draws, Failure, Stream,
+    Failure,
     swarm::{Options, Progress, runner::for_each_seed},
 };
 
@@ -63,15 +74,7 @@ pub fn current_seed() -> Option<u64> {
 ///
 /// Returns the first violated property.
 pub fn run(seed: u64) -> Result<Coverage, Failure> {
-    let mut shape = Draws::new(Dice::new(seed), Stream::Shape, 0);
-    let count = shape.within(3..=5);
-    let mut hosts = Hosts::new(seed, count, settings(&mut shape));
-    (1..=count).for_each(|host| hosts.start(host));
-    let until = Duration::from_secs(shape.log_uniform(5..=60));
-    workload::spawn(&mut hosts, &mut shape, until);
-    faults::inject(&mut hosts, &mut shape, until)?;
-    outcome::check(&mut hosts)?;
-    Ok(hosts.coverage())
+    play(&draw(seed))
 }
 
 /// Runs consecutive seeds in parallel until a limit in `options` is reached.
@@ -94,29 +97,4 @@ pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Repo
         }
     });
     Report { real_time, ..report.into_inner().unwrap_or_else(PoisonError::into_inner) }
-}
-
-/// Draws limits that are small enough for a short run to reach them.
-fn settings(shape: &mut Draws) -> impl Fn(HostBuilder) -> HostBuilder + use<> {
-    let compaction = Compaction {
-        snapshot_after_bytes: shape.log_uniform(500..=1 << 22),
-        keep_bytes: shape.log_uniform(1..=2_000),
-        slow_follower_bytes_max: shape.log_uniform(2_000..=1 << 22),
-    };
-    let size = |shape: &mut Draws, range| usize::try_from(shape.log_uniform(range)).unwrap_or(1);
-    let (memory_budget, cache_bytes) = (size(shape, 2_000..=1 << 24), size(shape, 1..=1 << 20));
-    let (log_bytes, purge_entries) =
-        (shape.log_uniform(1 << 16..=1 << 24), shape.log_uniform(1..=50));
-    let drift_ppm = u32::from(shape.percent(50));
-    move |builder| {
-        builder
-            .compaction(compaction)
-            .memory_budget(memory_budget)
-            .log_bytes_max(log_bytes)
-            .lease_reads(drift_ppm)
-            .tune(|config| {
-                config.log_cache_bytes_max = cache_bytes;
-                config.purge_entries_min = purge_entries;
-            })
-    }
 }

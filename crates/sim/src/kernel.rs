@@ -5,15 +5,17 @@
 mod channel;
 mod events;
 mod meter;
+mod minimize;
 mod tasks;
 mod threads;
 mod timers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub(crate) use channel::Channel;
+pub(crate) use channel::{Channel, UNLIMITED};
 pub(crate) use events::{EventId, EventQueue};
 pub(crate) use meter::{Meter, MeteredDisk, Usage};
+pub(crate) use minimize::{Candidate, Search};
 pub(crate) use tasks::{Tasks, Wakeups};
 pub(crate) use threads::ThreadPool;
 pub(crate) use timers::Timers;

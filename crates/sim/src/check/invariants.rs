@@ -23,6 +23,7 @@
 //! | memberships follow each other by the rules, one at a time (§6) | [`InvariantChecker::observe`] |
 //! | a log is dropped only for a snapshot that it does not hold (§7) | [`InvariantChecker::on_write`] |
 
+mod reopen;
 mod rules;
 
 use std::{collections::BTreeMap, sync::Arc};

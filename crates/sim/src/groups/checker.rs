@@ -5,9 +5,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{EntryId, GroupId, Index, NodeId, Term};
+use kontiki::{EntryId, Fault, GroupId, Index, NodeId, Role, Term, host::Observation};
+use kontiki_log::shared::ReplicaSpec;
+use kontiki_raft::Recovered;
 
-use super::{Costs, Coverage};
+use super::{Costs, Coverage, replicas::Replicas};
+use crate::check::invariants::Violation;
 
 /// The state of a [`Ledger`](super::Ledger).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +53,10 @@ pub(super) struct Checker {
     pub(super) violation: Option<String>,
     pub(super) coverage: Coverage,
     pub(super) expects_panics: bool,
+    /// Whether the Raft invariants and the memory bounds are checked. Scripts may violate their
+    /// assumptions, for example by wiping a disk.
+    pub(super) is_strict: bool,
+    pub(super) replicas: Replicas,
     /// The blocked state machine that the running job has called.
     pub(super) blocked_by: Option<GroupId>,
     /// The tokens of the snapshots that the running job has written.
@@ -64,7 +71,7 @@ pub(super) struct Checker {
     /// The durable state of persistent replicas.
     pub(super) stored: BTreeMap<(u64, GroupId), State>,
     /// The latest replica seen on each host, and whether its tombstone is durable.
-    replicas: BTreeMap<(u64, GroupId), (NodeId, bool)>,
+    latest: BTreeMap<(u64, GroupId), (NodeId, bool)>,
 }
 
 #[derive(Debug, Default)]
@@ -121,12 +128,47 @@ impl Checker {
         }
     }
 
+    pub(super) fn latest_election(&self, group: GroupId) -> Term {
+        let latest = self.groups.get(&group).and_then(|it| it.leaders.last_key_value());
+        latest.map_or(Term::ZERO, |(term, _)| *term)
+    }
+
+    pub(super) fn on_open(&mut self, host: u64, spec: &ReplicaSpec, recovered: &Recovered) {
+        let ReplicaSpec { group, node, genesis, .. } = spec;
+        self.on_running(host, *group, *node);
+        let result = self.replicas.on_open((host, *group), (*node, genesis), recovered);
+        self.report((host, *group), result);
+    }
+
+    pub(super) fn observe(&mut self, replica: (u64, GroupId), node: NodeId, it: &Observation<'_>) {
+        let result = self.replicas.observe(replica, node, it);
+        self.report(replica, result);
+        match it {
+            Observation::Polled(status) if status.soft_state.role == Role::Leader => {
+                self.on_leader(replica.1, status.term(), node);
+            }
+            Observation::Stopped(
+                Fault::Shutdown | Fault::Log(_) | Fault::Removed | Fault::Deleted,
+            ) => {}
+            Observation::Stopped(fault) if !fault.to_string().contains("space") => {
+                self.report(replica, Err(format!("{node} has stopped: {fault}")));
+            }
+            _ => {}
+        }
+    }
+
+    fn report(&mut self, (host, group): (u64, GroupId), result: Result<(), Violation>) {
+        if let Err(what) = result {
+            self.require(false, || format!("{group} on host {host}: {what}"));
+        }
+    }
+
     pub(super) fn on_running(&mut self, host: u64, group: GroupId, node: NodeId) {
-        let (known, is_gone) = *self.replicas.entry((host, group)).or_insert((node, false));
+        let (known, is_gone) = *self.latest.entry((host, group)).or_insert((node, false));
         let is_alive = known < node || (known == node && !is_gone);
         self.require(is_alive, || format!("{node} of {group} has returned to host {host}"));
         if known < node {
-            self.replicas.insert((host, group), (node, false));
+            self.latest.insert((host, group), (node, false));
             self.count("groups that returned to a host");
         }
     }
@@ -137,7 +179,7 @@ impl Checker {
 
     pub(super) fn on_removed(&mut self, replica: (u64, GroupId)) {
         self.stored.remove(&replica);
-        self.replicas.entry(replica).and_modify(|(_, is_gone)| *is_gone = true);
+        self.latest.entry(replica).and_modify(|(_, is_gone)| *is_gone = true);
         self.count("replicas discarded");
     }
 

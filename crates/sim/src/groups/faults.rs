@@ -1,163 +1,248 @@
-//! Injects random faults. Each run enables a random subset, so that no kind hides another.
+//! Executes the steps of a scenario.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use super::{Hosts, Links};
+use kontiki::GroupId;
+
+use super::{
+    Hosts, Ledger, Links,
+    load::{LARGE_GROUPS, Load},
+    scenario::{Action, Settings, Step},
+};
 use crate::{
-    Draws, Failure,
-    disk::{Fault, Habits},
+    Dice, Draws, Stream,
+    disk::Fault,
+    kernel::{UNLIMITED, lock},
 };
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Kill,
-    PowerFailure,
-    PowerFailureDuringWrite,
-    IoError,
-    Partition,
-    Loss,
-    Duplication,
-    Latency,
-    Pause,
-    Stall,
-    SlowJobs,
-    FullDisk,
-    Corruption,
+/// The faults that are in effect, as far as they exempt something from a guarantee.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Impaired {
+    /// The hosts that are down, have a hung disk, or lack a link to another host.
+    pub(super) hosts: BTreeSet<u64>,
+    /// The replicas whose state machine is blocked.
+    pub(super) blocked: BTreeSet<(u64, GroupId)>,
+    /// The replicas that the application does not reopen.
+    pub(super) stopped: BTreeSet<(u64, GroupId)>,
+    /// The hosts whose snapshot threads hang.
+    pub(super) snapshots: BTreeSet<u64>,
+    pub(super) is_overloaded: bool,
+    pub(super) are_disks_full: bool,
 }
 
-const KINDS: [Kind; 13] = [
-    Kind::Kill,
-    Kind::PowerFailure,
-    Kind::PowerFailureDuringWrite,
-    Kind::IoError,
-    Kind::Partition,
-    Kind::Loss,
-    Kind::Duplication,
-    Kind::Latency,
-    Kind::Pause,
-    Kind::Stall,
-    Kind::SlowJobs,
-    Kind::FullDisk,
-    Kind::Corruption,
-];
+/// Converts a setting in which zero means unlimited.
+pub(super) fn limit(setting: u64) -> u64 {
+    if setting == 0 { UNLIMITED } else { setting }
+}
 
-/// Runs the hosts under faults for `duration`, and then ends all faults.
-pub(super) fn inject(
-    hosts: &mut Hosts,
-    draws: &mut Draws,
-    duration: Duration,
-) -> Result<(), Failure> {
-    let kinds: Vec<Kind> = KINDS.into_iter().filter(|_| draws.percent(40)).collect();
-    let (ids, interval) = (hosts.ids(), draws.log_uniform(300..=6_000));
-    // A group cannot recover if a majority of its replicas are corrupt.
-    let victim = *draws.pick(&ids);
-    hosts
-        .set_queue_bytes(usize::try_from(draws.log_uniform(4_000..=1 << 26)).unwrap_or(usize::MAX));
-    for &host in &ids {
-        let (copies_on_write, allocates_late) = (draws.percent(15), draws.percent(15));
-        let forgets_directories = draws.percent(50);
-        let habits =
-            Habits { copies_on_write, allocates_late, forgets_directories, ..Habits::default() };
-        hosts.disk(host).set_habits(habits);
+/// Ends all faults of the network, the disks and the threads.
+pub(super) fn heal(hosts: &mut Hosts, settings: &Settings) {
+    (hosts.links, hosts.job_delay) = (Links::default(), Duration::from_micros(200));
+    for host in hosts.ids() {
+        hosts.disk(host).set_capacity(limit(settings.disk_capacity));
+        hosts.set_disk_bandwidth(host, limit(settings.disk_bandwidth));
+        set_links(hosts, host, limit(settings.link_bandwidth));
     }
-    while hosts.now() < duration {
-        hosts.run_for(draws.millis(1..=interval))?;
-        for &host in &ids {
-            if hosts.host(host).is_none() && draws.percent(50) {
+}
+
+fn set_links(hosts: &mut Hosts, host: u64, bytes_per_second: u64) {
+    for other in hosts.ids() {
+        hosts.set_link_bandwidth(host, other, bytes_per_second);
+        hosts.set_link_bandwidth(other, host, bytes_per_second);
+    }
+}
+
+/// Converts an argument to a host ID.
+fn host_of(hosts: &Hosts, arg: u64) -> u64 {
+    arg.saturating_sub(1) % hosts.ids().len() as u64 + 1
+}
+
+fn hosts_in(hosts: &Hosts, mask: u64) -> Vec<u64> {
+    hosts.ids().into_iter().filter(|id| (mask >> (id - 1)) & 1 == 1).collect()
+}
+
+pub(super) fn execute(hosts: &mut Hosts, load: &Load, settings: &Settings, step: &Step) {
+    let [first, second] = step.args.map(u64::from);
+    let host = host_of(hosts, first);
+    let event = match step.action {
+        Action::Start => {
+            let mut stopped = hosts_in(hosts, first);
+            stopped.retain(|&host| hosts.host(host).is_none());
+            for host in stopped {
                 hosts.note("restarts", host);
                 hosts.start(host);
             }
+            return;
         }
-        if draws.percent(25) {
-            heal(hosts);
-        } else if !kinds.is_empty() {
-            let kind = *draws.pick(&kinds);
-            let host = if kind == Kind::Corruption { victim } else { *draws.pick(&ids) };
-            inject_one(hosts, draws, kind, host);
+        Action::Heal => {
+            heal(hosts, settings);
+            "faults healed"
         }
-    }
-    heal(hosts);
-    for &host in &ids {
-        hosts.disk(host).halt_after(u64::MAX);
-        // A restart also cancels an injected I/O error that has not occurred yet.
-        if hosts.host(host).is_none() || kinds.contains(&Kind::IoError) {
-            hosts.crash(host);
-            hosts.start(host);
+        Action::Overload => load.overload(hosts, first),
+        Action::Move => load.move_replica(hosts, GroupId(first), second),
+        Action::Create => load.create(hosts, host),
+        Action::Delete => load.delete(hosts, GroupId(first)),
+        action => {
+            let impaired = &mut *load.impaired();
+            let event = of_network(hosts, impaired, action, [first, second])
+                .or_else(|| of_disk(hosts, impaired, action, [first, second]))
+                .or_else(|| of_process(hosts, impaired, action, [first, second]));
+            event.expect("every action is handled")
         }
-    }
-    Ok(())
+    };
+    hosts.note(event, step);
 }
 
-fn heal(hosts: &mut Hosts) {
-    hosts.note("faults healed", ());
-    (hosts.links, hosts.job_delay) = (Links::default(), Duration::from_micros(200));
-    hosts.ids().into_iter().for_each(|host| hosts.disk(host).set_capacity(u64::MAX));
-}
-
-fn inject_one(hosts: &mut Hosts, draws: &mut Draws, kind: Kind, host: u64) {
-    let disk = hosts.disk(host);
-    let event = match kind {
-        Kind::Kill => {
-            hosts.kill(host);
-            "processes killed"
-        }
-        Kind::PowerFailure => {
-            let all = if draws.percent(20) { hosts.ids() } else { vec![host] };
-            all.into_iter().for_each(|host| hosts.crash(host));
-            "power failures"
-        }
-        Kind::PowerFailureDuringWrite => {
-            disk.halt_after(disk.ops() + draws.log_uniform(1..=60) - 1);
-            "power failures during a write"
-        }
-        Kind::IoError => {
-            disk.fail_at(disk.ops() + draws.log_uniform(1..=60), Fault::Io);
-            "I/O errors"
-        }
-        Kind::Partition => {
-            let (outgoing, incoming) = *draws.pick(&[(true, true), (true, false), (false, true)]);
-            for other in hosts.ids().into_iter().filter(|_| draws.percent(75)) {
-                hosts.links.cut.extend(outgoing.then_some((host, other)));
-                hosts.links.cut.extend(incoming.then_some((other, host)));
+fn of_network(
+    hosts: &mut Hosts,
+    impaired: &mut Impaired,
+    action: Action,
+    [first, second]: [u64; 2],
+) -> Option<&'static str> {
+    let host = host_of(hosts, first);
+    Some(match action {
+        Action::Mute | Action::Deafen | Action::Isolate => {
+            for other in hosts_in(hosts, second) {
+                hosts.links.cut.extend((action != Action::Deafen).then_some((host, other)));
+                hosts.links.cut.extend((action != Action::Mute).then_some((other, host)));
             }
+            impaired.hosts.insert(host);
             "partitions"
         }
-        Kind::Loss => {
-            hosts.links.loss_percent = draws.log_uniform(1..=40);
+        Action::Cut => {
+            let other = host_of(hosts, second);
+            hosts.links.cut.extend([(host, other), (other, host)]);
+            impaired.hosts.extend([host, other]);
+            "links cut"
+        }
+        Action::Loss => {
+            hosts.links.loss_percent = first;
             "periods of frame loss"
         }
-        Kind::Duplication => {
-            hosts.links.duplicate_percent = draws.log_uniform(1..=40);
+        Action::Duplicates => {
+            hosts.links.duplicate_percent = first;
             "periods of late duplicates"
         }
-        Kind::Latency => {
-            hosts.links.jitter = draws.millis(1..=400);
+        Action::Latency => {
+            hosts.links.jitter = Duration::from_millis(first);
             "periods of high latency"
         }
-        Kind::Pause => {
-            hosts.pause(host, draws.millis(100..=4_000));
-            "processes paused"
+        Action::SlowLinks => {
+            set_links(hosts, host, second);
+            impaired.hosts.insert(host);
+            "periods of low bandwidth"
         }
-        Kind::Stall => {
-            hosts.stall(host, draws.millis(100..=12_000));
-            "disk stalls"
+        _ => return None,
+    })
+}
+
+fn of_disk(
+    hosts: &mut Hosts,
+    impaired: &mut Impaired,
+    action: Action,
+    [first, second]: [u64; 2],
+) -> Option<&'static str> {
+    let host = host_of(hosts, first);
+    let disk = hosts.disk(host);
+    Some(match action {
+        Action::CrashInWrite => {
+            disk.halt_after(disk.ops() + second.saturating_sub(1));
+            "power failures during a write"
         }
-        Kind::SlowJobs => {
-            hosts.job_delay = draws.millis(1..=1_000);
-            "periods of slow jobs"
+        Action::DiskFails => {
+            disk.fail_at(disk.ops() + second, Fault::Io);
+            "I/O errors"
         }
-        Kind::FullDisk => {
-            disk.set_capacity(disk.used() + draws.log_uniform(1..=100_000));
+        Action::Corrupt => {
+            corrupt(hosts, &mut Draws::new(Dice::new(second), Stream::Crash, 0), host)
+        }
+        Action::Stall => {
+            hosts.stall(host, Duration::from_millis(second));
+            "log stalls"
+        }
+        Action::HangDisk => {
+            hosts.set_disk_bandwidth(host, 0);
+            impaired.hosts.insert(host);
+            "hung disks"
+        }
+        Action::DiskFull => {
+            disk.set_capacity(disk.used() + second);
+            impaired.hosts.insert(host);
             "full disks"
         }
-        Kind::Corruption => corrupt(hosts, draws, host),
-    };
-    hosts.note(event, host);
+        Action::FillDisks => {
+            let disks = hosts.ids().into_iter().map(|host| hosts.disk(host));
+            disks.for_each(|disk| disk.set_capacity(disk.used() + first));
+            impaired.are_disks_full = true;
+            "periods with all disks full"
+        }
+        _ => return None,
+    })
+}
+
+fn of_process(
+    hosts: &mut Hosts,
+    impaired: &mut Impaired,
+    action: Action,
+    [first, second]: [u64; 2],
+) -> Option<&'static str> {
+    let host = host_of(hosts, first);
+    let replica = |hosts: &Hosts, group: u64| hosts.host(host)?.group::<Ledger>(group).ok();
+    Some(match action {
+        Action::Kill => {
+            hosts.kill(host);
+            impaired.hosts.insert(host);
+            "processes killed"
+        }
+        Action::Crash | Action::CrashAll => {
+            let all = if action == Action::Crash { vec![host] } else { hosts.ids() };
+            all.iter().for_each(|&host| hosts.crash(host));
+            impaired.hosts.extend(all);
+            "power failures"
+        }
+        Action::Restart => {
+            hosts.crash(host);
+            hosts.start(host);
+            "restarts"
+        }
+        Action::Pause => {
+            hosts.pause(host, Duration::from_millis(second));
+            "processes paused"
+        }
+        Action::SlowJobs => {
+            hosts.job_delay = Duration::from_millis(first);
+            "periods of slow jobs"
+        }
+        Action::Block => {
+            hosts.block(host, second);
+            impaired.blocked.insert((host, GroupId(second)));
+            "state machines blocked"
+        }
+        Action::Stop => {
+            if let Some(raft) = replica(hosts, second) {
+                hosts.spawn(async move { drop(raft.shutdown().await) });
+            }
+            impaired.stopped.insert((host, GroupId(second)));
+            "replicas stopped permanently"
+        }
+        Action::HangSnapshots => {
+            for group in LARGE_GROUPS {
+                hosts.set_costs(host, group, |costs| costs.snapshot = Duration::from_secs(3_600));
+                if let Some(raft) = replica(hosts, group) {
+                    hosts.spawn(async move { drop(raft.snapshot_now().await) });
+                }
+            }
+            impaired.snapshots.insert(host);
+            "hung snapshots"
+        }
+        _ => return None,
+    })
 }
 
 /// Corrupts a segment, a snapshot or the first copy of the registry while the host is down.
 fn corrupt(hosts: &mut Hosts, draws: &mut Draws, host: u64) -> &'static str {
     hosts.crash(host);
+    lock(&hosts.checker).replicas.on_corruption(host);
     let disk = hosts.disk(host);
     let mut files = disk.files();
     files.retain(|path| path.extension().is_some_and(|it| it == "wal" || it == "snap"));

@@ -28,13 +28,19 @@ use super::{
     environment::{Actor, Environment, address_of},
 };
 use crate::{
-    Dice, Draws, Failure, SimDisk, Stream,
+    Dice, Draws, Failure, Recorder, SimDisk, Stream,
     kernel::{Channel, EventId, EventQueue, MeteredDisk, Tasks, lock},
     world::node::Clock as Drift,
 };
 
 /// The number of recent events that a failure reports.
 const EVENTS_KEPT: usize = 60;
+
+/// The size of the shared log's segments.
+pub(super) const SEGMENT_BYTES: u64 = 64 << 10;
+
+/// The size limit of the append requests in random runs.
+pub(super) const APPEND_BYTES: usize = 32 << 10;
 
 /// The handles of the running hosts, as clients see them.
 pub(super) type Handles = Rc<RefCell<BTreeMap<u64, Host>>>;
@@ -76,6 +82,10 @@ pub struct Hosts {
     pub(super) handles: Handles,
     /// The maximum time that a job occupies its thread before it runs.
     pub(super) job_delay: Duration,
+    /// Receives the events of the traced group.
+    pub(super) recorder: Option<Recorder>,
+    /// The bound of each host's commands and entries.
+    memory_bytes_max: usize,
     queue_bytes: usize,
     configure: Box<dyn Fn(HostBuilder) -> HostBuilder>,
     machines: BTreeMap<u64, Machine>,
@@ -117,6 +127,8 @@ impl Hosts {
             checker: SharedChecker::default(),
             handles: Handles::default(),
             job_delay: Duration::from_micros(200),
+            recorder: None,
+            memory_bytes_max: usize::MAX,
             queue_bytes: 1 << 24,
             configure: Box::new(configure),
             machines: (1..=count).map(|host| (host, machine(host))).collect(),
@@ -161,12 +173,27 @@ impl Hosts {
     }
 
     /// Adds an event to the coverage and to the history that a failure reports.
-    pub(super) fn note(&mut self, event: &'static str, detail: impl fmt::Debug) {
-        lock(&self.checker).count(event);
+    pub(super) fn note(&mut self, event: &'static str, detail: impl fmt::Display) {
+        let (text, mut checker) = (format!("{event}: {detail}"), lock(&self.checker));
+        checker.count(event);
+        checker.replicas.trace.annotate(&text);
         if EVENTS_KEPT <= self.history.len() {
             self.history.pop_front();
         }
-        self.history.push_back(format!("{:.6} s: {event}: {detail:?}", self.now().as_secs_f64()));
+        self.history.push_back(format!("{:.6} s: {text}", self.now().as_secs_f64()));
+    }
+
+    /// Enables the checks that only random runs satisfy. Call this before starting any host.
+    pub(super) fn check_strictly(&mut self, memory_budget: usize, command_bytes: usize) {
+        self.memory_bytes_max = 2 * memory_budget + 2 * (APPEND_BYTES + command_bytes);
+        lock(&self.checker).is_strict = true;
+    }
+
+    pub(super) fn flush_trace(&mut self) {
+        let now = self.now();
+        if let Some(recorder) = &mut self.recorder {
+            lock(&self.checker).replicas.trace.flush(now, &self.links.cut, recorder);
+        }
     }
 
     pub(super) fn failure(&self, what: String) -> Failure {
@@ -202,7 +229,7 @@ impl Hosts {
         // Later hosts are known only to those that they contact.
         let peers =
             (1..=count.min(3)).chain((3 < host).then_some(host)).map(|id| (id, address_of(id)));
-        let options = LogOptions { segment_bytes: 64 << 10, seed, ..LogOptions::default() };
+        let options = LogOptions { segment_bytes: SEGMENT_BYTES, seed, ..LogOptions::default() };
         let builder = Host::builder(host).data_dir("data").peers(peers).log_options(options);
         let builder = Ledger::register(builder.apply_threads(threads), host, &self.checker, &meter);
         let builder = (self.configure)(builder.disk(disk).clock(self.environment.clock(drift)));
@@ -226,13 +253,13 @@ impl Hosts {
     /// Cuts a host's power. Unsynced writes may be lost or torn, and its peers are not notified.
     pub fn crash(&mut self, host: u64) {
         self.disk(host).crash(self.draws.bits());
-        self.end_process(host);
+        self.end_process(host, true);
     }
 
     /// Kills a host's process, which closes its connections and loses no data.
     pub fn kill(&mut self, host: u64) {
         self.disk(host).kill();
-        self.end_process(host);
+        self.end_process(host, false);
         let links = self.machines.keys().map(|&from| (from, host));
         lock(&self.environment.connections).disconnected.extend(links);
     }
@@ -247,7 +274,8 @@ impl Hosts {
         self.machine(host).disk = disk;
     }
 
-    fn end_process(&mut self, host: u64) {
+    fn end_process(&mut self, host: u64, has_lost_power: bool) {
+        lock(&self.checker).replicas.on_process_end(host, has_lost_power);
         let machine = self.machine(host);
         (machine.running, machine.paused_until) = (None, Timestamp(0));
         machine.disk_queue.clear();

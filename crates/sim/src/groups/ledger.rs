@@ -15,6 +15,9 @@ use kontiki::{
 use super::checker::{SharedChecker, State};
 use crate::kernel::{Meter, lock};
 
+/// The documented limit of a host's frozen snapshots.
+const FROZEN_MAX: usize = 4;
+
 /// The least time that a blocked batch takes, as its host measures it.
 const BLOCKED_TIME: Duration = Duration::from_millis(100);
 
@@ -91,7 +94,7 @@ impl Ledger {
         meter: &Meter,
     ) -> HostBuilder {
         [IN_MEMORY, PERSISTENT].into_iter().fold(builder, |builder, kind| {
-            let (checker, on_remove) = (Arc::clone(checker), Arc::clone(checker));
+            let [checker, on_remove, observed] = [checker; 3].map(Arc::clone);
             let meter = meter.clone();
             let machines = Machines::new(move |group| {
                 let (replica, is_persistent) = ((host, group), kind == PERSISTENT);
@@ -105,7 +108,16 @@ impl Ledger {
                 lock(&on_remove).on_removed((host, group));
                 Ok(())
             };
-            builder.machines_with(kind, machines.on_remove(remove))
+            let mut machines = machines.on_remove(remove);
+            if lock(&observed).is_strict {
+                machines = machines.observed_by(move |spec, recovered| {
+                    lock(&observed).on_open(host, spec, recovered);
+                    let (checker, replica, node) =
+                        (Arc::clone(&observed), (host, spec.group), spec.node);
+                    Box::new(move |observation| lock(&checker).observe(replica, node, observation))
+                });
+            }
+            builder.machines_with(kind, machines)
         })
     }
 
@@ -164,6 +176,8 @@ impl StateMachine for Ledger {
         checker.count("snapshots taken");
         checker.workload_of(self.replica).snapshots_taken += 1;
         let token = checker.frozen_on(host).token();
+        let is_bounded = !checker.is_strict || checker.frozen_on(host).now() <= FROZEN_MAX;
+        checker.require(is_bounded, || format!("guarantee B: host {host} has too many snapshots"));
         let (checker, meter) = (Arc::clone(&self.checker), self.meter.clone());
         Ok(LedgerSnapshot { token, state: self.state, costs, checker, meter })
     }

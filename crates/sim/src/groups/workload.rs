@@ -2,61 +2,82 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use kontiki::{GroupError, GroupId, Host, ProposeError, Raft, ReadMode, Timestamp};
+use kontiki::{GroupError, GroupId, Host, ProposeError, Raft, ReadError, ReadMode, Timestamp};
 
 use super::{
     Hosts, IN_MEMORY, Ledger, PERSISTENT, checker::SharedChecker, environment::Environment,
-    hosts::Handles,
+    hosts::Handles, scenario::Settings,
 };
 use crate::{Dice, Draws, Stream, kernel::lock};
 
-/// The most groups that a run creates.
-const GROUPS_MAX: u64 = 24;
+/// The most groups that the operators create.
+pub(super) const GROUPS_MAX: u64 = 24;
 
 #[derive(Clone)]
-struct Client {
-    environment: Environment,
-    handles: Handles,
-    checker: SharedChecker,
+pub(super) struct Client {
+    pub(super) environment: Environment,
+    pub(super) handles: Handles,
+    pub(super) checker: SharedChecker,
+    pub(super) draws: Draws,
+    dice: Dice,
     host_count: u64,
     /// The number of group IDs in use.
     groups: Rc<Cell<u64>>,
     last_command: Rc<Cell<u64>>,
-    draws: Draws,
+    last_client: Rc<Cell<u64>>,
     pause_millis_max: u64,
     until: Timestamp,
 }
 
-/// Starts clients that stop after `duration`.
-pub(super) fn spawn(hosts: &mut Hosts, shape: &mut Draws, duration: Duration) {
+/// Starts the clients and operators that run until the transient faults end. Returns an idle client.
+pub(super) fn spawn(hosts: &mut Hosts, settings: &Settings) -> Client {
+    let dice = Dice::new(settings.seed);
     let template = Client {
         environment: hosts.environment.clone(),
         handles: Rc::clone(&hosts.handles),
         checker: hosts.checker.clone(),
-        host_count: hosts.ids().len() as u64,
+        draws: Draws::new(dice, Stream::Client, 0),
+        dice,
+        host_count: settings.hosts,
         groups: Rc::default(),
         last_command: Rc::default(),
-        draws: shape.clone(),
+        last_client: Rc::default(),
         pause_millis_max: 0,
-        until: hosts.environment.now() + duration,
+        until: hosts.environment.now() + Duration::from_micros(settings.fault_micros),
     };
-    let dice = Dice::new(shape.bits());
-    let (founded, command_bytes) =
-        (shape.log_uniform(1..=GROUPS_MAX / 2), shape.log_uniform(8..=20_000));
-    let (clients, operators) = (shape.within(1..=6), shape.within(1..=3));
-    for number in 0..clients + operators {
-        let draws = Draws::new(dice, Stream::Client, number);
+    hosts.spawn(template.fork().create_initial(settings.groups));
+    for number in 0..settings.clients + settings.operators {
+        let mut client = template.fork();
         // Long pauses let groups quiesce.
-        let pause_millis_max = shape.log_uniform(100..=8_000);
-        let client = Client { draws, pause_millis_max, ..template.clone() };
-        match number < clients {
-            true => hosts.spawn(client.run(command_bytes)),
-            false => hosts.spawn(client.operate(founded)),
+        client.pause_millis_max = client.draws.log_uniform(100..=8_000);
+        match number < settings.clients {
+            true => hosts.spawn(client.run(settings.command_bytes)),
+            false => hosts.spawn(client.operate()),
         }
     }
+    template
 }
 
 impl Client {
+    /// Returns a copy with its own random numbers.
+    pub(super) fn fork(&self) -> Self {
+        self.last_client.set(self.last_client.get() + 1);
+        Self {
+            draws: Draws::new(self.dice, Stream::Client, self.last_client.get()),
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn group_count(&self) -> u64 {
+        self.groups.get()
+    }
+
+    /// Returns an unused group ID.
+    pub(super) fn next_group(&self) -> GroupId {
+        self.groups.set(self.groups.get() + 1);
+        GroupId(self.groups.get())
+    }
+
     /// Returns `false` once the workload has ended.
     async fn pause(&mut self) -> bool {
         let pause = Duration::from_millis(self.draws.log_uniform(1..=self.pause_millis_max));
@@ -83,35 +104,53 @@ impl Client {
     async fn run(mut self, command_bytes_max: u64) {
         while self.pause().await {
             let Some((_, group, Ok(raft))) = self.any_replica() else { continue };
-            let floor = lock(&self.checker).acknowledged(group);
             if self.draws.percent(65) {
-                self.write(&raft, group, command_bytes_max, floor).await;
-                continue;
-            }
-            let mode = *self.draws.pick(&[ReadMode::ReadIndex, ReadMode::Lease]);
-            if let Ok(count) = raft.read_with(mode, Ledger::count).await {
-                lock(&self.checker).on_response(group, floor, count);
-                self.count("reads", true);
+                let count = self.draws.log_uniform(1..=6);
+                let sizes: Vec<u64> =
+                    (0..count).map(|_| self.draws.log_uniform(8..=command_bytes_max)).collect();
+                self.write(&raft, group, &sizes).await;
+            } else {
+                let mode = *self.draws.pick(&[ReadMode::ReadIndex, ReadMode::Lease]);
+                drop(self.read(&raft, group, mode).await);
             }
         }
     }
 
-    async fn write(&mut self, raft: &Raft<Ledger>, group: GroupId, bytes_max: u64, floor: u64) {
-        let first = self.last_command.get() + 1;
-        self.last_command.set(first + self.draws.log_uniform(1..=6) - 1);
-        let ids = first..=self.last_command.get();
-        let commands: Vec<Vec<u8>> = (ids.clone())
-            .map(|id| {
+    pub(super) async fn read(
+        &self,
+        raft: &Raft<Ledger>,
+        group: GroupId,
+        mode: ReadMode,
+    ) -> Result<(), ReadError> {
+        let floor = lock(&self.checker).acknowledged(group);
+        let count = raft.read_with(mode, Ledger::count).await?;
+        lock(&self.checker).on_response(group, floor, count);
+        self.count("reads", true);
+        Ok(())
+    }
+
+    /// Proposes commands of the given sizes. Returns the last error, if any.
+    pub(super) async fn write(
+        &self,
+        raft: &Raft<Ledger>,
+        group: GroupId,
+        sizes: &[u64],
+    ) -> Option<ProposeError> {
+        let floor = lock(&self.checker).acknowledged(group);
+        let first = self.last_command.replace(self.last_command.get() + sizes.len() as u64) + 1;
+        let commands: Vec<Vec<u8>> = (first..)
+            .zip(sizes)
+            .map(|(id, &size)| {
                 let mut command = id.to_le_bytes().to_vec();
                 // Zeros make the log mask its frames.
-                command
-                    .resize(usize::try_from(self.draws.log_uniform(8..=bytes_max)).unwrap_or(8), 0);
+                command.resize(usize::try_from(size).unwrap_or(8), 0);
                 command
             })
             .collect();
-        for (id, result) in ids.zip(raft.propose_many(commands).await) {
+        let mut last_error = None;
+        for (id, result) in (first..).zip(raft.propose_many(commands).await) {
             let mut checker = lock(&self.checker);
-            match result {
+            match &result {
                 Ok(applied) => {
                     checker.on_response(group, floor + 1, applied.response);
                     checker.count("acknowledged writes");
@@ -122,21 +161,23 @@ impl Client {
                 }
                 Err(_) => checker.count("writes with an unknown outcome"),
             }
+            last_error = result.err().or(last_error);
+        }
+        last_error
+    }
+
+    async fn create_initial(mut self, count: u64) {
+        while self.groups.get() < count && self.environment.now() <= self.until {
+            self.create().await;
         }
     }
 
-    async fn operate(mut self, founded: u64) {
-        loop {
-            let is_founding = self.groups.get() < founded && self.environment.now() < self.until;
-            if is_founding || (self.groups.get() < GROUPS_MAX && self.draws.percent(8)) {
+    async fn operate(mut self) {
+        while self.pause().await {
+            if self.groups.get() < GROUPS_MAX && self.draws.percent(8) {
                 self.create().await;
             }
-            if !is_founding && !self.pause().await {
-                return;
-            }
-            let Some((host, group, raft)) = self.any_replica().filter(|_| !is_founding) else {
-                continue;
-            };
+            let Some((host, group, raft)) = self.any_replica() else { continue };
             let other = |client: &mut Self| client.draws.within(1..=client.host_count);
             match (self.draws.below(100), raft) {
                 (_, Err(_)) => {
@@ -155,8 +196,7 @@ impl Client {
     }
 
     async fn create(&mut self) {
-        let group = self.groups.get() + 1;
-        self.groups.set(group);
+        let group = self.next_group();
         let Some(host) = self.any_host() else { return };
         let mut founders = vec![host.id().0];
         while founders.len() < 3 {

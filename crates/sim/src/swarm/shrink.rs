@@ -4,16 +4,20 @@
 //! debugging), then clients, then whole classes of weather. What remains is what a person has to
 //! understand.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use super::{Scenario, play};
-use crate::{report::trace::Failure, world::network::NetworkSettings};
+use crate::{
+    kernel::{Candidate, Search},
+    report::trace::Failure,
+    world::network::NetworkSettings,
+};
 
 /// The result of minimizing a failing scenario.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub struct Shrunk<S = Scenario> {
     /// The minimized scenario.
-    pub scenario: Scenario,
+    pub scenario: S,
     /// The failure message of the minimized scenario.
     pub what: String,
     /// The number of candidate scenarios that were run.
@@ -46,17 +50,10 @@ pub fn shrink(
     tries_max: u64,
     fails: &mut dyn FnMut(&Scenario) -> Option<(Duration, String)>,
 ) -> Option<Shrunk> {
-    let (at, what) = fails(scenario)?;
-    let mut search = Search {
-        best: Shrunk { scenario: scenario.clone(), what: what.clone(), tries: 1 },
-        kind: kind_of(&what),
-        at,
-        tries_max,
-        fails,
-    };
+    let mut search = Search::start(scenario, tries_max, fails)?;
     search.cut_time();
     search.cut_steps();
-    search.calm_weather();
+    calm_weather(&mut search);
     search.cut_steps();
     Some(search.best)
 }
@@ -77,86 +74,46 @@ pub fn fails_here(scenario: &Scenario) -> Option<(Duration, String)> {
     }
 }
 
-struct Search<'a> {
-    best: Shrunk,
-    kind: String,
-    at: Duration,
-    tries_max: u64,
-    fails: &'a mut dyn FnMut(&Scenario) -> Option<(Duration, String)>,
+impl Candidate for Scenario {
+    fn step_count(&self) -> usize {
+        self.steps.len()
+    }
+
+    fn remove_steps(&mut self, range: Range<usize>) {
+        self.steps.drain(range);
+    }
+
+    fn end_after(&mut self, at: Duration) {
+        self.steps.retain(|step| step.at <= at);
+        if at < self.end {
+            self.end = at + Duration::from_millis(1);
+        }
+    }
 }
 
-impl Search<'_> {
-    /// Keeps the candidate if it fails in the same way.
-    fn attempt(&mut self, candidate: Scenario) -> bool {
-        if self.tries_max <= self.best.tries {
-            return false;
-        }
-        self.best.tries += 1;
-        match (self.fails)(&candidate) {
-            Some((at, what)) if kind_of(&what) == self.kind => {
-                self.at = at;
-                self.best.what = what;
-                self.best.scenario = candidate;
-                true
-            }
-            _ => false,
+fn calm_weather(search: &mut Search<'_, Scenario>) {
+    while 1 < search.best.scenario.clients {
+        let mut candidate = search.best.scenario.clone();
+        candidate.clients -= 1;
+        if !search.attempt(candidate) {
+            break;
         }
     }
-
-    /// What comes after the failure has no part in it.
-    fn cut_time(&mut self) {
-        let mut candidate = self.best.scenario.clone();
-        let at = self.at;
-        candidate.steps.retain(|step| step.at <= at);
-        if at < candidate.end {
-            candidate.end = at + Duration::from_millis(1);
-        }
-        self.attempt(candidate);
-    }
-
-    fn cut_steps(&mut self) {
-        let mut size = self.best.scenario.steps.len().div_ceil(2);
-        while 0 < size {
-            let mut from = 0;
-            while from < self.best.scenario.steps.len() {
-                let mut candidate = self.best.scenario.clone();
-                let to = (from + size).min(candidate.steps.len());
-                candidate.steps.drain(from..to);
-                if !self.attempt(candidate) {
-                    from += size;
-                }
-                if self.tries_max <= self.best.tries {
-                    return;
-                }
-            }
-            size /= 2;
-        }
-    }
-
-    fn calm_weather(&mut self) {
-        while 1 < self.best.scenario.clients {
-            let mut candidate = self.best.scenario.clone();
-            candidate.clients -= 1;
-            if !self.attempt(candidate) {
-                break;
-            }
-        }
-        let changes: [fn(&mut Scenario); 9] = [
-            |s| s.setup.network = NetworkSettings::reliable(),
-            |s| s.setup.network.loss = 0,
-            |s| s.setup.network.duplicates = 0,
-            |s| s.setup.network.stragglers = 0,
-            |s| s.setup.network.has_long_reordering = false,
-            |s| s.setup.stalls = 0,
-            |s| s.setup.clock_drift = 0,
-            |s| s.setup.timer_lateness = Duration::ZERO,
-            |s| s.setup.has_stores = false,
-        ];
-        for change in changes {
-            let mut candidate = self.best.scenario.clone();
-            change(&mut candidate);
-            self.attempt(candidate);
-        }
+    let changes: [fn(&mut Scenario); 9] = [
+        |s| s.setup.network = NetworkSettings::reliable(),
+        |s| s.setup.network.loss = 0,
+        |s| s.setup.network.duplicates = 0,
+        |s| s.setup.network.stragglers = 0,
+        |s| s.setup.network.has_long_reordering = false,
+        |s| s.setup.stalls = 0,
+        |s| s.setup.clock_drift = 0,
+        |s| s.setup.timer_lateness = Duration::ZERO,
+        |s| s.setup.has_stores = false,
+    ];
+    for change in changes {
+        let mut candidate = search.best.scenario.clone();
+        change(&mut candidate);
+        search.attempt(candidate);
     }
 }
 

@@ -30,6 +30,7 @@ pub(super) enum Event {
 impl Hosts {
     /// Runs the next event. Returns `false` if there is none before `until`.
     pub(super) fn step(&mut self, until: Timestamp) -> Result<bool, Failure> {
+        self.flush_trace();
         self.schedule_requests();
         let violation = lock(&self.checker).violation.clone();
         violation.map_or(Ok(()), |what| Err(self.failure(what)))?;
@@ -120,8 +121,14 @@ impl Hosts {
         };
         if matches!(actor, Actor::Engine(_)) {
             let next = running.parts.engine.turn(&waker);
+            let (bytes, bytes_max) = (running.parts.memory_bytes(), self.memory_bytes_max);
+            lock(&self.checker).require(bytes <= bytes_max, || {
+                format!("guarantee B: host {} uses {bytes} of {bytes_max} bytes", process.0)
+            });
             self.on_next(process, actor, next);
-            self.observe(process.0);
+            if self.observes_replicas {
+                self.observe(process.0);
+            }
             return self.check_disk(process.0);
         }
         if let Some(was_woken) = running.busy.get_mut(&actor) {
@@ -164,9 +171,9 @@ impl Hosts {
         }
     }
 
-    /// Checks a host's replicas after a turn of its engine.
-    fn observe(&mut self, id: u64) {
-        let Some(host) = self.host(id).filter(|_| self.observes_replicas) else { return };
+    /// Checks a host's replicas through its handle.
+    pub(in crate::groups) fn observe(&mut self, id: u64) {
+        let Some(host) = self.host(id) else { return };
         for group in host.groups() {
             let mut checker = lock(&self.checker);
             match host.group::<Ledger>(group) {

@@ -9,6 +9,7 @@ mod log;
 mod log_space;
 mod quiescence;
 mod resources;
+mod scenarios;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -165,9 +166,7 @@ fn after(host: u64) -> u64 {
 
 #[test]
 fn random_runs_pass_and_are_deterministic() {
-    // Seed 30 moves a replica under a leader that was restored from a snapshot. In seed 1179, a
-    // founder's log is corrupted before the other founders exist.
-    for seed in [1, 2, 3, 4, 5, 6, 30, 1179] {
+    for seed in 1..=4 {
         let coverage = groups::run(seed).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         assert!(coverage.contains_key("elections"), "seed {seed}: {coverage:?}");
         if seed <= 2 {

@@ -1,0 +1,62 @@
+//! Random runs are saved, replayed, minimized and traced.
+
+use std::{cell::RefCell, rc::Rc};
+
+use kontiki_sim::{
+    JsonTrace, Listeners,
+    groups::{self, Scenario},
+};
+
+/// Only the two kills matter: they leave group 1 without a quorum.
+const NO_QUORUM: &str = "kontiki groups scenario 1
+set focus 9
+set fault-micros 2000000
+set memory-budget 1000000
+set queue-bytes 1000000
+set snapshot-after-bytes 100000
+set busy-rate 500
+at 500000 latency 20
+at 900000 stall 3 200
+steady 0 kill 1
+steady 100000 duplicates 5
+steady 200000 kill 2
+steady 21000000 heal
+";
+
+#[test]
+fn a_scenario_is_parsed_as_it_was_written() {
+    for scenario in (1..200).map(groups::draw) {
+        assert_eq!(scenario.to_string().parse(), Ok(scenario));
+    }
+    for line in ["set hosts 0", "set colour 1", "at 5 crash", "at 5 crash 1 2", "later 5 heal"] {
+        let error = format!("kontiki groups scenario 1\n{line}").parse::<Scenario>().unwrap_err();
+        assert_eq!((error.line, error.text.as_str()), (2, line));
+    }
+    assert!("kontiki scenario 1".parse::<Scenario>().is_err());
+}
+
+#[test]
+fn a_failing_run_is_minimized_and_traced() {
+    let scenario: Scenario = NO_QUORUM.parse().unwrap();
+    let mut fails = |it: &Scenario| {
+        let failure = groups::play(it).err()?;
+        Some((failure.at, failure.what))
+    };
+    let shrunk = groups::shrink(&scenario, 40, &mut fails).unwrap();
+    assert!(shrunk.what.starts_with("guarantee C"), "{}", shrunk.what);
+    let text = shrunk.scenario.to_string();
+    assert!(text.contains("set focus 1\n") && text.contains("kill 1") && text.contains("kill 2"));
+    assert!(shrunk.scenario.step_count() <= 3, "{text}");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut listeners = Listeners::default();
+    listeners.add(Rc::new(RefCell::new(JsonTrace::new(file.reopen().unwrap()))));
+    let failure = groups::play_traced(&shrunk.scenario, ("test", ""), &listeners).unwrap_err();
+    assert_eq!(failure.what, shrunk.what);
+    let trace = std::fs::read_to_string(file.path()).unwrap();
+    for event in
+        ["open", "role", "send", "receive", "write", "durable", "commit", "kill", "failure"]
+    {
+        assert!(trace.contains(&format!("\"event\":\"{event}\"")), "no {event} event");
+    }
+}
