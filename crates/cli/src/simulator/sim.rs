@@ -1,7 +1,7 @@
-//! `kontiki sim`: random worlds with every fault there is, until one breaks a rule.
+//! `kontiki sim`: runs randomized simulations with fault injection, and checks their invariants.
 
 use std::{
-    fs,
+    fmt, fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -12,10 +12,10 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_sim::{
-    fail_on_panic, groups,
+    Listeners, fail_on_panic, groups,
     scenario::Scenario,
     server,
-    swarm::{self, Kind, Options, Progress, Report},
+    swarm::{self, Kind, Options, Progress, Report, Shrunk},
 };
 
 use crate::{
@@ -23,17 +23,17 @@ use crate::{
     simulator::run_files::{RunFileArgs, draw_failure, make_dir},
 };
 
-/// A bar that moves more often than this cannot be followed, and costs time.
+/// The refresh rate of the progress bar. A higher one is unreadable and costs CPU time.
 const DRAWS_PER_SECOND: u8 = 10;
 
-/// Without a terminal a line is written so often.
+/// The interval between progress lines without a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(30);
 
-/// How many scenarios are tried to make a failing one smaller.
+/// The maximum number of candidates to try when minimizing a failing scenario.
 const SHRINK_TRIES: u64 = 400;
 
-/// So many worlds should meet every class of events: a run that has not, checks less than it
-/// seems to. The rarest is met by one in a thousand.
+/// A campaign of this many runs must reach every class of event. Otherwise, its coverage is lower
+/// than it appears. The rarest class occurs in about one run in a thousand.
 const LARGE_RUN: u64 = 10_000;
 
 #[derive(Args, Debug)]
@@ -50,8 +50,8 @@ pub(crate) struct SimArgs {
     #[arg(long)]
     server: bool,
 
-    /// Simulate hosts with many Raft groups; replay a failed run with --seed SEED --seeds 1
-    #[arg(long, conflicts_with_all = ["server", "with", "replay", "shrink"])]
+    /// Simulate hosts with many Raft groups
+    #[arg(long, conflicts_with_all = ["server", "with"])]
     groups: bool,
 
     /// Number of runs (default: 100, or as many as fit in --minutes)
@@ -96,8 +96,8 @@ fn kind(word: &str) -> Result<Kind, String> {
     known().find(|kind| kind.word() == word).ok_or_else(|| format!("expected one of {}", names()))
 }
 
-/// Runs worlds and prints what they have seen. Fails if a world failed, or if many worlds never
-/// met some class of events.
+/// Runs the simulations and prints their statistics. Fails if a run failed, or if a large campaign
+/// never reached some class of event.
 pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     if let Some(path) = &args.replay {
         return replay(path, &args.files, stdout);
@@ -117,14 +117,14 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         jobs: args.jobs,
         kinds: args.with.clone(),
     };
-    if args.groups {
-        return run_groups(&options, stdout);
-    }
     make_dir(&args.out)?;
-    speak_before_abort(args.out.clone());
+    minimize_before_abort(args.out.clone());
+    if args.groups {
+        return run_groups(&options, &args.out, stdout);
+    }
     let (report, rows) = with_bar(&options, |show| run_scenarios(&options, args.server, show));
     write_report(&report, &rows, stdout)?;
-    // All of them before the first is made smaller, which takes long.
+    // Report all failures first, because minimization is slow.
     for failed in &report.failures {
         fs::write(scenario_path(&args.out, failed.seed), failed.scenario.to_string())?;
         writeln!(stdout, "\nseed {}:\n{}", failed.seed, failed.text)?;
@@ -150,22 +150,19 @@ fn scenario_path(dir: &Path, seed: u64) -> PathBuf {
     dir.join(format!("failure-{seed}.scn"))
 }
 
-fn run_groups(options: &Options, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-    let former = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        former(panic);
-        if let Some(seed) = groups::current_seed() {
-            drop(writeln!(io::stderr(), "the run with seed {seed} panicked"));
-        }
-    }));
+fn run_groups(options: &Options, out: &Path, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let report = with_bar(options, |show| groups::run_many(options, show));
     let (passed, failed) = (report.passed, report.failures.len());
     writeln!(stdout, "{passed} runs passed, {failed} failed in {} s", report.real_time.as_secs())?;
     for (what, count) in &report.coverage {
         writeln!(stdout, "{count:>14}  {what}")?;
     }
-    for (seed, failure) in &report.failures {
+    for (&seed, failure) in &report.failures {
+        fs::write(scenario_path(out, seed), groups::draw(seed).to_string())?;
         writeln!(stdout, "\nseed {seed}:\n{failure}")?;
+    }
+    for &seed in report.failures.keys() {
+        shrink_file(&scenario_path(out, seed), stdout)?;
     }
     if failed == 0 { Ok(()) } else { Err(Failure::new(format!("{failed} runs failed"))) }
 }
@@ -241,10 +238,62 @@ fn write_report(
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Scenario, Failure> {
+/// The contents of a scenario file. Its heading selects the simulation.
+enum Saved {
+    Cluster(Box<Scenario>),
+    Groups(Box<groups::Scenario>),
+}
+
+impl Saved {
+    fn play(&self) -> Result<(), kontiki_sim::Failure> {
+        match self {
+            Self::Cluster(scenario) => swarm::play(scenario).map(drop),
+            Self::Groups(scenario) => groups::play(scenario).map(drop),
+        }
+    }
+
+    fn play_traced(
+        &self,
+        (name, command): (String, String),
+        listeners: &Listeners,
+    ) -> Result<(), kontiki_sim::Failure> {
+        match self {
+            Self::Cluster(it) => swarm::play_told(it, (name, command), listeners).map(drop),
+            Self::Groups(it) => groups::play_traced(it, (&name, &command), listeners).map(drop),
+        }
+    }
+
+    /// Returns the minimized text, and the number of steps before and after. Each candidate is
+    /// written to the file `candidate`.
+    fn shrink(&self, candidate: &Path) -> Option<(Shrunk<String>, [usize; 2])> {
+        let fails = |it: &dyn fmt::Display, end| {
+            replay_in_subprocess(it, end, candidate).unwrap_or_default()
+        };
+        Some(match self {
+            Self::Cluster(before) => {
+                let Shrunk { scenario, what, tries } =
+                    swarm::shrink(before, SHRINK_TRIES, &mut |it| fails(it, it.end))?;
+                let steps = [before.steps.len(), scenario.steps.len()];
+                (Shrunk { scenario: scenario.to_string(), what, tries }, steps)
+            }
+            Self::Groups(before) => {
+                let Shrunk { scenario, what, tries } =
+                    groups::shrink(before, SHRINK_TRIES, &mut |it| fails(it, Duration::MAX))?;
+                let steps = [before.step_count(), scenario.step_count()];
+                (Shrunk { scenario: scenario.to_string(), what, tries }, steps)
+            }
+        })
+    }
+}
+
+fn read(path: &Path) -> Result<Saved, Failure> {
     let text = fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-    text.parse().map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+    let saved = match groups::Scenario::is_format_of(&text) {
+        true => text.parse().map(Box::new).map(Saved::Groups),
+        false => text.parse().map(Box::new).map(Saved::Cluster),
+    };
+    saved.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
 fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
@@ -254,14 +303,14 @@ fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result
         let files = args.create(&name)?;
         fail_on_panic();
         let command = format!("kontiki sim --replay {}", path.display());
-        let played = swarm::play_told(&scenario, (name, command), &files.listeners);
+        let played = scenario.play_traced((name, command), &files.listeners);
         files.finish(stdout)?;
         played
     } else {
-        swarm::play(&scenario)
+        scenario.play()
     };
     match played {
-        Ok(_) => {
+        Ok(()) => {
             writeln!(stdout, "{}: passed", path.display())?;
             Ok(())
         }
@@ -275,23 +324,21 @@ fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result
     }
 }
 
-/// What stands before the time and the reason in the last line of a replay that fails.
+/// The prefix of a failed replay's last line. The time and the reason follow it.
 const FAILED_AT: &str = "failed at ";
 
-/// Makes a scenario smaller. Each candidate is played by a process of its own, for one that
-/// breaks an assertion ends its process.
+/// Minimizes a scenario. Each candidate runs in a subprocess, because a failed assertion aborts its
+/// process.
 fn shrink_file(path: &Path, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let scenario = read(path)?;
     let candidate = path.with_extension("tmp");
-    let mut fails = |scenario: &Scenario| play_apart(scenario, &candidate).unwrap_or_default();
-    let shrunk = swarm::shrink(&scenario, SHRINK_TRIES, &mut fails);
-    drop(fs::remove_file(&candidate)); // it may never have been written
-    let Some(shrunk) = shrunk else {
+    let shrunk = scenario.shrink(&candidate);
+    drop(fs::remove_file(&candidate)); // the file may not exist
+    let Some((shrunk, [before, after])) = shrunk else {
         writeln!(stdout, "cannot minimize {}: the failure did not reproduce", path.display())?;
         return Ok(());
     };
-    fs::write(path, shrunk.scenario.to_string())?;
-    let (before, after) = (scenario.steps.len(), shrunk.scenario.steps.len());
+    fs::write(path, &shrunk.scenario)?;
     writeln!(stdout, "{}", shrunk.what)?;
     writeln!(stdout, "minimized from {before} to {after} steps in {} attempts", shrunk.tries)?;
     writeln!(stdout, "to replay: kontiki sim --replay {}", path.display())?;
@@ -300,8 +347,12 @@ fn shrink_file(path: &Path, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     Ok(())
 }
 
-/// When and how a scenario fails, if it does.
-fn play_apart(scenario: &Scenario, path: &Path) -> io::Result<Option<(Duration, String)>> {
+/// Returns when and how a scenario fails, if it does. A panic is reported at the time `end`.
+fn replay_in_subprocess(
+    scenario: &dyn fmt::Display,
+    end: Duration,
+    path: &Path,
+) -> io::Result<Option<(Duration, String)>> {
     fs::write(path, scenario.to_string())?;
     let output = Command::new(std::env::current_exe()?)
         .args(["sim", "--replay"])
@@ -317,25 +368,27 @@ fn play_apart(scenario: &Scenario, path: &Path) -> io::Result<Option<(Duration, 
         let (at, what) = line.split_once(' ').unwrap_or(("0", line));
         return Ok(Some((Duration::from_micros(at.parse().unwrap_or(0)), what.to_owned())));
     }
-    // A panic says where it was, and in the next line why.
+    // A panic prints its location, and then its message on the next line.
     let mut lines = complained.lines().skip_while(|line| !line.contains("panicked at"));
     let place = lines.next().unwrap_or("a panic").split("panicked at").last().unwrap_or_default();
     let why = lines.next().unwrap_or_default();
-    Ok(Some((scenario.end, format!("panic at{place} {why}"))))
+    Ok(Some((end, format!("panic at{place} {why}"))))
 }
 
-/// A broken assertion ends this process. Before it does, the scenario is written down and made
-/// smaller by another one.
-fn speak_before_abort(out: PathBuf) {
+/// A failed assertion aborts this process. Before it does, the panic hook saves the scenario and
+/// minimizes it in a subprocess.
+fn minimize_before_abort(out: PathBuf) {
     let former = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         former(panic);
-        let Some(scenario) = swarm::current() else { return };
-        let path = scenario_path(&out, scenario.setup.seed);
-        let seed = scenario.setup.seed;
+        let of_cluster = swarm::current().map(|it| (it.setup.seed, it.to_string()));
+        let of_groups =
+            || groups::current_seed().map(|seed| (seed, groups::draw(seed).to_string()));
+        let Some((seed, scenario)) = of_cluster.or_else(of_groups) else { return };
+        let path = scenario_path(&out, seed);
         drop(writeln!(io::stderr(), "the run with seed {seed} panicked; see {}", path.display()));
         let Ok(program) = std::env::current_exe() else { return };
-        if fs::write(&path, scenario.to_string()).is_ok() {
+        if fs::write(&path, scenario).is_ok() {
             drop(Command::new(program).args(["sim", "--shrink"]).arg(&path).status());
         }
     }));
