@@ -170,4 +170,38 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "drop((ticket, purge)); self.report_written(group, queued.jobs);",
         )],
     ),
+    log(
+        "groups: never purge a disk that is full of applied entries (regression)",
+        &[
+            ("SharedLog::request_all_purges", "0 < log.bytes", "false && 0 < log.bytes"),
+            (
+                "SharedLog::collect_garbage",
+                "log.bytes_max.min(affordable)",
+                "log.bytes_max.max(affordable.min(0))",
+            ),
+        ],
+    ),
+    log(
+        "groups: let a stopped replica pin the oldest segment (regression)",
+        &[("Collector::step", "pass.may_rewrite.then", "false.then")],
+    ),
+    log(
+        "groups: let a blocked replica grow the log without limit (regression)",
+        &[("Quota::pending", "is_over && has_grown", "false && is_over && has_grown")],
+    ),
+    host(
+        "groups: leave a deposed leader quiescent behind a broken link (regression)",
+        &[
+            (
+                "on_pre_vote",
+                "self.quiescence.acknowledged",
+                "self.quiescence.acknowledged.filter(|_| false)",
+            ),
+            (
+                "wake_leader",
+                "self.quiescence.acknowledged.take()",
+                "self.quiescence.acknowledged.take().filter(|_| false)",
+            ),
+        ],
+    ),
 ];
