@@ -516,6 +516,10 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
         self.outputs.transfers.push(TransferOrder::Send(transfer));
     }
 
+    fn snapshot_bytes(&self) -> Option<u64> {
+        Some(self.files.snapshots().newest()?.bytes)
+    }
+
     fn cancel_snapshot(&mut self, to: NodeId, session: Session) {
         self.outputs.transfers.push(TransferOrder::Cancel(to, session));
     }
