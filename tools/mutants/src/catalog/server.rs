@@ -32,8 +32,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
             ("admit", "if needs_barrier {", "if needs_barrier && access != Access::Linearizable {"),
             (
                 "admit",
-                "Ok(permit)",
-                "if access == Access::Linearizable { service.read_barrier().await?; } Ok(permit)",
+                "result => result?",
+                "result => {
+                    let memory = result?;
+                    if access == Access::Linearizable { service.read_barrier().await?; }
+                    memory
+                }",
             ),
             ("check_response", "self.recheck(service)", "Ok(())"),
         ],

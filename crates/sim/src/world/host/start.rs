@@ -157,7 +157,7 @@ impl World {
         self.lost_states += u64::from(!position.has_state);
         let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
         let store = opened.identity.store;
-        let node = self.new_node((replica, start), store, clock.at(self.now));
+        let node = self.new_node(id, store, (replica, start), clock.at(self.now));
         let server = self.node_mut(id);
         server.kv_is_lost = !position.has_state;
         server.incarnations += 1;
@@ -190,11 +190,12 @@ impl World {
 
     fn new_node(
         &self,
-        parts: (Replica, Start),
+        id: NodeId,
         store: StoreId,
+        parts: (Replica, Start),
         now: Timestamp,
     ) -> SteppedNode<SimMachine> {
-        let identity = NodeIdentity { id: parts.0.id(), cluster: CLUSTER_ID, store };
+        let identity = NodeIdentity { id, cluster: CLUSTER_ID, store };
         let queue_bytes_max = self.setup.config.uncommitted_bytes_max;
         SteppedNode::new(parts, identity, self.settings(), queue_bytes_max, now)
     }
