@@ -1,8 +1,6 @@
 //! The server lifecycle: starts, recovers and stops the store, the Raft node and the listeners.
 
 mod bootstrap;
-#[cfg(test)]
-mod full_disk;
 mod http_port;
 pub(crate) mod inspect;
 pub(crate) mod listener;
@@ -512,6 +510,9 @@ async fn removed(service: &Service) {
         service.signals.removed.notified().await;
     }
 }
+
+#[cfg(test)]
+mod full_disk;
 
 #[cfg(test)]
 mod tests {

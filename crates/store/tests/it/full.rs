@@ -6,6 +6,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
     thread,
     time::Duration,
@@ -30,6 +31,8 @@ struct Filling {
     is_full: Arc<AtomicBool>,
     /// The sequence of file removals and directory syncs.
     of_names: Arc<Mutex<Vec<&'static str>>>,
+    /// Notified of each such operation.
+    listener: Arc<Mutex<Option<mpsc::Sender<()>>>>,
 }
 
 #[derive(Debug)]
@@ -49,6 +52,23 @@ impl Filling {
 
     fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         Arc::new(FillingFile { file, is_full: Arc::clone(&self.is_full) })
+    }
+
+    fn record(&self, operation: &'static str) {
+        self.of_names.lock().push(operation);
+        self.listener.lock().take_if(|listener| listener.send(()).is_err());
+    }
+
+    /// Checks `condition` after each directory operation of the writer thread, until it holds.
+    fn eventually(&self, condition: impl Fn() -> bool) -> bool {
+        let (listener, operations) = mpsc::channel();
+        *self.listener.lock() = Some(listener);
+        for _ in 0..10_000 {
+            if condition() || operations.recv_timeout(PATIENCE).is_err() {
+                break;
+            }
+        }
+        condition()
     }
 
     fn store(&self) -> Store {
@@ -85,12 +105,12 @@ impl Disk for Filling {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.of_names.lock().push("remove");
+        self.record("remove");
         self.disk.remove(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.of_names.lock().push("sync");
+        self.record("sync");
         self.disk.sync_dir(dir)
     }
 
@@ -291,18 +311,9 @@ fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
     let size = store.size_bytes();
     // Each attempt to replace `STATE` begins by removing its temporary file.
     disk.of_names.lock().clear();
-    assert!(eventually(|| 3 <= disk.of_names.lock().len()), "the compaction is not retried");
+    assert!(disk.eventually(|| 3 <= disk.of_names.lock().len()), "the compaction is not retried");
     disk.set_full(false);
-    assert!(eventually(|| store.size_bytes() < size), "no space was reclaimed");
-}
-
-#[expect(clippy::disallowed_methods, reason = "a test polls the writer thread")]
-fn eventually(condition: impl Fn() -> bool) -> bool {
-    let interval = Duration::from_millis(1);
-    (0..PATIENCE.as_millis()).any(|_| {
-        thread::sleep(interval);
-        condition()
-    })
+    assert!(disk.eventually(|| store.size_bytes() < size), "no space was reclaimed");
 }
 
 fn open_limited(disk: &SimDisk) -> Store {

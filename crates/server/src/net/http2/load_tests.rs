@@ -22,6 +22,7 @@ use crate::{
         grpc,
     },
     proto::etcdserverpb::PutRequest,
+    status::{Failure, Refusal},
 };
 
 const LIMITS: Limits =
@@ -161,9 +162,11 @@ async fn requests_that_wait_for_memory_do_not_delay_small_ones() {
 
     finish_puts(&mut bodies[..20]);
     let statuses = join_all(responses.into_iter().map(status)).await;
-    let count = |message| statuses.iter().filter(|status| status.message() == message).count();
+    let count =
+        |message: &str| statuses.iter().filter(|status| status.message() == message).count();
     // 8 MiB are being received, and 16 MiB hold one stream window per waiting request.
-    assert_eq!((count(""), count("etcdserver: too many requests")), (8 + 64, 500 - 72));
+    let Failure(rejection) = Refusal::TooManyRequests.into();
+    assert_eq!((count(""), count(rejection.message())), (8 + 64, 500 - 72));
 }
 
 #[tokio::test(start_paused = true)]
