@@ -188,14 +188,14 @@ impl DiskLock for RealLock {}
 mod tests {
     use super::*;
 
-    /// Like some network and FUSE file systems, procfs does not support `fsync` on directories.
-    #[cfg(target_os = "linux")]
     #[test]
     fn a_file_system_without_a_size_is_unlimited() {
         assert_eq!(space_of(0, 0, 4096).free, UNLIMITED_BYTES);
         assert_eq!(space_of(8, 0, 4096), DiskSpace { capacity: 32_768, free: 0 });
     }
 
+    /// Like some network and FUSE file systems, procfs does not support `fsync` on directories.
+    #[cfg(target_os = "linux")]
     #[test]
     fn an_unsupported_directory_sync_is_not_an_error() {
         let dir = Path::new("/proc");
