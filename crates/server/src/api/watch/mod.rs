@@ -358,7 +358,9 @@ impl Session {
     fn cancel(&mut self, watch_id: i64) {
         if self.remove(watch_id) {
             let response = self.response(self.revision());
-            self.send(&pb::WatchResponse { watch_id, canceled: true, ..response });
+            // There is at most one such reply per watcher. It must not stop the reading of requests,
+            // because etcd's Go client reads no responses while it is blocked sending cancellations.
+            self.outbox.push(&pb::WatchResponse { watch_id, canceled: true, ..response });
         }
     }
 
