@@ -1,5 +1,9 @@
 //! Commands of an abandoned attempt do not release a lock.
 
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_server::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb};
 use prost::Message as _;
 use tokio::{
@@ -138,21 +142,31 @@ fn an_unlock_ends_at_its_deadline_without_a_cancellation() {
         links.cut(follower, leader);
         let message = v3lockpb::UnlockRequest { key: "job/1".into() }.encode_to_vec();
         let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()][..], &message].concat();
-        for (path, format, body) in [
-            ("v3lockpb.Lock/Unlock", "grpc", &frame[..]),
-            ("v3/lock/unlock", "json", br#"{"key": "am9iLzE="}"#),
-        ] {
-            let head = format!(
-                "POST /{path} HTTP/1.0\r\ncontent-type: application/{format}\r\n\
-                 grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n",
-                body.len()
-            );
-            let mut stream = TcpStream::connect(servers.endpoint(follower)).await.unwrap();
-            stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
-            let mut response = String::new();
-            stream.read_to_string(&mut response).await.unwrap();
-            assert!(response.replace("%20", " ").contains("deadline exceeded"), "{response}");
-        }
+        let connect = async || TcpStream::connect(servers.endpoint(follower)).await.unwrap();
+
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(connect().await));
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let request = http::Request::post("http://localhost/v3lockpb.Lock/Unlock")
+            .header("content-type", "application/grpc")
+            .header("grpc-timeout", "50m")
+            .body(Full::new(Bytes::from(frame)));
+        let response = sender.send_request(request.unwrap()).await.unwrap();
+        let status = tonic::Status::from_header_map(response.headers()).unwrap();
+        assert!(status.message().contains("deadline exceeded"), "{status}");
+
+        let body = r#"{"key": "am9iLzE="}"#;
+        let request = format!(
+            "POST /v3/lock/unlock HTTP/1.0\r\ncontent-type: application/json\r\n\
+             grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut stream = connect().await;
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains("deadline exceeded"), "{response}");
+
         api.clone().lock(1).await.unwrap();
         heal(&servers, &links, follower).await;
         assert_eq!(api.count("job/1", false).await, Ok(1));
