@@ -221,7 +221,7 @@ impl Scenario {
         let mut words = line.split_whitespace();
         match words.next()? {
             "set" => {
-                self.settings.set(&words.next()?.replace('-', "_"), words.next()?.parse().ok()?)?
+                self.settings.set(&words.next()?.replace('-', "_"), words.next()?.parse().ok()?)?;
             }
             first => {
                 let &(phase, _) = PHASES.iter().find(|(_, word)| *word == first)?;
