@@ -236,13 +236,14 @@ fn assert_test_exists(name: &str, tree: &str) {
         has_word(tree, &format!("fn {name}"))
             || root().join(format!("crates/server/tests/scripts/{name}.txt")).is_file()
     };
-    assert!(is_there, "docs/compatibility.md names the test {name}, which is not there");
+    assert!(is_there, "docs/api-tests.md names the test {name}, which is not there");
 }
 
 /// Each row of etcd's API says how it stands, and which test shows that.
 #[test]
 fn every_method_of_the_api_has_a_row_with_a_test() {
     let page = File::read("docs/compatibility.md").text;
+    let coverage = File::read("docs/api-tests.md").text;
     let tree = tree();
     let mut services = vec![("Health".to_owned(), Vec::new()), ("HTTP".to_owned(), Vec::new())];
     services.push(("etcdctl".to_owned(), Vec::new()));
@@ -259,8 +260,12 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
     assert!(8 < services.len(), "there are services: {services:?}");
     for (service, methods) in services {
         let rows = table(&page, &format!("\n### {service}\n"));
-        for row in &rows {
-            let [what, state, tests] = row.as_slice() else { panic!("three cells: {row:?}") };
+        let covered = table(&coverage, &format!("\n## {service}\n"));
+        assert_eq!(rows.len(), covered.len(), "docs/api-tests.md, {service}: different rows");
+        for (row, covered) in rows.iter().zip(&covered) {
+            let [what, state] = row.as_slice() else { panic!("two cells: {row:?}") };
+            let [feature, tests] = covered.as_slice() else { panic!("two cells: {covered:?}") };
+            assert_eq!(what, feature, "docs/api-tests.md, {service}: different rows");
             let is_known = ["works", "differs: "].iter().any(|it| state.starts_with(it));
             assert!(is_known, "{service}, {what}: {state}");
             assert!(!quoted(tests).is_empty(), "{service}, {what}: no test");
