@@ -10,6 +10,9 @@
 //! because only its location is in memory. The values of newest versions are cached up to a limit
 //! (see [`KeyIndex::evict`]). All other values are read from the segments.
 
+pub(crate) mod key;
+pub(crate) mod sorted;
+
 use std::{
     hint::black_box,
     ops::Bound,
@@ -17,12 +20,16 @@ use std::{
 };
 
 use crate::{
-    hash::key_hash,
-    key::Key,
-    range_end::{Bounds, Span},
-    record::{Revision, Version},
-    segment::Place,
-    sorted::{Entry, SortedMap},
+    api::range_end::{Bounds, Span},
+    index::{
+        key::Key,
+        sorted::{Entry, SortedMap},
+    },
+    mvcc::hash::key_hash,
+    storage::{
+        record::{Revision, Version},
+        segment::Place,
+    },
 };
 
 /// The allocator overhead of a cached value: its header and rounding.

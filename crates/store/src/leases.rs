@@ -13,7 +13,7 @@
 //! proposer is no longer the leader or its command is delayed. A renewal at index 30 would make the
 //! expiry at 31 a no-op.
 //!
-//! [`tables`](crate::tables) holds the leases and persists them.
+//! [`tables`](crate::storage::tables) holds the leases and persists them.
 
 mod deadlines;
 mod expiry;
@@ -23,12 +23,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
-    capacity::tombstone_bytes,
+    api::request::{DeleteRangeRequest, PutRequest},
     error::StoreError,
     index::KeyIndex,
-    request::{DeleteRangeRequest, PutRequest},
-    state::State,
-    tables::{LEASE_ENTRY_BYTES, Tables},
+    mvcc::{capacity::tombstone_bytes, state::State},
+    storage::tables::{LEASE_ENTRY_BYTES, Tables},
 };
 
 use deadlines::LeaseDeadlines;

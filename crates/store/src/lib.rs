@@ -26,93 +26,50 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `request`, `response`, `error`, `codec`, `validate` | API types, encoding and validation |
-//! | `state`, `txn`, `read` | etcd's semantics |
-//! | `measure`, `late` | response size limits and deferred reads |
-//! | `capacity` | limits on the bytes that one command writes |
-//! | `index`, `sorted`, `key`, `range_end` | the in-memory key index |
-//! | `record`, `frame`, `segment` | on-disk encoding of events, batches and files |
-//! | `tail`, `segments`, `history` | access to events in memory and on disk |
-//! | `files`, `open`, `checkpoint` | directory layout, recovery and index checkpoints |
-//! | `store`, `writer`, `compaction`, `rewrite`, `hash` | locking, flushing, compaction, hashing |
-//! | `write_times` | the flush latency histogram |
-//! | `scrub` | background detection of corruption |
+//! | `api`, `error` | request and response types, encoding, validation and errors |
+//! | `store` | the [`Store`] handle: locking, and the apply and read paths |
+//! | `mvcc` | etcd's semantics: writes, transactions, ranges and hashes |
+//! | `index` | the in-memory key index and value cache |
+//! | `storage` | the on-disk format, the write buffer and recovery |
+//! | `maintenance` | flushing, index checkpoints, compaction and scrubbing |
 //! | `leases` | leases and their expiry |
-//! | `metadata` | replicated records outside the key space |
-//! | `tables` | persistence of leases and metadata |
 //! | `watch` | event delivery to watchers |
-//! | `snapshot`, `restore` | writing and restoring snapshots |
-//! | `export`, `live_keys` | exporting keys to backups and building snapshots from them |
-//! | `import` | appending events with the revisions of another store |
-//! | `beside` | running work on helper threads |
+//! | `snapshot` | writing and restoring snapshots, and exporting keys to backups |
 
-mod beside;
-mod capacity;
-mod checkpoint;
-mod codec;
-mod compaction;
+mod api;
 mod error;
-mod export;
-mod files;
-mod frame;
-mod hash;
-mod history;
-mod import;
 mod index;
-mod key;
-mod late;
 mod leases;
-mod live_keys;
-mod measure;
-mod metadata;
-mod open;
-mod range_end;
-mod read;
-mod record;
-mod request;
-mod response;
-mod restore;
-mod rewrite;
-mod scrub;
-mod segment;
-mod segments;
+mod maintenance;
+mod mvcc;
 mod snapshot;
-mod sorted;
-mod state;
+mod storage;
 mod store;
-mod tables;
-mod tail;
-mod txn;
-mod validate;
-mod varint;
 mod watch;
-mod write_times;
-mod writer;
 
+pub use api::{
+    request::{
+        CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
+        RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+    },
+    response::{
+        CompactResponse, DeleteRangeResponse, HashKv, KeyValue, PutResponse, RangeResponse,
+        Response, ResponseOp, TxnResponse,
+    },
+    validate::{TXN_OPS_MAX, validate},
+};
 pub use bytes::Bytes;
 pub use error::{DecodeError, Fatal, OpenError, RequestError, StoreError};
-pub use export::SnapshotBuilder;
-pub use hash::QuickHash;
-pub use history::StoredEvent;
-pub use import::ImportCommand;
-pub use late::Unread;
 pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
-pub use live_keys::LiveKeys;
-pub use metadata::MetadataCommand;
-pub use request::{
-    CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
-    RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+pub use maintenance::{scrub::ScrubCursor, write_times::WriteTimes};
+pub use mvcc::{
+    deferred::Unread, hash::QuickHash, import::ImportCommand, metadata::MetadataCommand,
 };
-pub use response::{
-    CompactResponse, DeleteRangeResponse, HashKv, KeyValue, PutResponse, RangeResponse, Response,
-    ResponseOp, TxnResponse,
+pub use snapshot::{
+    StoreSnapshot, export::SnapshotBuilder, live_keys::LiveKeys, restore::RestoreError,
 };
-pub use restore::RestoreError;
-pub use scrub::ScrubCursor;
-pub use snapshot::StoreSnapshot;
+pub use storage::history::StoredEvent;
 pub use store::{Outcome, ReadBounds, Store, StoreCommand, StoreOptions, Torn};
-pub use validate::{TXN_OPS_MAX, validate};
 pub use watch::{
     MissedEvents, Told, WatchCounts, WatchEvent, WatchRequest, WatchStream, WatcherId,
 };
-pub use write_times::WriteTimes;

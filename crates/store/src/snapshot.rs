@@ -15,12 +15,18 @@
 //! Events that compaction has not removed yet are included. The reader identifies them from the
 //! compact revision.
 
+pub(crate) mod export;
+pub(crate) mod live_keys;
+pub(crate) mod restore;
+
 use std::{fmt, io};
 
 use crate::{
     error::Fatal,
-    frame::Position,
-    history::{History, Part},
+    storage::{
+        frame::Position,
+        history::{History, Part},
+    },
     store::Store,
 };
 

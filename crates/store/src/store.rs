@@ -35,22 +35,30 @@ use kontiki_disk::{Disk, MemoryDisk, RealDisk};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::{
-    checkpoint::Checkpointing,
-    compaction::Compaction,
+    api::{
+        request::{RangeRequest, Request, RequestOp, TxnRequest},
+        response::{RangeResponse, Response, ResponseOp, TxnResponse},
+    },
     error::{Fatal, OpenError, StoreError},
-    files::{Files, STATE_BYTES},
-    import::ImportCommand,
-    late::{Pins, Unread},
     leases::{Lease, LeaseCommand, LeaseResponse},
-    metadata::MetadataCommand,
-    open::Opened,
-    read::{FETCHED_BYTES_MAX, Fetched, Selection, readable, readable_in_txn},
-    request::{RangeRequest, Request, RequestOp, TxnRequest},
-    response::{RangeResponse, Response, ResponseOp, TxnResponse},
-    state::State,
+    maintenance::{
+        checkpoint::Checkpointing,
+        compaction::Compaction,
+        write_times::{WriteTimer, WriteTimes},
+        writer::{self, Flushed, Signal},
+    },
+    mvcc::{
+        deferred::{Pins, Unread},
+        import::ImportCommand,
+        metadata::MetadataCommand,
+        read::{FETCHED_BYTES_MAX, Fetched, Selection, readable, readable_in_txn},
+        state::State,
+    },
+    storage::{
+        files::{Files, STATE_BYTES},
+        recovery::Opened,
+    },
     watch::{Publisher, Watchers},
-    write_times::{WriteTimer, WriteTimes},
-    writer::{self, Flushed, Signal},
 };
 
 /// The number of keys that a read visits before it yields the lock to writers: about 50 µs.
@@ -302,7 +310,7 @@ impl Store {
         options: StoreOptions,
     ) -> Result<Self, OpenError> {
         let found = Files::open(disk, path, options.secret)?;
-        let opened = crate::open::recover(found, options)?;
+        let opened = crate::storage::recovery::recover(found, options)?;
         Self::start(opened)
             .map_err(|error| OpenError::Io { path: path.to_owned(), source: Arc::new(error) })
     }

@@ -21,7 +21,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{error::StoreError, response::KeyValue, state::State, store::Store};
+use crate::{api::response::KeyValue, error::StoreError, mvcc::state::State, store::Store};
 use hub::{Found, Hub};
 
 /// The memory overhead of an event, excluding its key and value. Rounded up.

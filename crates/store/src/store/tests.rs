@@ -13,10 +13,10 @@ use kontiki_disk::{DiskFile, DiskLock};
 
 use super::*;
 use crate::{
-    late::AT_ONCE_BYTES,
-    request::{
+    api::request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
     },
+    mvcc::deferred::AT_ONCE_BYTES,
 };
 
 /// A disk that checks on each read whether the write lock is available.

@@ -17,16 +17,18 @@ use bytes::Bytes;
 
 use super::{EVENT_BYTES, MissedEvents, WatchEvent, WatcherId, hub::Missed};
 use crate::{
+    api::{
+        range_end::{Bounds, Span},
+        request::RangeRequest,
+        response::KeyValue,
+    },
     error::{Fatal, StoreError},
-    history::StoredEvent,
-    index::KeyEntry,
-    key::Key,
-    range_end::{Bounds, Span},
-    read::key_value,
-    record::{Event, HEADER_BYTES, Revision},
-    request::RangeRequest,
-    response::KeyValue,
-    state::file_of,
+    index::{KeyEntry, key::Key},
+    mvcc::{read::key_value, state::file_of},
+    storage::{
+        history::StoredEvent,
+        record::{Event, HEADER_BYTES, Revision},
+    },
     store::{ReadBounds, STEP_KEYS, Shared, Store},
 };
 

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, mem, ops::Range};
 
 use bytes::Bytes;
 
-use crate::range_end::Span;
+use crate::api::range_end::Span;
 
 /// The list of new ranges never triggers a rebuild below this length.
 const RECENT_MIN: usize = 32;

@@ -10,7 +10,7 @@ use std::{
 use super::*;
 use crate::{
     CompactRequest, DeleteRangeRequest, PutRequest, ReadBounds, Request, RequestOp, StoreOptions,
-    TxnRequest, range_end::Span,
+    TxnRequest, api::range_end::Span,
 };
 
 /// An event for comparison: revision, key, value and previous value.

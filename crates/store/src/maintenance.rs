@@ -1,0 +1,15 @@
+//! Background work on the store's files.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `writer`, `write_times` | the writer thread, flushing, and the flush latency histogram |
+//! | `checkpoint` | index checkpoints |
+//! | `compaction`, `rewrite` | removal of obsolete versions from the index and the segments |
+//! | `scrub` | detection of corruption in cold data |
+
+pub(crate) mod checkpoint;
+pub(crate) mod compaction;
+pub(crate) mod rewrite;
+pub(crate) mod scrub;
+pub(crate) mod write_times;
+pub(crate) mod writer;

@@ -1,0 +1,215 @@
+//! Reclaims the space of compacted history.
+//!
+//! Compaction has two passes, and both run in small steps to keep lock hold times short. The first
+//! walks the keys in order and removes obsolete versions from the index. It writes nothing. The
+//! second copies the live records of mostly obsolete segments into new segments (see
+//! [`rewrite`](crate::maintenance::rewrite)) and deletes the old files.
+
+use parking_lot::RwLockWriteGuard;
+
+use crate::{
+    error::Fatal,
+    index::key::Key,
+    maintenance::rewrite::{Planned, Progress, Rewrite},
+    mvcc::state::State,
+    storage::{files::DurableMark, segments::Held},
+    store::Shared,
+};
+
+/// The number of keys per step, which holds the lock for about 50 µs.
+const STEP_KEYS: usize = 500;
+
+/// An active segment below this size is not sealed early, even if it is mostly obsolete.
+const LEFT_BYTES_MIN: u64 = 1 << 20;
+
+/// A rewrite that found the disk full is retried once this many frames have become durable.
+const STALLED_FRAMES: u64 = 64;
+
+/// It is also retried after this many steps, because a full cluster accepts no writes. An idle
+/// writer thread takes one step per flush interval, so the default backoff is two seconds.
+const STALLED_STEPS: u32 = 20;
+
+/// The progress of compaction.
+#[derive(Debug)]
+pub(crate) struct Compaction {
+    /// The index contains no version that is obsolete at this compact revision.
+    walked: i64,
+    /// All segment rewrites for this compact revision are complete.
+    done: i64,
+    /// A segment that was sealed early because it is mostly obsolete, and has no durable successor
+    /// yet.
+    left_seq: Option<u64>,
+    walk: Option<Walk>,
+    rewrite: Option<Rewrite>,
+    stall: Option<Stall>,
+}
+
+/// The backoff after a rewrite found the disk full. Each attempt competes with flushes for space.
+#[derive(Debug)]
+struct Stall {
+    until_frame: u64,
+    steps_left: u32,
+}
+
+impl Stall {
+    fn after(frame_seq: u64) -> Self {
+        Self { until_frame: frame_seq + STALLED_FRAMES, steps_left: STALLED_STEPS }
+    }
+
+    /// Counts a step, given the last durable frame. Returns `true` if the backoff has ended.
+    fn step(&mut self, frame_seq: u64) -> bool {
+        self.steps_left -= 1;
+        self.steps_left == 0 || self.until_frame <= frame_seq
+    }
+}
+
+#[derive(Debug)]
+struct Walk {
+    /// The compact revision of this pass.
+    revision: i64,
+    /// The last key visited, or `None` before the first step.
+    cursor: Option<Key>,
+}
+
+impl Compaction {
+    /// The index must contain no version that is obsolete at `walked`.
+    pub(crate) fn new(walked: i64) -> Self {
+        let left_seq = None;
+        Self { walked, done: walked, left_seq, walk: None, rewrite: None, stall: None }
+    }
+
+    pub(crate) fn done(&self) -> i64 {
+        self.done
+    }
+
+    /// Whether a segment rewrite is in progress.
+    pub(crate) fn is_rewriting(&self) -> bool {
+        self.rewrite.is_some()
+    }
+
+    /// Marks all compaction as complete, after the state was replaced.
+    pub(crate) fn give_up(&mut self) {
+        *self = Self::new(i64::MAX);
+    }
+}
+
+impl State {
+    /// Removes the obsolete versions of the keys after `cursor`. Returns the next cursor.
+    pub(crate) fn forget_dead(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
+        let mut dead = Vec::new();
+        let next = self.index.compact(cursor, STEP_KEYS, revision, &mut dead);
+        dead.into_iter().for_each(|place| self.segments.bury(place));
+        next
+    }
+
+    /// Seals the active segment if it is mostly obsolete, and returns its sequence number. The
+    /// active segment is never rewritten, so an idle store could not reclaim its space otherwise.
+    fn leave_dead_segment(&mut self) -> Option<u64> {
+        let (number, header) = self.tail.segment();
+        let held = self.segments.get(number);
+        let is_dead = |held: &Held| LEFT_BYTES_MIN <= held.end && held.live_bytes < held.end / 2;
+        if !held.is_some_and(is_dead) {
+            return None;
+        }
+        self.tail.roll();
+        let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
+        self.tail.begin();
+        self.tail.seal_frame(&self.position, self.durable_frame, &trailer);
+        Some(header.last_seq)
+    }
+}
+
+impl Shared {
+    /// Performs one step of pending compaction. Returns whether there was any work.
+    pub(crate) fn compact_step(&self) -> Result<bool, Fatal> {
+        self.check()?;
+        if self.is_checkpointing() {
+            return Ok(false); // a checkpoint depends on record locations
+        }
+        let (due, mark, complete_seq) = self.durable_limits()?;
+        let due = self.pins.limit(due);
+        let mut compaction = self.compaction.lock();
+        let Compaction { walked, done, left_seq, walk, rewrite, stall } = &mut *compaction;
+        stall.take_if(|stall| stall.step(mark.frame_seq));
+        if walk.is_none() && rewrite.is_none() && *walked < due {
+            *walk = Some(Walk { revision: due, cursor: None });
+        }
+        if let Some(pass) = walk {
+            let mut state = self.state.write();
+            pass.cursor = state.forget_dead(pass.cursor.as_deref(), pass.revision);
+            if pass.cursor.is_none()
+                && let Some(seq) = state.leave_dead_segment()
+            {
+                *left_seq = Some(seq);
+                self.wake_writer(0);
+            }
+            RwLockWriteGuard::unlock_fair(state);
+            if pass.cursor.is_none() {
+                *walked = pass.revision;
+                *walk = None;
+                *stall = None;
+            }
+            return Ok(true);
+        }
+        if rewrite.is_none() && stall.is_none() && *walked <= due {
+            let planned = self.plan_rewrite(complete_seq, *walked);
+            match planned.map_err(|fatal| self.fail(fatal))? {
+                Planned::Rewrite(planned) => *rewrite = Some(*planned),
+                Planned::Nothing => {}
+                Planned::NoSpace => *stall = Some(Stall::after(mark.frame_seq)),
+            }
+        }
+        if let Some(step) = rewrite {
+            match step.step(self).map_err(|fatal| self.fail(fatal))? {
+                Progress::More => {}
+                Progress::Done => *rewrite = None,
+                Progress::NoSpace => {
+                    *rewrite = None;
+                    *stall = Some(Stall::after(mark.frame_seq));
+                }
+            }
+            return Ok(true);
+        }
+        if stall.is_some() {
+            self.retry_compaction();
+        }
+        left_seq.take_if(|left| *left < complete_seq);
+        if *done < *walked && left_seq.is_none() && stall.is_none() {
+            *done = *walked;
+            self.compacted.notify_all();
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Returns the compact revision that may be acted on, the durable position, and the first
+    /// segment that may not be rewritten.
+    ///
+    /// Data is removed only after the compact revision is durable. Otherwise, a crash could restore
+    /// an earlier compact revision whose history is gone (etcd #17780). `STATE` must cover that
+    /// frame too, or recovery would truncate it as a torn write if it became corrupt. A rewrite
+    /// drops trailers, so a segment is rewritten only once `STATE` refers to a later segment that
+    /// lists the tables.
+    fn durable_limits(&self) -> Result<(i64, DurableMark, u64), Fatal> {
+        let has_tables = self.state.read().tables.are_used();
+        let mut flushed = self.flushed.lock();
+        let is_begun =
+            has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
+        if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
+            self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
+            if flushed.told != flushed.mark && !flushed.is_replaced {
+                self.retry_compaction();
+            }
+        }
+        let complete_seq =
+            if has_tables { flushed.told.last_frame_segment() } else { flushed.mark.segment_seq };
+        Ok((flushed.told_compact_revision, flushed.mark, complete_seq))
+    }
+
+    /// Frees what it can after compaction found the disk full, and schedules another step. The
+    /// writer thread would otherwise sleep until the next command.
+    fn retry_compaction(&self) {
+        self.remove_checkpoints();
+        self.wake_writer(0);
+    }
+}

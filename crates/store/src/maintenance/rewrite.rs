@@ -1,0 +1,420 @@
+//! Rewrites segments that are mostly obsolete, to reclaim their space.
+//!
+//! ```text
+//!   choose adjacent segments ─► copy live records to a .tmp ─► sync, rename, sync ─► update the
+//!   index, a few hundred records at a time ─► delete the old files
+//! ```
+//!
+//! Readers do not need an obsolete tombstone, but recovery may. If an older segment still contains
+//! an obsolete put of the key, replaying the segments without the tombstone would resurrect the
+//! key. The tombstone is therefore *retained*, unless all older segments were rewritten after it
+//! became obsolete, or a later version supersedes both. When retained tombstones take too much
+//! space, the older segments are rewritten, oldest first, so that the tombstones can be dropped.
+//!
+//! A crash before the rename leaves the old files. A crash after it leaves both, and recovery
+//! prefers the higher generation. The last source frame keeps its number and position even if it
+//! has no live records, because it may be the last frame of the store.
+
+use std::{ops::Range, path::PathBuf, sync::Arc};
+
+use parking_lot::RwLockWriteGuard;
+
+use crate::{
+    error::Fatal,
+    index::{KeyEntry, key::Key},
+    maintenance::writer::full,
+    storage::{
+        frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
+        record::{Event, Revision},
+        segment::{Marks, Place, SEGMENT_HEADER_BYTES, Segment},
+        segments::{Graves, Held},
+    },
+    store::Shared,
+};
+
+/// A segment is rewritten if its fraction of live records is below this.
+const LIVE_RATIO: f64 = 0.7;
+
+/// Retained tombstones are purged once they exceed both one segment and this fraction of the live
+/// bytes. The value is an estimate. In the worst case, a purge reads the whole store.
+const GRAVES_SHARE: u64 = 4;
+
+/// A segment is oversized if it exceeds the configured size by this factor.
+const OVERSIZED_FACTOR: u64 = 2;
+
+/// The maximum number of segments that are merged into one.
+const RUN_MAX: usize = 8;
+
+/// The maximum total size of merged segments. It bounds the copy, whose offsets have 32 bits.
+const RUN_BYTES: u64 = 3 << 30;
+
+/// The number of bytes read per step.
+const STEP_BYTES: u64 = 512 << 10;
+
+/// The number of index entries updated per step.
+const STEP_MOVES: usize = 500;
+
+/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
+const SYNC_BYTES: usize = 4 << 20;
+
+/// The target size of a rewritten frame.
+const FRAME_BYTES: usize = 256 << 10;
+
+/// The outcome of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    More,
+    Done,
+    /// The disk is full. The rewrite was abandoned without any effect.
+    NoSpace,
+}
+
+/// A rewrite of adjacent segments into one.
+#[derive(Debug)]
+pub(crate) struct Rewrite {
+    sources: Vec<(u32, Held)>,
+    /// The index of the source being read, and the offset in it.
+    reading: usize,
+    offset: u64,
+    /// The number, temporary file and final path of the new segment.
+    number: u32,
+    target: Segment,
+    path: PathBuf,
+    /// The file offset of `out`, and the number of unsynced bytes in the file.
+    out_start: u64,
+    unsynced: usize,
+    out: Vec<u8>,
+    /// The start and the record count of the open frame in `out`.
+    frame_start: usize,
+    frame_count: u32,
+    /// The last frame read, and the last frame written.
+    last_read: (u64, Position),
+    last_written: u64,
+    /// The compact revision that determines which versions are obsolete, and the one up to which
+    /// older segments contain no obsolete puts.
+    walked: i64,
+    floor: i64,
+    graves: Graves,
+    moves: Vec<Move>,
+    /// The number of `moves` that are applied to the index.
+    moved: usize,
+    is_published: bool,
+}
+
+/// The result of planning a rewrite.
+pub(crate) enum Planned {
+    Rewrite(Box<Rewrite>),
+    Nothing,
+    /// A rewrite is due, but the disk is full.
+    NoSpace,
+}
+
+/// A record that was copied.
+#[derive(Debug)]
+struct Move {
+    key: Key,
+    at: Revision,
+    from: Place,
+    to: Place,
+}
+
+impl Shared {
+    /// Starts a rewrite if any segments qualify. Segments before `active_seq` are sealed. The index
+    /// contains no version that is obsolete at the compact revision `walked`.
+    pub(crate) fn plan_rewrite(&self, active_seq: u64, walked: i64) -> Result<Planned, Fatal> {
+        let mut complete = self.state.read().segments.in_order();
+        complete.retain(|(_, held)| held.header.last_seq < active_seq);
+        let Some(run) = choose(&complete, self.options.segment_bytes) else {
+            return Ok(Planned::Nothing);
+        };
+        let older = complete[..run.start].iter();
+        let floor = older.map(|(_, held)| held.graves.clean_at).min().unwrap_or(i64::MAX);
+        let sources = complete[run].to_vec();
+        let (Some((_, first)), Some((_, last))) = (sources.first(), sources.last()) else {
+            return Ok(Planned::Nothing);
+        };
+        let generation = sources.iter().map(|(_, held)| held.header.generation).max();
+        let seqs = (first.header.seq, last.header.last_seq);
+        let generation = generation.unwrap_or(0) + 1;
+        let header = self.files.header_of(seqs, generation, first.header.prev_frame_seq);
+        let path = self.files.segment_path(&header);
+        let temporary = crate::storage::files::Files::temporary(&path);
+        let made = Segment::create(&*self.files.disk, temporary.clone(), header);
+        let Some(target) = full(made, "compact")? else {
+            self.compaction_found_no_space(&temporary);
+            return Ok(Planned::NoSpace);
+        };
+        let number = self.state.write().tail.allocate();
+        let last_written = header.prev_frame_seq;
+        Ok(Planned::Rewrite(Box::new(Rewrite {
+            sources,
+            reading: 0,
+            offset: SEGMENT_HEADER_BYTES as u64,
+            number,
+            target,
+            path,
+            out_start: SEGMENT_HEADER_BYTES as u64,
+            unsynced: 0,
+            out: Vec::new(),
+            frame_start: 0,
+            frame_count: 0,
+            last_read: (last_written, Position::default()),
+            last_written,
+            walked,
+            floor,
+            graves: Graves { clean_at: walked, ..Graves::default() },
+            moves: Vec::new(),
+            moved: 0,
+            is_published: false,
+        })))
+    }
+
+    /// Removes a partial copy to free its space. If that fails, the next start removes it.
+    fn compaction_found_no_space(&self, temporary: &std::path::Path) {
+        drop(self.files.remove(temporary));
+    }
+}
+
+/// Chooses the adjacent segments whose rewrite reclaims the most space per byte copied.
+fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> {
+    let len = |held: &Held| held.end - SEGMENT_HEADER_BYTES as u64;
+    #[expect(clippy::cast_precision_loss, reason = "a ratio")]
+    let ratio = |held: &Held| held.kept_bytes() as f64 / len(held).max(1) as f64;
+    let is_small = |held: &Held| held.end <= segment_bytes / 4;
+    let is_worn = |held: &Held| ratio(held) < LIVE_RATIO;
+    // A large deletion writes an oversized segment, and its copy may have to retain most of the
+    // tombstones. Rewriting the other segments first frees the space for that copy.
+    let is_oversized = |held: &Held| OVERSIZED_FACTOR * segment_bytes < held.end;
+    let order = |a: &Held, b: &Held| {
+        is_oversized(a).cmp(&is_oversized(b)).then(ratio(a).total_cmp(&ratio(b)))
+    };
+    // A segment that cannot shrink never starts a run, but it may be merged into one.
+    let worst = (0..complete.len())
+        .filter(|&at| is_worn(&complete[at].1) && has_dead(&complete[at].1))
+        .min_by(|&a, &b| order(&complete[a].1, &complete[b].1));
+    // A small segment is worth rewriting only together with a small neighbor.
+    let alone = worst.or_else(|| buried(complete, segment_bytes));
+    let start = alone.or_else(|| {
+        (1..complete.len()).find(|&at| is_small(&complete[at - 1].1) && is_small(&complete[at].1))
+    })?;
+    let mut run = start..start + 1;
+    let (mut kept, mut bytes) = (complete[start].1.kept_bytes(), complete[start].1.end);
+    let mut joins = |held: &Held| {
+        let (and_kept, and_bytes) = (kept + held.kept_bytes(), bytes + held.end);
+        let fits = and_kept <= segment_bytes && and_bytes <= RUN_BYTES;
+        let joins = fits && !is_oversized(held) && (is_worn(held) || is_small(held));
+        if joins {
+            (kept, bytes) = (and_kept, and_bytes);
+        }
+        joins
+    };
+    while run.len() < RUN_MAX && complete.get(run.end).is_some_and(|(_, held)| joins(held)) {
+        run.end += 1;
+    }
+    while run.len() < RUN_MAX && 0 < run.start && joins(&complete[run.start - 1].1) {
+        run.start -= 1;
+    }
+    (run.len() > 1 || alone.is_some()).then_some(run)
+}
+
+/// Returns the next segment to rewrite if too many tombstones are retained. That is the oldest
+/// segment that may contain puts deleted by the oldest retained tombstones, or else the segment of
+/// those tombstones. The set of such puts never grows, so this terminates.
+fn buried(complete: &[(u32, Held)], segment_bytes: u64) -> Option<usize> {
+    let sum = |of: fn(&Held) -> u64| complete.iter().map(|(_, held)| of(held)).sum::<u64>();
+    let graves = sum(|held| held.graves.bytes);
+    if graves <= segment_bytes.max(sum(|held| held.live_bytes) / GRAVES_SHARE) {
+        return None;
+    }
+    let first = complete.iter().position(|(_, held)| 0 < held.graves.bytes)?;
+    let upto = complete[first].1.graves.upto;
+    complete[..first].iter().position(|(_, held)| held.graves.clean_at < upto).or(Some(first))
+}
+
+/// Whether a copy would be smaller. A segment that holds little more than its last position would
+/// otherwise be rewritten forever.
+fn has_dead(held: &Held) -> bool {
+    let frame = (FRAME_HEADER_BYTES as u64 + held.kept_bytes()).next_multiple_of(8);
+    SEGMENT_HEADER_BYTES as u64 + frame < held.end
+}
+
+impl Rewrite {
+    /// Performs one step of the rewrite.
+    pub(crate) fn step(&mut self, shared: &Shared) -> Result<Progress, Fatal> {
+        let outcome = if self.reading < self.sources.len() {
+            self.copy(shared)
+        } else if !self.is_published {
+            self.publish(shared)
+        } else if self.moved < self.moves.len() {
+            self.point(shared);
+            Ok(true)
+        } else {
+            return self.clean_up(shared).map(|()| Progress::Done);
+        }?;
+        if !outcome {
+            shared.compaction_found_no_space(&self.target.path);
+            return Ok(Progress::NoSpace);
+        }
+        Ok(Progress::More)
+    }
+
+    /// Copies the live records of the next frames. Returns `false` if the disk is full.
+    fn copy(&mut self, shared: &Shared) -> Result<bool, Fatal> {
+        let (number, source) = self.sources[self.reading].clone();
+        let segment = source.segment.expect("complete segments are on disk");
+        let until = source.end.min(self.offset + STEP_BYTES);
+        let mut scan = segment.scan(self.offset, source.end);
+        while self.offset < until {
+            let Some((offset, header, frame)) = scan.next_intact()? else { break };
+            let mut place = Place { segment: number, offset: 0, len: 0 };
+            let mut at = offset + FRAME_HEADER_BYTES as u64;
+            let state = shared.read_state()?;
+            for item in header.records(frame) {
+                let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
+                let too_long = |_| segment.damaged(offset, "record offset is out of range");
+                place.offset = u32::try_from(at).map_err(too_long)?;
+                place.len = u32::try_from(record.len()).map_err(too_long)?;
+                at += record.len() as u64;
+                let known = state.index.get(event.key);
+                if known.and_then(|key| key.place_of(event.version.at)) == Some(place) {
+                    let to = self.keep(place, record);
+                    let (key, at) = (event.key.into(), event.version.at);
+                    self.moves.push(Move { key, at, from: place, to });
+                } else if self.is_grave(&event, known) {
+                    self.keep(place, record);
+                    self.graves.bytes += record.len() as u64;
+                    self.graves.upto = self.graves.upto.max(event.version.at.main);
+                }
+            }
+            drop(state);
+            self.offset = offset + u64::from(header.len);
+            self.last_read = (header.seq, header.position);
+            if FRAME_BYTES <= self.out.len() - self.frame_start {
+                self.seal_frame();
+            }
+        }
+        if source.end <= self.offset {
+            self.reading += 1;
+            self.offset = SEGMENT_HEADER_BYTES as u64;
+        }
+        self.write_out(SYNC_BYTES / 4)
+    }
+
+    /// Whether `event` is an obsolete tombstone that recovery still needs.
+    fn is_grave(&self, event: &Event<'_>, known: Option<&KeyEntry>) -> bool {
+        let at = event.version.at;
+        event.version.is_tombstone()
+            && self.floor < at.main
+            && !known.is_some_and(|key| key.covers(at, self.walked))
+    }
+
+    /// Copies a record, and returns its new location.
+    fn keep(&mut self, from: Place, record: &[u8]) -> Place {
+        if self.frame_count == 0 {
+            self.begin_frame();
+        }
+        let offset = self.out_start + self.out.len() as u64;
+        let offset = u32::try_from(offset).expect("a copy is shorter than its sources");
+        self.out.extend_from_slice(record);
+        self.frame_count += 1;
+        Place { segment: self.number, offset, len: from.len }
+    }
+
+    fn begin_frame(&mut self) {
+        self.frame_start = self.out.len();
+        self.out.resize(self.frame_start + FRAME_HEADER_BYTES, 0);
+    }
+
+    fn seal_frame(&mut self) {
+        if self.frame_count == 0 {
+            self.begin_frame();
+        }
+        let (seq, position) = self.last_read;
+        let what = (FrameKind::Rewritten, seq, seq - 1);
+        let (start, salt) = (self.frame_start, self.target.header.salt);
+        FrameHeader::seal(&mut self.out, start, salt, what, &position, self.frame_count);
+        self.frame_count = 0;
+        self.frame_start = self.out.len();
+        self.last_written = seq;
+    }
+
+    /// Writes the sealed frames if they have at least `least` bytes.
+    fn write_out(&mut self, least: usize) -> Result<bool, Fatal> {
+        if self.frame_start < least.max(1) {
+            return Ok(true);
+        }
+        let rest = self.out.split_off(self.frame_start);
+        let whole = std::mem::replace(&mut self.out, rest);
+        let written = self.target.file.write_at(self.out_start, &whole);
+        if full(written, "compact")?.is_none() {
+            return Ok(false);
+        }
+        self.out_start += whole.len() as u64;
+        self.frame_start = 0;
+        self.unsynced += whole.len();
+        if SYNC_BYTES <= self.unsynced {
+            self.unsynced = 0;
+            return self.sync();
+        }
+        Ok(true)
+    }
+
+    /// Nothing depends on the copy yet, so a full disk is harmless here.
+    fn sync(&self) -> Result<bool, Fatal> {
+        full(self.target.file.sync_data(), "compact").map(|synced| synced.is_some())
+    }
+
+    /// Makes the copy durable under its final name.
+    fn publish(&mut self, shared: &Shared) -> Result<bool, Fatal> {
+        if 0 < self.frame_count || self.last_written < self.last_read.0 {
+            self.seal_frame();
+        }
+        if !self.write_out(0)? || !self.sync()? {
+            return Ok(false);
+        }
+        let files = &shared.files;
+        if full(files.disk.rename(&self.target.path, &self.path), "compact")?.is_none() {
+            return Ok(false);
+        }
+        if full(files.sync_dir(), "compact")?.is_none() {
+            // Later rewrites may merge different segments, and this copy must not overlap them.
+            files.remove(&self.path).map_err(|error| Fatal::io("compact", error))?;
+            return Ok(false);
+        }
+        let Segment { file, header, .. } = &self.target;
+        let (file, path, marks) = (Arc::clone(file), self.path.clone(), Marks::default());
+        let segment = Segment { file, path, header: *header, marks };
+        let graves = self.graves;
+        let on_disk = Held::on_disk(Arc::new(segment), self.out_start);
+        let held = Held { is_copy: true, graves, ..on_disk };
+        shared.state.write().segments.insert(self.number, held);
+        self.is_published = true;
+        Ok(true)
+    }
+
+    /// Updates the index for the next batch of copied records.
+    fn point(&mut self, shared: &Shared) {
+        let mut state = shared.state.write();
+        let state_ref = &mut *state;
+        for Move { key, at, from, to } in self.moves.iter().skip(self.moved).take(STEP_MOVES) {
+            let entry = state_ref.index.get_mut(key);
+            if entry.is_some_and(|entry| entry.move_record(*at, *from, *to)) {
+                state_ref.segments.bury(*from);
+                state_ref.segments.revive(*to);
+            }
+        }
+        self.moved += STEP_MOVES;
+        RwLockWriteGuard::unlock_fair(state);
+    }
+
+    /// Deletes the source segments.
+    fn clean_up(&mut self, shared: &Shared) -> Result<(), Fatal> {
+        let sources = self.sources.iter().map(|(number, _)| *number);
+        shared.state.write().segments.replace(sources, self.number);
+        for (_, source) in &self.sources {
+            let path = shared.files.segment_path(&source.header);
+            shared.files.remove(&path).map_err(|error| Fatal::io("compact", error))?;
+        }
+        Ok(())
+    }
+}

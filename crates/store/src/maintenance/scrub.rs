@@ -1,0 +1,89 @@
+//! Scrubbing: incrementally rereads all segments, to detect corruption in cold data while peers
+//! still have an intact copy.
+
+use crate::{
+    error::Fatal,
+    storage::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
+    store::{Store, chance},
+};
+
+/// The position at which [`Store::scrub`] continues. The default is the first segment.
+#[derive(Clone, Debug, Default)]
+pub struct ScrubCursor {
+    /// The sequence number of the next segment.
+    seq: u64,
+    /// The partially scrubbed segment, and the offset reached.
+    half_read: Option<(SegmentHeader, u64)>,
+}
+
+impl Store {
+    /// Reads and verifies about `bytes_max` bytes of segment data, starting at `cursor` and
+    /// wrapping around after the last segment. Returns the number of bytes read. No lock is held
+    /// during the reads.
+    ///
+    /// A scrub error does not close the store, so intact data remains readable. After an error, the
+    /// cursor points to the next segment.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Corrupt`] if data is corrupt or unreadable.
+    pub fn scrub(&self, cursor: &mut ScrubCursor, bytes_max: u64) -> Result<u64, Fatal> {
+        let mut segments = self.shared().state.read().segments.in_order();
+        let next = segments.partition_point(|(_, held)| held.header.last_seq < cursor.seq);
+        segments.rotate_left(next);
+        let mut read = 0;
+        for (_, held) in segments {
+            let Some(segment) = held.segment else { continue };
+            // A segment that has since been rewritten is scrubbed from the start.
+            let half_read = cursor.half_read.take().filter(|(header, _)| *header == held.header);
+            let offset = half_read.map_or(0, |(_, offset)| offset);
+            cursor.seq = held.header.last_seq + 1;
+            let upto = segment.verify(offset, held.end, bytes_max - read)?;
+            read += upto - offset;
+            if upto < held.end {
+                cursor.seq = held.header.seq;
+                cursor.half_read = Some((held.header, upto));
+            }
+            if bytes_max <= read {
+                break;
+            }
+        }
+        Ok(read)
+    }
+
+    /// Returns a cursor at the start of a random segment. A random start ensures that all segments
+    /// are eventually scrubbed, even if the process restarts frequently.
+    #[doc(alias = "random_cursor")]
+    #[must_use]
+    pub fn scrub_anywhere(&self) -> ScrubCursor {
+        let segments = self.shared().state.read().segments.in_order();
+        let last = segments.last().map_or(0, |(_, held)| held.header.last_seq);
+        ScrubCursor { seq: chance() % (last + 1), half_read: None }
+    }
+}
+
+impl Segment {
+    /// Verifies about `bytes_max` bytes from `offset`, and returns the offset reached. An offset of
+    /// 0 includes the header.
+    fn verify(&self, offset: u64, end: u64, bytes_max: u64) -> Result<u64, Fatal> {
+        let first = SEGMENT_HEADER_BYTES as u64;
+        if offset < first {
+            let mut header = [0; SEGMENT_HEADER_BYTES];
+            self.file.read_at(0, &mut header).map_err(|error| self.unreadable(0, &error))?;
+            if header != self.header.encode() {
+                return Err(self.damaged(0, "segment header is invalid"));
+            }
+        }
+        // Evict the range from the page cache, so that it is read from disk.
+        self.file.uncache(offset, bytes_max.min(end - offset));
+        let mut upto = offset.max(first);
+        let mut scan = self.scan(upto, end);
+        while upto - offset < bytes_max
+            && let Some((at, header, _)) = scan.next_intact()?
+        {
+            upto = at + u64::from(header.len);
+        }
+        self.file.uncache(offset, upto - offset);
+        Ok(upto)
+    }
+}

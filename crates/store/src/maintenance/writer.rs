@@ -1,0 +1,273 @@
+//! The writer thread, which flushes frames and runs checkpoints and compaction.
+
+use std::{
+    io, mem,
+    sync::{Arc, atomic::Ordering},
+    thread::JoinHandle,
+    time::Duration,
+};
+
+use kontiki_disk::spawn_thread;
+
+use crate::{
+    error::Fatal,
+    maintenance::write_times::WriteTimer,
+    storage::{files::DurableMark, frame::Position, segment::Segment, tail::Chunk},
+    store::Shared,
+};
+
+/// The pause after each compaction or checkpoint step. It limits them to about half of the disk
+/// bandwidth and half a CPU.
+const STEP_PAUSE: Duration = Duration::from_millis(2);
+
+/// The maximum number of steps between flushes.
+const STEPS_PER_FLUSH: usize = 16;
+
+/// Requests to the writer thread.
+#[derive(Debug, Default)]
+pub(crate) struct Signal {
+    /// There is pending work.
+    pub(crate) is_dirty: bool,
+    /// Enough bytes are buffered to flush immediately.
+    pub(crate) is_urgent: bool,
+    /// The store is closing.
+    pub(crate) is_stopping: bool,
+}
+
+/// The durable extent of the files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Flushed {
+    /// The position after the last durable frame.
+    pub(crate) position: Position,
+    /// The number and end offset of that frame.
+    pub(crate) mark: DurableMark,
+    /// The mark that is recorded in `STATE`.
+    pub(crate) told: DurableMark,
+    /// The compact revision at `told`.
+    pub(crate) told_compact_revision: i64,
+    /// Bytes written since the last checkpoint of the index.
+    pub(crate) since_checkpoint: u64,
+    /// A restore has switched to another epoch, so this state must not write `STATE`.
+    pub(crate) is_replaced: bool,
+    /// `STATE` has the format version that allows metadata.
+    pub(crate) has_metadata: bool,
+}
+
+/// Spawns the writer thread. It exits on request or at the first error, which the next `apply`
+/// reports.
+pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
+    spawn_thread("store-writer", move || {
+        // The error is recorded in `shared`.
+        if run(&shared).is_err() {
+            debug_assert!(
+                shared.check().is_err(),
+                "the writer error must be recorded in the store"
+            );
+        }
+    })
+}
+
+fn run(shared: &Shared) -> Result<(), Fatal> {
+    loop {
+        let mut is_busy = shared.upkeep_step()?;
+        for _ in 0..STEPS_PER_FLUSH {
+            if !is_busy || shared.pause(STEP_PAUSE) {
+                break;
+            }
+            is_busy = shared.upkeep_step()?;
+        }
+        if !is_busy && !shared.wait_for_work() {
+            return Ok(());
+        }
+        let is_stopping = {
+            let mut signal = shared.signal.lock();
+            let Signal { is_stopping, .. } = *signal;
+            *signal = Signal { is_stopping, ..Signal::default() };
+            is_stopping
+        };
+        if is_stopping {
+            return Ok(());
+        }
+        shared.flush()?;
+        if shared.is_full() {
+            // Retry after the flush interval.
+            shared.wake_writer(0);
+        }
+    }
+}
+
+impl Shared {
+    /// Performs one maintenance step. A checkpoint takes priority over compaction.
+    pub(crate) fn upkeep_step(&self) -> Result<bool, Fatal> {
+        Ok(self.checkpoint_step()? || self.compact_step()?)
+    }
+
+    /// Waits until a flush is due. Returns `false` if the store is closing.
+    fn wait_for_work(&self) -> bool {
+        let mut signal = self.signal.lock();
+        self.wake.wait_while(&mut signal, |signal| !signal.is_dirty && !signal.is_stopping);
+        // The flush is due whether or not the wait times out.
+        let _timed_out = self.wake.wait_while_for(
+            &mut signal,
+            |signal| !signal.is_urgent && !signal.is_stopping,
+            self.options.flush_interval,
+        );
+        !signal.is_stopping
+    }
+
+    /// Pauses between steps. Returns `true` if an urgent flush or a shutdown interrupts the pause.
+    fn pause(&self, duration: Duration) -> bool {
+        let mut signal = self.signal.lock();
+        let must_go_on = |signal: &mut Signal| !signal.is_urgent && !signal.is_stopping;
+        !self.wake.wait_while_for(&mut signal, must_go_on, duration).timed_out()
+    }
+
+    /// Notifies the writer that `pending` bytes are buffered. Repeated calls are cheap.
+    pub(crate) fn wake_writer(&self, pending: usize) {
+        let is_urgent = self.options.flush_bytes <= pending && !self.is_full();
+        let mut signal = self.signal.lock();
+        if !signal.is_dirty || (is_urgent && !signal.is_urgent) {
+            signal.is_dirty = true;
+            signal.is_urgent |= is_urgent;
+            self.wake.notify_one();
+        }
+    }
+
+    /// Makes all applied commands and the log position durable. If the disk is full, sets
+    /// [`is_full`](Self::is_full) and returns `Ok`, and the next call retries.
+    ///
+    /// Any error is fatal. After a failed sync, the page cache may differ from the disk, and only
+    /// reopening the store can determine what is durable.
+    pub(crate) fn flush(&self) -> Result<(), Fatal> {
+        self.check()?;
+        let mut flushed = self.flushed.lock();
+        let chunks = {
+            let mut state = self.state.write();
+            // Check again under the locks. Their previous holder may have failed during a command
+            // or a sync, and nothing may be written after either.
+            self.check()?;
+            for value in mem::take(&mut *self.fetched.lock()) {
+                state.index.warm(&value.key, value.at, value.value);
+            }
+            state.index.evict();
+            state.mark();
+            state.tail.seal()
+        };
+        let mut is_full = false;
+        for part in chunks.chunk_by(|a, b| a.segment == b.segment) {
+            match self.write(&mut flushed, part).map_err(|fatal| self.fail(fatal))? {
+                Written::Durable => {}
+                Written::NoSpace => {
+                    self.remove_checkpoints();
+                    is_full = true;
+                    break;
+                }
+            }
+        }
+        self.is_full.store(is_full, Ordering::Release);
+        self.room.notify_all();
+        Ok(())
+    }
+
+    /// Writes chunks of one segment and makes them durable.
+    fn write(&self, flushed: &mut Flushed, chunks: &[Arc<Chunk>]) -> Result<Written, Fatal> {
+        let (Some(first), Some(last)) = (chunks.first(), chunks.last()) else {
+            return Ok(Written::Durable);
+        };
+        if !flushed.has_metadata && !flushed.is_replaced && self.state.read().tables.had_metadata()
+        {
+            // The format version must be durable before the first frame that needs it.
+            flushed.has_metadata = self.files.write_state(flushed.mark, true)?;
+            if !flushed.has_metadata {
+                return Ok(Written::NoSpace);
+            }
+        }
+        let known = self.state.read().segments.get(first.segment).and_then(|held| {
+            let segment = held.segment.as_ref()?;
+            Some(Arc::clone(segment))
+        });
+        let began = WriteTimer::now();
+        let segment = match known {
+            Some(segment) => segment,
+            None => {
+                // The previous segment is sealed. Record that, so that recovery treats an invalid
+                // frame in it as corruption.
+                self.tell(flushed)?;
+                let path = self.files.segment_path(&first.header);
+                match full(
+                    Segment::create(&*self.files.disk, path, first.header),
+                    "create a segment in",
+                )? {
+                    Some(segment) => Arc::new(segment),
+                    None => return Ok(Written::NoSpace),
+                }
+            }
+        };
+        for chunk in chunks {
+            let written = segment.file.write_at(chunk.start.into(), &chunk.bytes);
+            if full(written, "write to")?.is_none() {
+                return Ok(Written::NoSpace);
+            }
+        }
+        // A failed sync may discard the written data. The next attempt rewrites all of it, because
+        // chunks stay buffered until they are durable.
+        if full(segment.file.sync_data(), "sync")?.is_none() {
+            return Ok(Written::NoSpace);
+        }
+        if flushed.mark.segment_seq != first.header.seq
+            && full(self.files.sync_dir(), "sync the directory of")?.is_none()
+        {
+            return Ok(Written::NoSpace); // the retry recreates the file
+        }
+        self.write_timer.done(began);
+        flushed.mark = DurableMark {
+            segment_seq: first.header.seq,
+            offset: last.end(),
+            frame_seq: last.last_frame,
+        };
+        flushed.position = last.position;
+        let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
+        flushed.since_checkpoint += bytes as u64;
+        let mut state = self.state.write();
+        state.segments.written(first.segment, &segment, last.end());
+        let forgotten = state.tail.forget(chunks.len());
+        state.durable_frame = last.last_frame;
+        self.note_sizes(&state);
+        drop(state);
+        drop(forgotten);
+        self.durable_applied.store(last.position.applied_index, Ordering::Release);
+        Ok(Written::Durable)
+    }
+
+    /// Records the durable position in `STATE`. Does nothing if the disk is full.
+    pub(crate) fn tell(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
+        let is_due = !flushed.is_replaced && flushed.told != flushed.mark;
+        if is_due && self.files.write_state(flushed.mark, flushed.has_metadata)? {
+            flushed.told = flushed.mark;
+        }
+        if flushed.told == flushed.mark {
+            flushed.told_compact_revision = flushed.position.compact_revision;
+        }
+        Ok(())
+    }
+}
+
+/// The outcome of a write.
+enum Written {
+    Durable,
+    /// The disk is full. No data is lost, and the write can be retried.
+    NoSpace,
+}
+
+/// Maps a full disk to `None`, and any other error to [`Fatal`].
+pub(crate) fn full<T>(result: io::Result<T>, op: &'static str) -> Result<Option<T>, Fatal> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if is_no_space(&error) => Ok(None),
+        Err(error) => Err(Fatal::io(op, error)),
+    }
+}
+
+pub(crate) fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}

@@ -1,0 +1,193 @@
+//! Limits on the bytes that one command writes.
+//!
+//! A command is atomic because it is written in one frame, and offsets within a segment have 32
+//! bits. A small command can write a lot: `ignore_value` copies values, and range deletes and
+//! lease revocations write a tombstone per key. Each command therefore reserves its space before
+//! its first change. If the current segment lacks the space, the command starts a new one. If an
+//! empty segment lacks it too, the command is rejected.
+//!
+//! Rejection depends only on replicated state, never on batching or file layout.
+
+mod footprint;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    api::{
+        range_end::Span,
+        request::{DeleteRangeRequest, PutRequest, RequestOp},
+    },
+    error::StoreError,
+    mvcc::state::State,
+    storage::{
+        frame::{FRAME_ALIGN, FRAME_HEADER_BYTES},
+        record::HEADER_BYTES,
+        segment::SEGMENT_HEADER_BYTES,
+    },
+};
+
+/// The header and the maximum padding of a frame.
+const FRAME_OVERHEAD: u64 = (FRAME_HEADER_BYTES + FRAME_ALIGN) as u64;
+
+/// These limits decide the results of commands, so only tests may change them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteLimits {
+    /// The maximum size of a segment.
+    segment_bytes: u64,
+    /// The value bytes that a bounded transaction may copy through `ignore_value`.
+    pub(crate) copied_bytes: u64,
+}
+
+impl Default for WriteLimits {
+    fn default() -> Self {
+        Self { segment_bytes: u32::MAX.into(), copied_bytes: 32 << 20 }
+    }
+}
+
+/// An operation that writes records.
+#[derive(Clone, Copy)]
+pub(crate) enum WriteOp<'a> {
+    Put(&'a PutRequest),
+    Delete(&'a DeleteRangeRequest),
+}
+
+impl<'a> WriteOp<'a> {
+    pub(crate) fn of(op: &'a RequestOp) -> Option<Self> {
+        match op {
+            RequestOp::Put(put) => Some(Self::Put(put)),
+            RequestOp::DeleteRange(delete) => Some(Self::Delete(delete)),
+            RequestOp::Range(_) | RequestOp::Txn(_) | RequestOp::Empty => None,
+        }
+    }
+}
+
+/// The bytes that a command writes.
+#[derive(Debug, Default)]
+struct WriteSize {
+    records: u64,
+    /// The part of `records` that `ignore_value` copies.
+    copied: u64,
+}
+
+/// The size of a tombstone, which is also that of a record without its value.
+pub(crate) fn tombstone_bytes(key: &[u8]) -> u64 {
+    (HEADER_BYTES + key.len()) as u64
+}
+
+impl State {
+    /// The most that one command can write. Its frame may also have to list the tables.
+    pub(crate) fn command_bytes_max(&self) -> u64 {
+        let fixed = SEGMENT_HEADER_BYTES as u64 + FRAME_OVERHEAD + self.tables.listing_bytes();
+        self.limits.segment_bytes.saturating_sub(fixed)
+    }
+
+    /// Makes room in the open frame for `bytes` of records and new table entries. This may end
+    /// the frame, so a command must call it before it changes anything.
+    pub(crate) fn reserve(&mut self, bytes: u64) -> Result<(), StoreError> {
+        if self.command_bytes_max() < bytes {
+            return Err(StoreError::WriteTooLarge);
+        }
+        if !self.fits(bytes) {
+            self.end_frame();
+            self.roll_unless_fits(bytes);
+            self.tail.begin();
+        }
+        Ok(())
+    }
+
+    /// Like [`reserve`](Self::reserve), for the records of `ops`.
+    pub(crate) fn reserve_ops<'a>(
+        &mut self,
+        ops: impl Iterator<Item = WriteOp<'a>> + Clone,
+        copied_max: u64,
+    ) -> Result<(), StoreError> {
+        if self.upper_bound(ops.clone()).is_some_and(|bytes| self.fits(bytes)) {
+            return Ok(());
+        }
+        let size = self.write_size(ops);
+        if copied_max < size.copied {
+            return Err(StoreError::WriteTooLarge);
+        }
+        self.reserve(size.records)
+    }
+
+    /// Starts a new segment unless a new frame with `bytes` fits. No frame may be open.
+    pub(crate) fn roll_unless_fits(&mut self, bytes: u64) {
+        if !self.fits(FRAME_HEADER_BYTES as u64 + bytes) && !self.tail.is_at_segment_start() {
+            self.tail.roll();
+        }
+    }
+
+    /// Whether the segment has room for `bytes`, padding and the largest possible trailer.
+    fn fits(&self, bytes: u64) -> bool {
+        let trailer = self.tables.listing_bytes() + self.tables.changed_bytes();
+        self.tail.offset() + bytes + FRAME_ALIGN as u64 + trailer <= self.limits.segment_bytes
+    }
+
+    /// Bounds the records of `ops` without an index lookup. `None` if they copy values.
+    fn upper_bound<'a>(&self, ops: impl Iterator<Item = WriteOp<'a>>) -> Option<u64> {
+        let (mut bytes, mut deletes_range) = (0, false);
+        for op in ops {
+            match op {
+                WriteOp::Put(put) if put.ignore_value => return None,
+                WriteOp::Put(put) => bytes += tombstone_bytes(&put.key) + put.value.len() as u64,
+                WriteOp::Delete(delete) => {
+                    bytes += tombstone_bytes(&delete.key);
+                    deletes_range |= !delete.range_end.is_empty();
+                }
+            }
+        }
+        // A tombstone is no larger than the record that it deletes.
+        let deletable = bytes + self.segments.live_bytes() + self.tail.frame_bytes();
+        Some(if deletes_range { bytes + deletable } else { bytes })
+    }
+
+    /// The exact size: an overestimate would reject log entries that earlier releases applied.
+    fn write_size<'a>(&self, ops: impl Iterator<Item = WriteOp<'a>>) -> WriteSize {
+        let mut size = WriteSize::default();
+        // The value lengths of keys that `ops` have put and not deleted.
+        let mut written: BTreeMap<&[u8], u64> = BTreeMap::new();
+        // The keys whose index entries `ops` have superseded.
+        let mut superseded: BTreeSet<&[u8]> = BTreeSet::new();
+        let mut ops = ops.peekable();
+        while let Some(op) = ops.next() {
+            match op {
+                WriteOp::Put(put) => {
+                    let key = &put.key[..];
+                    let mut len = put.value.len() as u64;
+                    if put.ignore_value {
+                        len = written.get(key).copied().unwrap_or_else(|| self.value_len(key));
+                        size.copied += len;
+                    }
+                    size.records += tombstone_bytes(key) + len;
+                    written.insert(key, len);
+                    superseded.insert(key);
+                }
+                WriteOp::Delete(delete) => {
+                    let span = Span::new(&delete.key, &delete.range_end);
+                    let Some(bounds) = span.bounds() else { continue };
+                    for (key, _) in written.extract_if(bounds, |_, _| true) {
+                        size.records += tombstone_bytes(key);
+                    }
+                    for (key, entry) in self.index.span(span) {
+                        if entry.live().is_some() && !superseded.contains(&key[..]) {
+                            size.records += tombstone_bytes(key);
+                            if ops.peek().is_some() {
+                                superseded.insert(key);
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        size
+    }
+
+    fn value_len(&self, key: &[u8]) -> u64 {
+        let hit = self.index.get(key).and_then(|entry| entry.at(i64::MAX));
+        hit.map_or(0, |hit| u64::from(hit.place.len).saturating_sub(tombstone_bytes(key)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

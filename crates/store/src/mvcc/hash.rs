@@ -1,0 +1,174 @@
+//! State hashes for detecting divergence between replicas: a slow hash of the retained history, and
+//! a quick one that is updated with each change.
+
+use crate::{
+    api::response::HashKv,
+    error::{Fatal, StoreError},
+    leases::Lease,
+    mvcc::read::readable,
+    storage::{
+        frame::{FrameHeader, Position},
+        history::History,
+        record::{Event, Version},
+    },
+    store::{Shared, Store},
+};
+
+impl Store {
+    /// Hashes the events that are retained from the compact revision through `revision`. A
+    /// `revision` of zero or less means the current revision.
+    ///
+    /// The hash depends only on the applied commands. Restarts and the progress of background
+    /// compaction do not affect it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`range`](Self::range). Also returns [`StoreError::Compacted`] if a compaction is
+    /// applied during the scan, even if `revision` remains readable.
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, StoreError> {
+        let shared = self.shared();
+        let (history, at) = {
+            let mut state = shared.write_state()?;
+            let at = readable(revision, &state.position)?;
+            (History::of(&mut state), at)
+        };
+        let compact_revision = history.position.compact_revision;
+        let mut hasher =
+            Hasher { shared: &shared, crc: 0, upto: at, compact_revision, is_late: false };
+        history.frames(&mut |header, frame| hasher.add(header, frame))?;
+        if hasher.is_late {
+            return Err(StoreError::Compacted);
+        }
+        Ok(HashKv {
+            hash: hasher.crc,
+            compact_revision,
+            hash_revision: at,
+            revision: history.position.revision,
+        })
+    }
+}
+
+/// Incrementally maintained hashes for detecting divergence between replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QuickHash {
+    /// A hash of the current and compact revisions and of every key's latest version, excluding
+    /// values. Stores that applied the same commands have the same hash.
+    pub state: u64,
+    /// A sum of the hashes of all records, including values, written since the store was opened or
+    /// restored. Only the difference between two readings is comparable across replicas.
+    pub changes: u64,
+    /// A hash of the lease table and the metadata table. Like `state`, it depends only on the
+    /// applied commands. It is zero if both tables are empty.
+    pub tables: u64,
+}
+
+impl Store {
+    /// Returns the current [`QuickHash`] without scanning the store.
+    #[must_use]
+    pub fn quick_hash(&self) -> QuickHash {
+        let shared = self.shared();
+        let state = shared.state.read();
+        let Position { revision, compact_revision, .. } = state.position;
+        let revisions = mix(bits(revision) ^ mix(bits(compact_revision)));
+        let tables = state.tables.hash();
+        let (state, changes) = (state.index.hash() ^ revisions, state.tail.changes());
+        QuickHash { state, changes, tables }
+    }
+}
+
+/// Hashes a key and its latest version. Replicas compare the result, so it must not change between
+/// releases.
+pub(crate) fn key_hash(key: &[u8], version: &Version) -> u64 {
+    let Version { at, create_revision, version, lease } = *version;
+    let numbers = [bits(at.main), bits(create_revision), bits(version), bits(lease)];
+    let factors = [
+        0x9e37_79b9_7f4a_7c15_u64,
+        0xc2b2_ae3d_27d4_eb4f,
+        0x1656_67b1_9e37_79f9,
+        0x27d4_eb2f_1656_67c5,
+    ];
+    let start = u64::from(crc32c::crc32c(key)) | u64::from(at.sub) << 32;
+    let terms = numbers.iter().zip(factors).map(|(number, factor)| number.wrapping_mul(factor));
+    mix(terms.fold(mix(start), u64::wrapping_add))
+}
+
+/// Hashes a record, including its value.
+pub(crate) fn record_hash(record: &[u8]) -> u64 {
+    mix(u64::from(crc32c::crc32c(record)))
+}
+
+/// Hashes a lease. Replicas compare the result, so it must not change between releases.
+pub(crate) fn lease_hash(lease: Lease) -> u64 {
+    mix(mix(mix(bits(lease.id)) ^ bits(lease.ttl)) ^ lease.renewed_at)
+}
+
+/// Hashes a metadata record. Like [`lease_hash`], it must not change between releases.
+pub(crate) fn metadata_hash(key: &[u8], value: &[u8]) -> u64 {
+    mix(u64::from(crc32c::crc32c(key)) << 32 | u64::from(crc32c::crc32c(value)))
+}
+
+fn bits(number: i64) -> u64 {
+    u64::from_le_bytes(number.to_le_bytes())
+}
+
+/// The finalizer of splitmix64.
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+impl Shared {
+    /// Returns whether an event at or before `compact_revision` must be retained. Returns `None` if
+    /// the compact revision has changed, because the index can then no longer tell.
+    pub(crate) fn retains(
+        &self,
+        event: &Event<'_>,
+        compact_revision: i64,
+    ) -> Result<Option<bool>, Fatal> {
+        let state = self.read_state()?;
+        if state.position.compact_revision != compact_revision {
+            return Ok(None);
+        }
+        let entry = state.index.get(event.key);
+        Ok(Some(entry.is_some_and(|key| key.retains(event.version.at, compact_revision))))
+    }
+}
+
+struct Hasher<'a> {
+    shared: &'a Shared,
+    crc: u32,
+    upto: i64,
+    compact_revision: i64,
+    /// Whether a compaction was applied during the scan.
+    is_late: bool,
+}
+
+impl Hasher<'_> {
+    fn add(&mut self, header: &FrameHeader, frame: &[u8]) -> Result<(), Fatal> {
+        if self.is_late {
+            return Ok(());
+        }
+        let state = self.shared.read_state()?;
+        self.is_late = self.compact_revision != state.position.compact_revision;
+        for item in header.records(frame) {
+            let (event, record) = item.map_err(|what| Fatal::unsound(header.seq, what))?;
+            let at = event.version.at;
+            if self.upto < at.main {
+                break;
+            }
+            let is_retained = self.compact_revision < at.main
+                || state
+                    .index
+                    .get(event.key)
+                    .is_some_and(|key| key.retains(at, self.compact_revision));
+            if is_retained {
+                // Records include their field lengths, so the concatenation is unambiguous.
+                self.crc = crc32c::crc32c_append(self.crc, record);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,601 @@
+//! Range reads: selects the keys of a request, sorts them and fetches their values.
+//!
+//! A range is read at a fixed revision, so it does not need to hold the lock throughout. A large
+//! range is collected in steps, and the lock is released between them. Values that are not in
+//! memory are then fetched without a lock. Their files are held open, so they stay readable if
+//! compaction deletes them.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, btree_map::Entry},
+    ops::Bound,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    api::{
+        range_end::Span,
+        request::{RangeRequest, SortOrder, SortTarget},
+        response::{KeyValue, RangeResponse},
+    },
+    error::{Fatal, StoreError},
+    index::{Hit, KeyEntry, key::Key},
+    mvcc::state::{State, complete, file_of},
+    storage::{
+        frame::Position,
+        record::{HEADER_BYTES, Revision, Version},
+        segment::{Place, Segment},
+    },
+    store::ReadBounds,
+};
+
+/// The maximum number of rows to preallocate. It covers a typical response.
+const EXPECTED_MAX: usize = 1024;
+
+/// A step releases the lock after copying this many bytes, which takes about 50 µs. It can exceed
+/// the limit by one value.
+const STEP_BYTES: usize = 256 << 10;
+
+/// The maximum size of a response buffer, unless a single value is larger.
+const CHUNK_BYTES_MAX: usize = 64 << 20;
+
+/// The approximate overhead of a row, here and in the response, excluding its key and value.
+const ROW_BYTES: usize = 256;
+
+/// The maximum size of the fetched values that one read adds to the cache, and of all that are
+/// queued for it. A higher limit would evict hotter values, and queued values are in memory twice.
+pub(crate) const FETCHED_BYTES_MAX: usize = 4 << 20;
+
+/// The number of keys whose values are prefetched together. It is about the number of cache misses
+/// that a processor can have in flight.
+const BLOCK_KEYS: usize = 16;
+
+/// Counting this many keys takes about as long as reading one.
+const COUNTED_PER_VISIT: usize = 16;
+
+/// A range read in progress.
+#[derive(Debug)]
+pub(crate) struct Selection<'a> {
+    request: &'a RangeRequest,
+    /// The revision that is read.
+    at: i64,
+    /// Overrides `at`: versions from this revision onward are invisible.
+    before: Option<Revision>,
+    /// The store's revision when the read began.
+    current: i64,
+    rows: Vec<Row>,
+    /// The number of selected rows, including those discarded because of `is_over`.
+    picked: usize,
+    /// The bytes of keys and values.
+    bytes: Chunks,
+    /// The memory that the response needs so far. `bounds` limits it.
+    needed: usize,
+    bounds: ReadBounds<'a>,
+    /// The size at which a page is full. A paged read does not count the remaining keys.
+    page_bytes: usize,
+    /// The memory limit is exceeded. Rows are discarded, and only their size is accumulated.
+    is_over: bool,
+    /// The estimated number of rows.
+    expected: usize,
+    /// The rows whose values must be fetched from disk.
+    cold: Vec<Cold>,
+    /// The files that contain those values.
+    sources: BTreeMap<u32, Arc<Segment>>,
+    /// The number of keys in the range.
+    count: i64,
+    /// `count` is final, and includes keys that were not visited.
+    is_counted: bool,
+    /// The number of keys in the range that pass the filters.
+    matched: usize,
+    /// The last key seen.
+    cursor: Option<Key>,
+}
+
+/// A key of the response, with the locations of its key and value bytes.
+#[derive(Clone, Debug)]
+struct Row {
+    version: Version,
+    key: Slice,
+    value: Slice,
+}
+
+/// A record that is on disk.
+#[derive(Clone, Copy, Debug)]
+struct Cold {
+    place: Place,
+    at: Revision,
+    is_newest: bool,
+    /// The index in `rows` before sorting.
+    position: usize,
+}
+
+/// A value that was fetched from disk and is a candidate for the cache.
+#[derive(Debug)]
+pub(crate) struct Fetched {
+    pub(crate) key: Box<[u8]>,
+    pub(crate) at: Revision,
+    pub(crate) value: Box<[u8]>,
+}
+
+/// The revision that a range outside of transactions reads.
+pub(crate) fn readable(asked: i64, state: &Position) -> Result<i64, StoreError> {
+    if asked <= 0 {
+        return Ok(state.revision);
+    }
+    check_revision(asked, state).map(|()| asked)
+}
+
+/// The revision that a range in a transaction reads. Only zero means the current one.
+pub(crate) fn readable_in_txn(asked: i64, state: &Position) -> Result<i64, StoreError> {
+    if asked != 0 {
+        check_revision(asked, state)?;
+    }
+    // etcd rejects a negative revision as compacted. The exception is -1 in a store that was never
+    // compacted: it equals etcd's marker for that state, and reads the current revision.
+    Ok(if asked <= 0 { state.revision } else { asked })
+}
+
+fn check_revision(asked: i64, state: &Position) -> Result<(), StoreError> {
+    if state.revision < asked {
+        return Err(StoreError::FutureRevision);
+    }
+    if asked < state.compact_revision {
+        return Err(StoreError::Compacted);
+    }
+    Ok(())
+}
+
+impl<'a> Selection<'a> {
+    pub(crate) fn new(request: &'a RangeRequest, at: i64, current: i64) -> Self {
+        Self {
+            request,
+            at,
+            before: None,
+            current,
+            rows: Vec::new(),
+            picked: 0,
+            bytes: Chunks::default(),
+            needed: 0,
+            bounds: ReadBounds::NONE,
+            page_bytes: usize::MAX,
+            is_over: false,
+            expected: 1,
+            cold: Vec::new(),
+            sources: BTreeMap::new(),
+            count: 0,
+            is_counted: false,
+            matched: 0,
+            cursor: None,
+        }
+    }
+
+    /// Reads the state that a command sees before its write at `bound`.
+    pub(crate) fn before(request: &'a RangeRequest, bound: Revision, current: i64) -> Self {
+        Self { before: Some(bound), ..Self::new(request, bound.main, current) }
+    }
+
+    pub(crate) fn within(self, bounds: ReadBounds<'a>) -> Self {
+        Self { bounds, ..self }
+    }
+
+    /// Limits the read to about `page_bytes`, and at least one key.
+    pub(crate) fn page(self, page_bytes: usize) -> Self {
+        Self { page_bytes, is_counted: true, ..self }
+    }
+
+    /// Returns the memory needed for the keys visited so far.
+    pub(crate) fn needed(&self) -> usize {
+        self.needed
+    }
+
+    /// Whether any selected value must be fetched from disk.
+    pub(crate) fn reads_files(&self) -> bool {
+        !self.cold.is_empty()
+    }
+
+    /// Whether the versions being read are protected from compaction.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.before.is_some()
+    }
+
+    /// The revision that is read.
+    pub(crate) fn at(&self) -> i64 {
+        self.at
+    }
+
+    /// Visits up to `keys_max` more keys, or fewer if they are large. Returns `true` if the
+    /// selection is complete.
+    pub(crate) fn advance(&mut self, state: &State, keys_max: usize) -> Result<bool, Fatal> {
+        let span = Span::new(&self.request.key, &self.request.range_end);
+        if let Span::One(key) = span {
+            // The common case. A range search takes twice as long.
+            let entry = state.index.get(key);
+            return entry.map_or(Ok(()), |entry| self.visit(key, entry, state)).map(|()| true);
+        }
+        let Some((first, end)) = span.bounds() else { return Ok(true) };
+        let is_first_step = self.cursor.is_none() && self.picked == 0;
+        if is_first_step && let Some(count) = state.index.count_live((first, end)) {
+            if self.is_plain() {
+                self.count = i64::try_from(count).expect("the key count fits in i64");
+                self.is_counted = true;
+                if self.request.count_only {
+                    return Ok(true);
+                }
+                self.matched = count;
+            }
+            self.expected = count.min(self.picked_max()).min(EXPECTED_MAX);
+            self.rows.reserve(self.expected);
+        }
+        let cursor = self.cursor.take();
+        let cursor = cursor.as_deref().map(Bound::Excluded);
+        // The two directions have different iterator types.
+        self.cursor = if self.is_descending() {
+            let keys = state.index.between((first, cursor.unwrap_or(end))).rev();
+            self.walk(keys, keys_max, state)?
+        } else {
+            self.walk(state.index.between((cursor.unwrap_or(first), end)), keys_max, state)?
+        };
+        Ok(self.cursor.is_none())
+    }
+
+    /// Visits up to `keys_max` keys. Returns the last one, or `None` if no later key affects the
+    /// result.
+    fn walk<'k>(
+        &mut self,
+        mut keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
+        keys_max: usize,
+        state: &State,
+    ) -> Result<Option<Key>, Fatal> {
+        if self.only_counts() {
+            return Ok(self.count_keys(keys, keys_max.saturating_mul(COUNTED_PER_VISIT)));
+        }
+        let reads_values = self.needs_values() && !self.request.count_only;
+        let mut block = Vec::with_capacity(BLOCK_KEYS);
+        let mut keys_left = keys_max;
+        let is_step = keys_max != usize::MAX;
+        let enough = if is_step { self.bytes.len() + STEP_BYTES } else { usize::MAX };
+        while 0 < keys_left {
+            let rows_left = self.picked_max().saturating_sub(self.picked).max(1);
+            let wanted = if self.is_counted { rows_left } else { usize::MAX };
+            let len = BLOCK_KEYS.min(keys_left).min(wanted);
+            block.clear();
+            block.extend(keys.by_ref().take(len));
+            if reads_values {
+                block.iter().for_each(|(_, entry)| entry.draw_near());
+            }
+            for &(key, entry) in &block {
+                self.visit(key, entry, state)?;
+                if enough <= self.bytes.len() || self.page_bytes <= self.needed {
+                    return Ok((!self.is_complete()).then(|| key.clone()));
+                }
+            }
+            if block.len() < len || self.is_complete() {
+                return Ok(None);
+            }
+            keys_left -= len;
+        }
+        Ok(block.last().map(|&(key, _)| key.clone()))
+    }
+
+    /// Whether the remaining keys only affect `count` and `more`, as after a page of a list.
+    fn only_counts(&self) -> bool {
+        let is_full = self.request.count_only || self.picked_max() <= self.picked;
+        is_full && !self.is_counted && self.before.is_none() && !self.has_filters()
+    }
+
+    /// Like [`walk`](Self::walk), if [`only_counts`](Self::only_counts).
+    fn count_keys<'k>(
+        &mut self,
+        keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
+        keys_max: usize,
+    ) -> Option<Key> {
+        let (mut live, mut seen, mut last) = (0, 0, None);
+        for (key, entry) in keys.take(keys_max) {
+            live += usize::from(entry.is_live_at(self.at));
+            (seen, last) = (seen + 1, Some(key));
+        }
+        self.count += i64::try_from(live).expect("the key count fits in i64");
+        if !self.request.count_only {
+            self.matched += live;
+        }
+        last.filter(|_| seen == keys_max).cloned()
+    }
+
+    /// Whether this is an unfiltered, limited or count-only read of the current revision, so that
+    /// the index can supply the count.
+    fn is_plain(&self) -> bool {
+        self.before.is_none()
+            && self.at == self.current
+            && self.page_bytes == usize::MAX
+            && (self.request.count_only || self.picked_max() != usize::MAX)
+            && !self.has_filters()
+    }
+
+    /// Whether the remaining keys cannot affect the result.
+    fn is_complete(&self) -> bool {
+        self.is_counted && (self.picked_max() <= self.picked || self.page_bytes <= self.needed)
+    }
+
+    /// Whether keys are visited in descending order, which allows the limit to be applied during
+    /// collection.
+    pub(crate) fn is_descending(&self) -> bool {
+        self.request.sort_target == SortTarget::Key && self.request.sort_order == SortOrder::Descend
+    }
+
+    /// Returns the number of keys to collect before sorting.
+    ///
+    /// With a sort target but no order, etcd takes the first `limit + 1` keys in key order and
+    /// sorts only those.
+    pub(crate) fn picked_max(&self) -> usize {
+        match (self.request.sort_target, self.request.sort_order) {
+            (SortTarget::Key, _) => self.limit(),
+            (_, SortOrder::None) if !self.has_filters() => self.limit().saturating_add(1),
+            _ => usize::MAX,
+        }
+    }
+
+    /// Whether the request filters by create or mod revision.
+    fn has_filters(&self) -> bool {
+        let RangeRequest { min_mod_revision, max_mod_revision, .. } = *self.request;
+        let RangeRequest { min_create_revision, max_create_revision, .. } = *self.request;
+        [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] != [0; 4]
+    }
+
+    fn limit(&self) -> usize {
+        match usize::try_from(self.request.limit) {
+            Ok(0) | Err(_) => usize::MAX,
+            Ok(limit) => limit,
+        }
+    }
+
+    fn visit(&mut self, key: &[u8], entry: &KeyEntry, state: &State) -> Result<(), Fatal> {
+        let hit = match self.before {
+            None => entry.at(self.at),
+            Some(bound) => entry.before(bound),
+        };
+        let Some(hit) = hit else { return Ok(()) };
+        self.count += i64::from(!self.is_counted);
+        if self.request.count_only || !self.passes(key, hit, state)? {
+            return Ok(());
+        }
+        self.matched += usize::from(!self.is_counted);
+        if self.picked < self.picked_max() {
+            self.picked += 1;
+            if self.has_room(key, hit) {
+                self.pick(key, hit, state)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether values are needed for the response or for sorting.
+    pub(crate) fn needs_values(&self) -> bool {
+        !self.request.keys_only || self.request.sort_target == SortTarget::Value
+    }
+
+    /// Whether a version passes the filters.
+    pub(crate) fn passes(&self, key: &[u8], hit: Hit<'_>, state: &State) -> Result<bool, Fatal> {
+        let is_within = |revision: i64, min: i64, max: i64| {
+            (min == 0 || min <= revision) && (max == 0 || revision <= max)
+        };
+        let request = self.request;
+        let (min, max) = (request.min_create_revision, request.max_create_revision);
+        if !is_within(hit.at.main, request.min_mod_revision, request.max_mod_revision) {
+            return Ok(false);
+        }
+        if min == 0 && max == 0 {
+            return Ok(true);
+        }
+        let create_revision = match hit.newest {
+            Some(version) => version.create_revision,
+            // Filtering an old version by create revision is rare, so its record is read under the
+            // lock.
+            None => complete(&state.tail, &state.segments, key, hit)?.create_revision,
+        };
+        Ok(is_within(create_revision, min, max))
+    }
+
+    /// Adds the size of a row, which the index supplies. Returns `false` if the memory limit is
+    /// exceeded.
+    fn has_room(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
+        let value = if self.needs_values() {
+            hit.place.record_len().saturating_sub(HEADER_BYTES + key.len())
+        } else {
+            0
+        };
+        self.needed = self.needed.saturating_add(ROW_BYTES + key.len() + value);
+        if !self.is_over && self.bounds.bytes_max < self.needed {
+            self.is_over = true;
+            (self.rows, self.bytes) = (Vec::new(), Chunks::default());
+            (self.cold, self.sources) = (Vec::new(), BTreeMap::new());
+        }
+        !self.is_over
+    }
+
+    fn pick(&mut self, key: &[u8], hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
+        let needs_values = self.needs_values();
+        match (hit.newest, hit.value) {
+            (Some(version), Some(value)) if needs_values => self.push(key, version, value),
+            (Some(version), _) if !needs_values => self.push(key, version, &[]),
+            (newest, _) => match state.tail.find(hit.place)? {
+                Some(event) => self.push(key, event.version, event.value),
+                None => {
+                    self.fetch_later(hit, state)?;
+                    self.push(key, newest.unwrap_or_default(), &[]);
+                }
+            },
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, key: &[u8], version: Version, value: &[u8]) {
+        if self.rows.is_empty() {
+            // Estimate the total size from the first row.
+            self.bytes.expect(self.expected.saturating_mul(key.len() + value.len()));
+        }
+        let key = self.bytes.add(key);
+        let value = self.bytes.add(value);
+        self.rows.push(Row { version, key, value });
+    }
+
+    /// Records the disk location of the next row's value.
+    fn fetch_later(&mut self, hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
+        let Hit { at, place, .. } = hit;
+        let is_newest = hit.newest.is_some();
+        self.cold.push(Cold { place, at, is_newest, position: self.rows.len() });
+        if let Entry::Vacant(vacant) = self.sources.entry(place.segment) {
+            vacant.insert(Arc::clone(file_of(&state.segments, place)?));
+        }
+        Ok(())
+    }
+
+    /// Fetches the uncached values, sorts the rows and applies the limit. Adds the fetched values
+    /// of latest versions to `fetched`.
+    pub(crate) fn finish(
+        mut self,
+        fetched: &mut Vec<Fetched>,
+    ) -> Result<RangeResponse, StoreError> {
+        self.fetch(fetched)?;
+        self.sort();
+        let is_full_page = self.page_bytes != usize::MAX && self.is_complete();
+        let limit = self.limit();
+        self.rows.truncate(limit);
+        let bytes = self.bytes.freeze();
+        let keys_only = self.request.keys_only;
+        let kvs = self.rows.into_iter().map(|Row { version, key, value }| KeyValue {
+            key: key.of(&bytes),
+            create_revision: version.create_revision,
+            mod_revision: version.at.main,
+            version: version.version,
+            value: if keys_only { Bytes::new() } else { value.of(&bytes) },
+            lease: version.lease,
+        });
+        Ok(RangeResponse {
+            revision: self.current,
+            kvs: kvs.collect(),
+            more: limit < self.matched || is_full_page,
+            count: self.count,
+        })
+    }
+
+    fn sort(&mut self) {
+        let Self { rows, bytes, request, .. } = self;
+        let compare = |a: &Row, b: &Row| match request.sort_target {
+            // Keys were visited in this order.
+            SortTarget::Key | SortTarget::Unknown => Ordering::Equal,
+            SortTarget::Version => a.version.version.cmp(&b.version.version),
+            SortTarget::Create => a.version.create_revision.cmp(&b.version.create_revision),
+            SortTarget::Mod => a.version.at.main.cmp(&b.version.at.main),
+            SortTarget::Value => bytes.get(a.value).cmp(bytes.get(b.value)),
+        };
+        if matches!(request.sort_target, SortTarget::Key | SortTarget::Unknown) {
+            return;
+        }
+        // The sort is stable, so ties stay in key order. etcd leaves their order unspecified.
+        match request.sort_order {
+            SortOrder::Descend => rows.sort_by(|a, b| compare(b, a)),
+            SortOrder::None | SortOrder::Ascend | SortOrder::Unknown => rows.sort_by(compare),
+        }
+    }
+
+    /// Fetches the uncached records in file order.
+    fn fetch(&mut self, fetched: &mut Vec<Fetched>) -> Result<(), StoreError> {
+        self.cold.sort_unstable_by_key(|cold| cold.place);
+        let mut buf = Vec::new();
+        let mut kept_bytes = 0;
+        for cold in &self.cold {
+            if !(self.bounds.is_wanted)() {
+                return Err(StoreError::Unwanted);
+            }
+            let segment = self
+                .sources
+                .get(&cold.place.segment)
+                .expect("the segment was saved with the record");
+            let event = segment.read(cold.place, &mut buf)?;
+            let row = &mut self.rows[cold.position];
+            if event.key != self.bytes.get(row.key) || event.version.at != cold.at {
+                let what = "record key or revision does not match the index";
+                return Err(segment.damaged(cold.place.offset.into(), what).into());
+            }
+            row.version = event.version;
+            row.value = self.bytes.add(event.value);
+            kept_bytes += event.value.len();
+            if cold.is_newest && !self.request.keys_only && kept_bytes <= FETCHED_BYTES_MAX {
+                let (key, value) = (event.key.into(), event.value.into());
+                fetched.push(Fetched { key, at: cold.at, value });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An append-only byte buffer made of chunks. Unlike a `Vec`, it never copies its contents to grow.
+#[derive(Debug, Default)]
+struct Chunks {
+    chunks: Vec<Vec<u8>>,
+    len: usize,
+}
+
+/// A byte range within [`Chunks`].
+#[derive(Clone, Copy, Debug)]
+struct Slice {
+    chunk: usize,
+    start: usize,
+    end: usize,
+}
+
+impl Chunks {
+    /// Allocates the first chunk for an expected total of `bytes`, up to one step's worth.
+    fn expect(&mut self, bytes: usize) {
+        self.chunks.push(Vec::with_capacity(bytes.min(STEP_BYTES)));
+    }
+
+    /// Appends bytes and returns their location.
+    fn add(&mut self, new: &[u8]) -> Slice {
+        let has_room = |chunk: &Vec<u8>| new.len() <= chunk.capacity() - chunk.len();
+        if !self.chunks.last().is_some_and(has_room) {
+            // Chunks grow geometrically, because the allocator returns large ones to the system at
+            // once but retains small ones. Untouched pages use no memory.
+            let bytes = self.len.clamp(STEP_BYTES, CHUNK_BYTES_MAX);
+            self.chunks.push(Vec::with_capacity(new.len().max(bytes)));
+        }
+        self.len += new.len();
+        let number = self.chunks.len() - 1;
+        let chunk = &mut self.chunks[number];
+        let start = chunk.len();
+        chunk.extend_from_slice(new);
+        Slice { chunk: number, start, end: chunk.len() }
+    }
+
+    fn get(&self, at: Slice) -> &[u8] {
+        &self.chunks[at.chunk][at.start..at.end]
+    }
+
+    fn len(&self) -> usize {
+        self.len
+    }
+
+    fn freeze(self) -> Vec<Bytes> {
+        self.chunks.into_iter().map(Bytes::from).collect()
+    }
+}
+
+impl Slice {
+    fn of(self, chunks: &[Bytes]) -> Bytes {
+        chunks[self.chunk].slice(self.start..self.end)
+    }
+}
+
+/// Converts a version to its client-visible form.
+pub(crate) fn key_value(key: &[u8], version: &Version, value: Bytes) -> KeyValue {
+    KeyValue {
+        key: Bytes::copy_from_slice(key),
+        create_revision: version.create_revision,
+        mod_revision: version.at.main,
+        version: version.version,
+        value,
+        lease: version.lease,
+    }
+}

@@ -1,0 +1,279 @@
+//! A point-in-time view of the store's events in revision order: the durable part of each segment,
+//! followed by the unflushed chunks.
+//!
+//! The view holds its files open, so they stay readable if a concurrent compaction deletes them.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use crate::{
+    error::{Fatal, StoreError},
+    mvcc::state::State,
+    storage::{
+        frame::{FrameHeader, HeaderAt, Position},
+        segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
+        tail::Chunk,
+    },
+    store::Store,
+};
+
+/// An immutable view. Creating one takes microseconds, because it only references the segments and
+/// chunks.
+#[derive(Clone, Debug)]
+pub(crate) struct History {
+    pub(crate) position: Position,
+    pub(crate) parts: Vec<Part>,
+}
+
+/// The durable and unflushed frames of one segment.
+#[derive(Clone, Debug)]
+pub(crate) struct Part {
+    pub(crate) header: SegmentHeader,
+    /// The file and its durable length.
+    pub(crate) file: Option<(Arc<Segment>, u64)>,
+    /// The unflushed frames that follow.
+    pub(crate) chunks: Vec<Arc<Chunk>>,
+}
+
+/// A callback that receives a frame's header and bytes.
+pub(crate) type EachFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<(), Fatal> + 'a;
+
+/// Like [`EachFrame`], but can stop the iteration.
+type UntilFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
+
+/// A put or deletion in the store's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredEvent<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// The value. Empty for a deletion.
+    pub value: &'a [u8],
+    /// The revision of the event.
+    pub mod_revision: i64,
+    /// The revision that created the key. Zero for a deletion.
+    pub create_revision: i64,
+    /// The number of puts since the key was created. Zero for a deletion.
+    pub version: i64,
+    /// The ID of the attached lease, or zero.
+    pub lease: i64,
+}
+
+impl<'a> StoredEvent<'a> {
+    /// Returns a put event that creates `key` at `revision`.
+    #[must_use]
+    pub const fn new(key: &'a [u8], value: &'a [u8], revision: i64) -> Self {
+        let (mod_revision, create_revision) = (revision, revision);
+        Self { key, value, mod_revision, create_revision, version: 1, lease: 0 }
+    }
+
+    /// Sets the create revision and the version.
+    #[must_use]
+    pub const fn with_history(self, create_revision: i64, version: i64) -> Self {
+        Self { create_revision, version, ..self }
+    }
+
+    /// Sets the lease ID.
+    #[must_use]
+    pub const fn with_lease(self, lease: i64) -> Self {
+        Self { lease, ..self }
+    }
+}
+
+impl Store {
+    /// Calls `each` for every event from `revision` onward, in apply order, until it returns
+    /// `Break`. Watchers use this to catch up.
+    ///
+    /// Events applied after the scan starts are not included.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::Compacted`] if `revision` is below the compact revision. If `revision`
+    /// equals the compact revision, a concurrent compaction can also cause this error after some
+    /// events were delivered.
+    pub fn scan_events(
+        &self,
+        revision: i64,
+        each: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let shared = self.shared();
+        let history = {
+            let mut state = shared.write_state()?;
+            if revision < state.position.compact_revision {
+                return Err(StoreError::Compacted);
+            }
+            History::of(&mut state)
+        };
+        // Events at the compact revision may be obsolete and must be checked. Later events are
+        // always retained.
+        let compact_revision = history.position.compact_revision;
+        let (mut is_enough, mut is_overtaken) = (false, false);
+        let scanned = history.frames_from(revision, &mut |header, frame| {
+            for item in header.records(frame) {
+                let (event, _) = item.map_err(|what| Fatal::unsound(header.seq, what))?;
+                let at = event.version.at;
+                let is_wanted = revision <= at.main && !is_enough;
+                if !is_wanted {
+                    continue;
+                }
+                if at.main <= compact_revision {
+                    match shared.retains(&event, compact_revision)? {
+                        Some(true) => {}
+                        Some(false) => continue,
+                        None => {
+                            is_overtaken = true;
+                            return Ok(ControlFlow::Break(()));
+                        }
+                    }
+                }
+                let (key, value) = (event.key, event.value);
+                let (mod_revision, version) = (at.main, event.version);
+                let flow = each(StoredEvent {
+                    key,
+                    value,
+                    mod_revision,
+                    create_revision: version.create_revision,
+                    version: version.version,
+                    lease: version.lease,
+                });
+                is_enough = flow.is_break();
+            }
+            Ok(if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        });
+        scanned.map_err(|fatal| shared.fail(fatal))?; // failing the store triggers its repair
+        if is_overtaken { Err(StoreError::Compacted) } else { Ok(()) }
+    }
+}
+
+impl History {
+    /// Captures the current events and position of `state`.
+    pub(crate) fn of(state: &mut State) -> Self {
+        let position = state.position;
+        state.mark();
+        let chunks = state.tail.seal();
+        let mut parts: Vec<Part> = state
+            .segments
+            .in_order()
+            .into_iter()
+            .filter_map(|(_, held)| {
+                let file = (held.segment?, held.end);
+                Some(Part::new(held.header, Some(file)))
+            })
+            .collect();
+        for chunk in chunks {
+            match parts.last_mut().filter(|part| part.header == chunk.header) {
+                Some(part) => part.chunks.push(chunk),
+                None => {
+                    let mut part = Part::new(chunk.header, None);
+                    part.chunks.push(chunk);
+                    parts.push(part);
+                }
+            }
+        }
+        Self { position, parts }
+    }
+
+    /// Calls `each` for all frames, in order. Verifies the checksums of frames that are read from
+    /// files.
+    pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
+        self.parts.iter().try_for_each(|part| part.frames(each))
+    }
+
+    /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
+    /// `Break`.
+    fn frames_from(&self, revision: i64, each: &mut UntilFrame<'_>) -> Result<(), Fatal> {
+        // If a part's first frame ends before `revision`, so do all earlier parts. The search starts
+        // at the newest part, because most watchers are only slightly behind.
+        let mut first = 0;
+        for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
+            if part.first_revision()?.is_some_and(|ends| ends < revision) {
+                first = at;
+                break;
+            }
+        }
+        for part in self.parts.iter().skip(first) {
+            let flow = part.frames_after(revision, &mut |header, frame| {
+                if revision <= header.position.revision {
+                    return each(header, frame);
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+            if flow.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Part {
+    fn new(header: SegmentHeader, file: Option<(Arc<Segment>, u64)>) -> Self {
+        Self { header, file, chunks: Vec::new() }
+    }
+
+    /// Returns the total size of the frames.
+    pub(crate) fn len(&self) -> u64 {
+        let chunks: usize = self.chunks.iter().map(|chunk| chunk.bytes.len()).sum();
+        let file = self.file.as_ref().map_or(0, |(_, end)| end - SEGMENT_HEADER_BYTES as u64);
+        file + chunks as u64
+    }
+
+    /// Returns the store's revision after the first frame, if there is one.
+    fn first_revision(&self) -> Result<Option<i64>, Fatal> {
+        if let Some((segment, end)) = &self.file {
+            if let Some(revision) = segment.marks.first_revision() {
+                return Ok(Some(revision));
+            }
+            let mut scan = segment.scan(SEGMENT_HEADER_BYTES as u64, *end);
+            if let Some((at, header, frame)) = scan.next_intact()? {
+                segment.marks.note(header.position.revision, at + frame.len() as u64);
+                return Ok(Some(header.position.revision));
+            }
+        }
+        let first =
+            self.chunks.first().map(|chunk| FrameHeader::read(&chunk.bytes, self.header.salt));
+        Ok(first.and_then(|header| match header {
+            HeaderAt::Intact(header) => Some(header.position.revision),
+            HeaderAt::Version(_) | HeaderAt::Broken => None,
+        }))
+    }
+
+    /// Calls `each` for all frames, in order.
+    pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
+        let flow = self
+            .frames_after(0, &mut |header, frame| each(header, frame).map(ControlFlow::Continue));
+        flow.map(drop)
+    }
+
+    /// Like [`frames`](Self::frames), but stops at `Break`, and may skip frames that end before
+    /// `revision`.
+    fn frames_after(
+        &self,
+        revision: i64,
+        each: &mut UntilFrame<'_>,
+    ) -> Result<ControlFlow<()>, Fatal> {
+        if let Some((segment, end)) = &self.file {
+            let start = segment.marks.before(revision).unwrap_or(SEGMENT_HEADER_BYTES as u64);
+            let mut scan = segment.scan(start, *end);
+            while let Some((at, header, frame)) = scan.next_intact()? {
+                segment.marks.note(header.position.revision, at + frame.len() as u64);
+                if each(&header, frame)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+        }
+        for chunk in &self.chunks {
+            let mut rest = &chunk.bytes[..];
+            while !rest.is_empty() {
+                let HeaderAt::Intact(header) = FrameHeader::read(rest, self.header.salt) else {
+                    unreachable!("in-memory frames are valid")
+                };
+                let (frame, after) = rest.split_at(header.frame_len());
+                if each(&header, frame)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
+                rest = after;
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
