@@ -4,18 +4,25 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Weak,
+        OnceLock, Weak,
         atomic::{AtomicBool, AtomicUsize},
     },
 };
 
+use bytes::Bytes;
 use kontiki_disk::{DiskFile, DiskLock};
 
 use super::*;
 use crate::{
-    api::request::{
-        CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
+    api::{
+        request::{
+            CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
+            RangeRequest, Request, RequestOp, TxnRequest,
+        },
+        response::{Response, ResponseOp},
     },
+    error::StoreError,
+    leases::LeaseCommand,
     mvcc::deferred::AT_ONCE_BYTES,
 };
 

@@ -1,0 +1,54 @@
+//! The commands that a store applies, and their results.
+
+use crate::{
+    api::{request::Request, response::Response},
+    leases::{LeaseCommand, LeaseResponse},
+    mvcc::{deferred::Unread, import::ImportCommand, metadata::MetadataCommand},
+};
+
+/// Any command that can be applied to the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoreCommand {
+    /// A client request.
+    Request(Request),
+    /// A lease operation.
+    Lease(LeaseCommand),
+    /// An update of the metadata table.
+    Metadata(MetadataCommand),
+    /// A client request with a limit on copied values. See [`Request::encode_bounded`].
+    Bounded(Request),
+    /// Events with explicit revisions.
+    Import(ImportCommand),
+}
+
+impl StoreCommand {
+    /// Returns `true` if the command counts against the storage quota. See
+    /// [`Request::needs_space`].
+    #[must_use]
+    pub fn needs_space(&self) -> bool {
+        match self {
+            Self::Request(request) | Self::Bounded(request) => request.needs_space(),
+            Self::Lease(command) => matches!(command, LeaseCommand::Grant { .. }),
+            Self::Metadata(_) => false,
+            Self::Import(command) => !command.events.is_empty(),
+        }
+    }
+}
+
+/// The result of applying a [`StoreCommand`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The response to a request.
+    Response(Response),
+    /// The response to a request, with its large or on-disk parts deferred.
+    Unread(Unread),
+    /// The response to a lease operation.
+    Lease(LeaseResponse),
+    /// The response to a metadata update or an import.
+    Metadata {
+        /// The current revision. A metadata update does not change it.
+        revision: i64,
+    },
+}

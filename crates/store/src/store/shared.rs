@@ -1,0 +1,113 @@
+//! The state that all threads of a store share, and the fatal error that closes it.
+
+use std::{
+    fmt,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use super::{StoreOptions, Torn, stats::Figures};
+use crate::{
+    error::Fatal,
+    maintenance::{
+        checkpoint::Checkpointing,
+        compaction::Compaction,
+        write_times::WriteTimer,
+        writer::{Flushed, Signal},
+    },
+    mvcc::{deferred::Pins, read::Fetched, state::State},
+    storage::{files::Files, recovery::Opened},
+};
+
+/// The state that readers, the apply thread and the writer thread share.
+pub(crate) struct Shared {
+    pub(crate) state: RwLock<State>,
+    pub(super) figures: Figures,
+    pub(crate) write_timer: WriteTimer,
+    pub(crate) files: Files,
+    pub(crate) options: StoreOptions,
+    /// Held during a flush.
+    pub(crate) flushed: Mutex<Flushed>,
+    /// The index of the last durable command.
+    pub(crate) durable_applied: AtomicU64,
+    /// The last flush failed because the disk was full.
+    pub(crate) is_full: AtomicBool,
+    /// Whether backpressure is enabled.
+    pub(super) is_patient: AtomicBool,
+    pub(super) torn: Option<Torn>,
+    pub(crate) checkpointing: Mutex<Checkpointing>,
+    pub(crate) compaction: Mutex<Compaction>,
+    pub(crate) compacted: Condvar,
+    pub(crate) pins: Pins,
+    pub(crate) signal: Mutex<Signal>,
+    pub(crate) wake: Condvar,
+    /// Notified after each flush.
+    pub(crate) room: Condvar,
+    /// Values that were read from disk and wait to be cached.
+    pub(crate) fetched: Mutex<Vec<Fetched>>,
+    /// The error that closed the store.
+    pub(crate) fatal: OnceLock<Fatal>,
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared").field("files", &self.files).finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    pub(super) fn new(opened: Opened) -> Self {
+        let Opened { files, state, flushed, walked, options, torn } = opened;
+        Self {
+            files,
+            options,
+            durable_applied: AtomicU64::new(flushed.position.applied_index),
+            flushed: Mutex::new(flushed),
+            is_full: AtomicBool::new(false),
+            is_patient: AtomicBool::new(true),
+            torn,
+            pins: Pins::default(),
+            checkpointing: Mutex::new(Checkpointing::default()),
+            compaction: Mutex::new(Compaction::new(walked)),
+            compacted: Condvar::new(),
+            signal: Mutex::new(Signal::default()),
+            wake: Condvar::new(),
+            room: Condvar::new(),
+            fetched: Mutex::new(Vec::new()),
+            fatal: OnceLock::new(),
+            figures: Figures::of(&state),
+            write_timer: WriteTimer::default(),
+            state: RwLock::new(state),
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Fatal> {
+        self.fatal.get().map_or(Ok(()), |fatal| Err(fatal.clone()))
+    }
+
+    /// Acquires the read lock. Fails if an error may have left the state partly updated.
+    pub(crate) fn read_state(&self) -> Result<RwLockReadGuard<'_, State>, Fatal> {
+        let state = self.state.read();
+        // Checked under the lock, because a failed update records its error before unlocking.
+        self.check().map(|()| state)
+    }
+
+    /// Acquires the write lock. Fails if an error may have left the state partly updated.
+    pub(crate) fn write_state(&self) -> Result<RwLockWriteGuard<'_, State>, Fatal> {
+        let state = self.state.write();
+        self.check().map(|()| state)
+    }
+
+    /// Marks the store as permanently failed. Returns the first recorded error.
+    pub(crate) fn fail(&self, fatal: Fatal) -> Fatal {
+        self.fatal.get_or_init(|| fatal).clone()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Acquire)
+    }
+}

@@ -1,0 +1,135 @@
+//! Accessors for the store's position, revisions and sizes.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+
+#[cfg(doc)]
+use super::StoreOptions;
+use super::{GET_PATIENCE, Shared, Store};
+use crate::{
+    maintenance::write_times::WriteTimes, mvcc::state::State, storage::files::STATE_BYTES,
+};
+
+/// Statistics that can be read without waiting for the state lock.
+#[derive(Debug, Default)]
+pub(super) struct Figures {
+    revision: AtomicI64,
+    compact_revision: AtomicI64,
+    keys: AtomicUsize,
+    disk_bytes: AtomicU64,
+    live_bytes: AtomicU64,
+    unflushed_bytes: AtomicUsize,
+    footprint_bytes: AtomicU64,
+}
+
+impl Figures {
+    pub(super) fn of(state: &State) -> Self {
+        let figures = Self::default();
+        figures.note(state);
+        figures.note_sizes(state);
+        figures
+    }
+
+    /// The caller must hold the state lock.
+    pub(super) fn note(&self, state: &State) {
+        self.revision.store(state.position.revision, Ordering::Release);
+        self.compact_revision.store(state.position.compact_revision, Ordering::Release);
+        self.keys.store(state.index.live_len(), Ordering::Relaxed);
+        self.note_footprint(state);
+    }
+
+    fn note_sizes(&self, state: &State) {
+        self.disk_bytes.store(state.segments.disk_bytes(), Ordering::Relaxed);
+        self.live_bytes.store(state.segments.live_bytes(), Ordering::Relaxed);
+        self.note_footprint(state);
+    }
+
+    fn note_footprint(&self, state: &State) {
+        let files = STATE_BYTES + self.disk_bytes.load(Ordering::Relaxed);
+        self.footprint_bytes.store(files + state.unallocated_bytes(), Ordering::Relaxed);
+        self.unflushed_bytes.store(state.tail.bytes(), Ordering::Relaxed);
+    }
+}
+
+impl Store {
+    /// Returns the number of live keys.
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.shared().figures.keys.load(Ordering::Relaxed)
+    }
+
+    /// Returns a histogram of flush latencies.
+    #[must_use]
+    pub fn write_times(&self) -> WriteTimes {
+        self.shared().write_timer.read()
+    }
+
+    /// Returns the index and term of the last applied log entry.
+    #[must_use]
+    pub fn applied(&self) -> (u64, u64) {
+        let position = self.shared().state.read().position;
+        (position.applied_index, position.applied_term)
+    }
+
+    /// Returns the index of the last entry whose effects are durable. The log must not be purged
+    /// beyond this index.
+    #[must_use]
+    pub fn durable_applied(&self) -> u64 {
+        self.shared().durable_applied.load(Ordering::Acquire)
+    }
+
+    /// Returns the current revision. As in etcd, an empty store is at revision 1.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.shared().figures.revision.load(Ordering::Acquire)
+    }
+
+    /// Returns the oldest readable revision. As in etcd, this is -1 if the store was never
+    /// compacted.
+    #[must_use]
+    pub fn compact_revision(&self) -> i64 {
+        self.shared().figures.compact_revision.load(Ordering::Acquire)
+    }
+
+    /// Returns the size of the store's files in bytes, excluding index checkpoints.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        let shared = self.shared();
+        shared.look_at_sizes();
+        STATE_BYTES + shared.figures.disk_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the retained events in bytes, including unflushed events.
+    #[must_use]
+    pub fn size_in_use_bytes(&self) -> u64 {
+        let shared = self.shared();
+        shared.look_at_sizes();
+        shared.figures.live_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the applied frames that are not durable yet. [`apply`](Self::apply)
+    /// blocks while this exceeds [`StoreOptions::pending_bytes_max`].
+    #[must_use]
+    pub fn unflushed_bytes(&self) -> usize {
+        self.shared().figures.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the largest [`size_bytes`](Self::size_bytes) that flushing and then deleting all
+    /// keys and leases can result in. Compaction temporarily needs one more segment. Does not block.
+    #[must_use]
+    pub fn footprint_bytes(&self) -> u64 {
+        self.shared().figures.footprint_bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl Shared {
+    pub(crate) fn note_sizes(&self, state: &State) {
+        self.figures.note_sizes(state);
+    }
+
+    /// Refreshes the size statistics, unless the lock is contended.
+    fn look_at_sizes(&self) {
+        if let Some(state) = self.state.try_read_for(GET_PATIENCE) {
+            self.figures.note_sizes(&state);
+        }
+    }
+}
