@@ -24,11 +24,11 @@ use kontiki_raft::{EntryId, HardState, Index, Membership, StoreId};
 use crate::{
     Identity, LogError, LogOptions, Snapshots,
     codec::{put_u32, put_u64},
+    loss_scan::survey,
     record::{self, Start, put_hard_state, read_hard_state},
     recover::DamageReport,
     replay::{Place, Replay},
     segment::{self, MAGIC, SegmentStart},
-    survey::survey,
 };
 
 const MARKER_MAGIC: [u8; 8] = *b"KTKDAMAG";

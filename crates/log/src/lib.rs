@@ -45,7 +45,7 @@
 //! # }
 //! ```
 
-mod begin;
+mod bootstrap;
 mod codec;
 mod corruption;
 mod entries;
@@ -53,6 +53,7 @@ mod error;
 mod force;
 mod identity;
 mod log;
+mod loss_scan;
 mod peers;
 mod reader;
 mod record;
@@ -61,9 +62,8 @@ mod replay;
 mod segment;
 pub mod shared;
 mod snapshot;
-mod survey;
 
-pub use begin::begin_after;
+pub use bootstrap::begin_after;
 pub use codec::{decode_membership, encode_membership};
 pub use error::LogError;
 pub use force::{ForceReport, ForceRequest, force_single_member, force_single_member_with};

@@ -21,10 +21,10 @@
     reason = "results are only displayed"
 )]
 
-mod figures;
+mod baseline;
 mod load;
 mod ours;
-mod rival;
+mod results;
 
 use std::{
     path::{Path, PathBuf},
@@ -32,10 +32,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use figures::{Latencies, Table, resident_bytes};
+use baseline::Redb;
 use load::{Batch, Load};
 use ours::Ours;
-use rival::Redb;
+use results::{Latencies, Table, resident_bytes};
 
 /// A store under test.
 trait Subject: Sync {

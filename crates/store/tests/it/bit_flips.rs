@@ -7,9 +7,10 @@ use kontiki_disk::sim::SimDisk;
 use kontiki_store::{Fatal, LeaseCommand, OpenError, Store, StoreCommand, StoreOptions};
 
 use crate::support::{
-    apply_compact, apply_put, compact_fully, quiet,
+    apply_compact, apply_put, compact_fully,
+    observed::{Question, Truth},
+    quiet,
     small::{DIR, End, Frame, Small, durable_mark, files, frames, number, open},
-    truth::{Question, Truth},
 };
 
 /// The expected outcome of a corruption.

@@ -11,8 +11,8 @@ use kontiki_store::{Fatal, OpenError, ScrubCursor, Store};
 
 use crate::support::{
     apply_compact, apply_put,
+    observed::{Question, Truth},
     small::{End, Small, files, open},
-    truth::{Question, Truth},
 };
 
 /// Runs writes, a compaction, a checkpoint and a clean shutdown.

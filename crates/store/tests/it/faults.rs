@@ -14,9 +14,10 @@ use kontiki_store::{
 };
 
 use crate::support::{
-    apply, apply_batch, apply_compact, compact_fully, delete, put, quiet, range,
+    apply, apply_batch, apply_compact, compact_fully, delete,
+    observed::{Truth, copy},
+    put, quiet, range,
     small::{DIR, files},
-    truth::{Truth, copy},
 };
 
 fn open(disk: &SimDisk) -> Result<Store, OpenError> {

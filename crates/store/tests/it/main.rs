@@ -12,7 +12,7 @@ mod crash;
 mod differential;
 mod export;
 mod faults;
-mod full;
+mod full_disk;
 mod golden;
 mod import;
 mod large_batches;

@@ -8,9 +8,10 @@ use kontiki_disk::sim::SimDisk;
 use kontiki_store::{RangeRequest, Request, RequestOp, Store};
 
 use crate::support::{
-    apply_batch, apply_compact, apply_txn, compact_fully, delete, keys, put, quiet, range, read,
+    apply_batch, apply_compact, apply_txn, compact_fully, delete, keys,
+    observed::{Truth, copy},
+    put, quiet, range, read,
     small::{files, open},
-    truth::{Truth, copy},
     txn,
 };
 

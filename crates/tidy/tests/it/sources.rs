@@ -52,7 +52,7 @@ fn tests_of_logic_do_not_sleep() {
         let is_measured = file.path.contains("/benches/");
         let is_logic = logic.iter().any(|dir| file.path.starts_with(&format!("crates/{dir}/")));
         let waits_for_system =
-            ["crates/disk/src/patience.rs", "crates/sim/src/user/run.rs"].contains(&&*file.path);
+            ["crates/disk/src/retry.rs", "crates/sim/src/user/run.rs"].contains(&&*file.path);
         if is_measured || !is_logic || waits_for_system {
             continue;
         }

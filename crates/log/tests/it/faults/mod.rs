@@ -1,12 +1,12 @@
 //! Tests the real log on a simulated disk, with crashes, I/O errors and corruption at every point.
 
 mod bit_flips;
+mod corruption;
 mod crash_points;
-mod damage;
 mod force;
 mod growth;
 mod model;
-mod set_aside;
+mod quarantine;
 mod snapshots;
 mod torture;
 mod writes;

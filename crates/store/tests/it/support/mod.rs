@@ -3,10 +3,10 @@
 pub(crate) mod disk;
 pub(crate) mod generate;
 pub(crate) mod model;
+pub(crate) mod observed;
 pub(crate) mod oracle;
 pub(crate) mod rng;
 pub(crate) mod small;
-pub(crate) mod truth;
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},

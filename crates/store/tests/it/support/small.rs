@@ -10,7 +10,9 @@ use std::{
 use kontiki_disk::sim::SimDisk;
 use kontiki_store::{OpenError, Store, StoreOptions};
 
-use super::{apply_compact, apply_delete, apply_put, compact_fully, delete, quiet, truth::Truth};
+use super::{
+    apply_compact, apply_delete, apply_put, compact_fully, delete, observed::Truth, quiet,
+};
 
 pub(crate) const DIR: &str = "/kv";
 
