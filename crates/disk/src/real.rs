@@ -19,7 +19,7 @@ pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        for (holder, dir) in names_on_the_way(dir) {
+        for (holder, dir) in ancestors_with_parents(dir) {
             let is_here = dir.is_dir();
             if !is_here {
                 match fs::create_dir(dir) {
@@ -30,7 +30,7 @@ impl Disk for RealDisk {
             // An existing directory may not be durable: its creator may have crashed before syncing
             // the parent, or never synced it. Skip the sync only if the parent is inaccessible.
             match self.sync_dir(holder) {
-                Err(error) if is_here && is_closed(&error) => {}
+                Err(error) if is_here && is_inaccessible(&error) => {}
                 result => result?,
             }
         }
@@ -77,7 +77,7 @@ impl Disk for RealDisk {
         match open(dir, OpenOptions::new().read(true))?.sync_all() {
             // The file system does not support `fsync` on directories (EINVAL, ENOTSUP), so there
             // is no further way to make the entries durable.
-            Err(error) if is_no_such_call(&error) => Ok(()),
+            Err(error) if is_unsupported(&error) => Ok(()),
             result => result,
         }
     }
@@ -119,7 +119,7 @@ fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 }
 
 /// Each directory of the path with its parent, as `(parent, directory)`, outermost first.
-fn names_on_the_way(dir: &Path) -> Vec<(&Path, &Path)> {
+fn ancestors_with_parents(dir: &Path) -> Vec<(&Path, &Path)> {
     let mut names = Vec::new();
     for dir in dir.ancestors() {
         if let Some(holder) = dir.parent() {
@@ -131,11 +131,11 @@ fn names_on_the_way(dir: &Path) -> Vec<(&Path, &Path)> {
     names
 }
 
-fn is_closed(error: &io::Error) -> bool {
+fn is_inaccessible(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }
 
-fn is_no_such_call(error: &io::Error) -> bool {
+fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn every_ancestor_directory_is_synced() {
         let names = |dir: &'static str| -> Vec<(&str, &str)> {
-            let names = names_on_the_way(Path::new(dir)).into_iter();
+            let names = ancestors_with_parents(Path::new(dir)).into_iter();
             names.map(|(a, b)| (a.to_str().unwrap(), b.to_str().unwrap())).collect()
         };
         assert_eq!(

@@ -26,7 +26,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use self::state::{InodeId, Name, State};
+use self::state::{DirOp, InodeId, State};
 use crate::{Disk, DiskFile, DiskLock, DiskSpace};
 
 /// The sector size.
@@ -107,7 +107,7 @@ impl SimDisk {
 
     /// Simulates a process exit, which loses no data. Releases locks and invalidates open files.
     pub fn kill(&self) {
-        self.state().end_of_process();
+        self.state().exit_process();
     }
 
     /// Creates a directory and its parents without syncing them, as another program might.
@@ -261,7 +261,7 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.begin_op()?.map_or(Ok(()), Err)?;
         state.create_dirs(dir);
-        state.sync_names_of_dirs(dir);
+        state.sync_ancestors(dir);
         Ok(())
     }
 
@@ -296,7 +296,7 @@ impl Disk for SimDisk {
         if !state.names.contains_key(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.name(Name::Renamed { from: from.to_owned(), to: to.to_owned() });
+        state.name(DirOp::Renamed { from: from.to_owned(), to: to.to_owned() });
         Ok(())
     }
 
@@ -306,7 +306,7 @@ impl Disk for SimDisk {
         if !state.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.name(Name::Removed { path: path.to_owned() });
+        state.name(DirOp::Removed { path: path.to_owned() });
         Ok(())
     }
 

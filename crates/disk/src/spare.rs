@@ -50,7 +50,7 @@ struct Shared {
     is_full: AtomicBool,
     /// The available spares, smallest first. Each has a regular size and is zero-filled and synced.
     /// The lock is not held during I/O.
-    ready: Mutex<Vec<Blank>>,
+    ready: Mutex<Vec<SpareFile>>,
 }
 
 /// How far the segments have grown. Both fields are regular sizes.
@@ -66,14 +66,14 @@ struct Growth {
 #[doc(alias = "preallocated")]
 #[derive(Debug)]
 pub struct Spare {
-    blank: Blank,
+    spare: SpareFile,
     pool: SparePool,
 }
 
 /// The file of a spare. It may contain a header from a failed attempt to turn it into a segment.
 /// The next attempt overwrites that header completely.
 #[derive(Debug)]
-struct Blank {
+struct SpareFile {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     bytes: u64,
@@ -83,7 +83,7 @@ impl Spare {
     /// Returns the file length in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
-        self.blank.bytes
+        self.spare.bytes
     }
 
     /// Turns the spare into the segment at `path`. Writes and syncs the header, renames the file,
@@ -105,21 +105,21 @@ impl Spare {
         header: &SegmentHeader,
     ) -> Result<Arc<dyn DiskFile>, DiskError> {
         assert_eq!(header.bytes, self.bytes(), "the header must match the file length");
-        if let Err(error) = self.blank.get_name(disk, path, header) {
+        if let Err(error) = self.spare.rename_to_segment(disk, path, header) {
             if matches!(error, DiskError::NoSpace { .. }) {
-                self.pool.take_back(self.blank);
+                self.pool.put_back(self.spare);
             }
             return Err(error);
         }
         let dir = path.parent().expect("the path has a parent directory");
         disk.sync_dir(dir).map_err(DiskError::io("sync", dir))?;
-        Ok(self.blank.file)
+        Ok(self.spare.file)
     }
 }
 
-impl Blank {
+impl SpareFile {
     /// Writes and syncs the header, and then renames the file. The rename is not yet durable.
-    fn get_name(
+    fn rename_to_segment(
         &self,
         disk: &dyn Disk,
         path: &Path,
@@ -161,12 +161,12 @@ impl SparePool {
                 && is_unused(&*file, &path, bytes)?
                 && is_durable(&*file, &path)?;
             if is_spare {
-                ready.push(Blank { path, file, bytes });
+                ready.push(SpareFile { path, file, bytes });
             } else {
                 disk.remove(&path).map_err(DiskError::io("remove", &path))?;
             }
         }
-        ready.sort_by_key(|blank| blank.bytes);
+        ready.sort_by_key(|spare| spare.bytes);
         let shared = Shared {
             disk,
             dir: dir.to_owned(),
@@ -202,7 +202,7 @@ impl SparePool {
     /// Returns [`DiskError::NoSpace`] if the disk is full. Existing files are unaffected.
     pub fn fill(&self) -> Result<bool, DiskError> {
         let Growth { current, .. } = *lock(&self.shared.growth);
-        let usable = self.ready().iter().filter(|blank| current <= blank.bytes).count();
+        let usable = self.ready().iter().filter(|spare| current <= spare.bytes).count();
         if self.shared.wanted <= usable {
             return Ok(false);
         }
@@ -211,7 +211,7 @@ impl SparePool {
             let mut ready = self.ready();
             (self.shared.wanted < ready.len() && ready[0].bytes < current).then(|| ready.remove(0))
         };
-        if let Some(Blank { path, .. }) = outgrown {
+        if let Some(SpareFile { path, .. }) = outgrown {
             // If this fails, the next start removes the file.
             drop(self.shared.disk.remove(&path));
         }
@@ -230,26 +230,26 @@ impl SparePool {
         let found = {
             let mut ready = self.ready();
             let is_reserved = is_full && !may_take_reserve && ready.len() <= 1;
-            let smallest = ready.iter().position(|blank| bytes <= blank.bytes);
+            let smallest = ready.iter().position(|spare| bytes <= spare.bytes);
             smallest.filter(|_| !is_reserved).map(|at| ready.remove(at))
         };
         // Even if the disk was full, space may have been freed since.
-        let blank = found.map_or_else(|| self.make_next(bytes), Ok)?;
-        Ok(Spare { blank, pool: self.clone() })
+        let spare = found.map_or_else(|| self.make_next(bytes), Ok)?;
+        Ok(Spare { spare, pool: self.clone() })
     }
 
-    fn add(&self, blank: Blank) {
+    fn add(&self, spare: SpareFile) {
         let mut ready = self.ready();
-        ready.push(blank);
-        ready.sort_by_key(|blank| blank.bytes);
+        ready.push(spare);
+        ready.sort_by_key(|spare| spare.bytes);
     }
 
-    fn take_back(&self, blank: Blank) {
-        if self.shared.sizes.contains(blank.bytes) {
-            self.add(blank);
+    fn put_back(&self, spare: SpareFile) {
+        if self.shared.sizes.contains(spare.bytes) {
+            self.add(spare);
         } else {
             // It was sized for one oversized record. If removal fails, the next start removes it.
-            drop(self.shared.disk.remove(&blank.path));
+            drop(self.shared.disk.remove(&spare.path));
         }
     }
 
@@ -260,7 +260,7 @@ impl SparePool {
     #[doc(alias = "release")]
     #[must_use]
     pub fn give_up(&self) -> bool {
-        let Some(Blank { path, file, .. }) = self.ready().pop() else { return false };
+        let Some(SpareFile { path, file, .. }) = self.ready().pop() else { return false };
         drop(file); // an open file keeps its blocks allocated
         self.shared.disk.remove(&path).is_ok()
     }
@@ -274,12 +274,12 @@ impl SparePool {
     /// Returns the total size of the available spares.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.ready().iter().map(|blank| blank.bytes).sum()
+        self.ready().iter().map(|spare| spare.bytes).sum()
     }
 
     /// Creates a spare of the next size, and of at least `bytes`. If that does not fit, it falls
     /// back to the current size, so that growth alone never makes the disk count as full.
-    fn make_next(&self, bytes: u64) -> Result<Blank, DiskError> {
+    fn make_next(&self, bytes: u64) -> Result<SpareFile, DiskError> {
         let Growth { current, next } = *lock(&self.shared.growth);
         let least = self.shared.sizes.round_up(bytes).max(current);
         match self.make(least.max(next)) {
@@ -288,7 +288,7 @@ impl SparePool {
         }
     }
 
-    fn make(&self, bytes: u64) -> Result<Blank, DiskError> {
+    fn make(&self, bytes: u64) -> Result<SpareFile, DiskError> {
         let number = self.shared.next_name.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("{PREFIX}{number}"));
         let made = self.write_zeros(&path, bytes);
@@ -299,7 +299,7 @@ impl SparePool {
             // the original error is returned.
             drop(self.shared.disk.remove(&path));
         }
-        Ok(Blank { file: made?, path, bytes })
+        Ok(SpareFile { file: made?, path, bytes })
     }
 
     fn write_zeros(&self, path: &Path, bytes: u64) -> Result<Arc<dyn DiskFile>, DiskError> {
@@ -318,7 +318,7 @@ impl SparePool {
         Ok(file)
     }
 
-    fn ready(&self) -> MutexGuard<'_, Vec<Blank>> {
+    fn ready(&self) -> MutexGuard<'_, Vec<SpareFile>> {
         lock(&self.shared.ready)
     }
 }

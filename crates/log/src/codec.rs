@@ -156,9 +156,9 @@ mod tests {
         }
         for at in 0..bytes.len() {
             for value in [0, 1, 2, 0x7F, 0x80, 0xFF] {
-                let mut hostile = bytes.clone();
-                hostile[at] = value;
-                drop(decode_membership(&hostile));
+                let mut corrupt = bytes.clone();
+                corrupt[at] = value;
+                drop(decode_membership(&corrupt));
             }
         }
     }

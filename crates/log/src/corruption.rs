@@ -24,10 +24,10 @@ use kontiki_raft::{EntryId, HardState, Index, Membership, StoreId};
 use crate::{
     Identity, LogError, LogOptions, Snapshots,
     codec::{put_u32, put_u64},
-    loss_scan::survey,
+    loss_scan::scan_loss,
     record::{self, Start, put_hard_state, read_hard_state},
     recover::DamageReport,
-    replay::{Place, Replay},
+    replay::{RecordBoundary, Replay},
     segment::{self, MAGIC, SegmentStart},
 };
 
@@ -59,7 +59,7 @@ struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PlanKind {
     /// Truncate the log at this position, before the entry `first`.
-    Cut { at: Place, first: Index },
+    Cut { at: RecordBoundary, first: Index },
     /// Nothing is recoverable, so start a new log in this segment.
     New { segment: u32, start: Start },
 }
@@ -102,9 +102,9 @@ impl CorruptLog<'_> {
     ) -> Result<(Marker, DamageReport), LogError> {
         let names = self.names()?;
         let numbers = segment::numbers(&names);
-        let found = survey(self, &numbers, before)?;
+        let found = scan_loss(self, &numbers, before)?;
         let number = 1 + names.iter().filter_map(|name| quarantine_number(name)).max().unwrap_or(0);
-        let (kind, first) = match before.good.filter(|_| before.is_start_known) {
+        let (kind, first) = match before.intact_end.filter(|_| before.is_start_known) {
             Some(at) => (PlanKind::Cut { at, first: found.first }, found.first),
             None => {
                 // The record with the start of the log is lost, so use the latest snapshot.
@@ -128,7 +128,9 @@ impl CorruptLog<'_> {
 
         let (path, offset) = match error {
             LogError::Damaged { path, offset, .. } => (path.clone(), *offset),
-            LogError::Io { path, .. } => (path.clone(), before.good.map_or(0, |at| at.offset)),
+            LogError::Io { path, .. } => {
+                (path.clone(), before.intact_end.map_or(0, |at| at.offset))
+            }
             _ => (self.segments_dir.to_owned(), 0),
         };
         let what = match error {
@@ -192,7 +194,12 @@ impl CorruptLog<'_> {
     }
 
     /// Rebuilds a segment from its intact prefix, followed by `record`.
-    fn rebuild(&self, source: &Path, at: Place, record: &FrameSpec) -> Result<(), LogError> {
+    fn rebuild(
+        &self,
+        source: &Path,
+        at: RecordBoundary,
+        record: &FrameSpec,
+    ) -> Result<(), LogError> {
         let old = self.disk.open(source).map_err(LogError::io("open", source))?;
         let mut header = SegmentHeader::read(&*old, source, MAGIC)?;
         // The position of the old seal has no space for both a record and a new seal.
@@ -392,7 +399,7 @@ impl Marker {
         let kind = match stage {
             CUT_PENDING => {
                 let (offset, seq, crc) = (reader.u64()?, reader.u64()?, reader.u32()?);
-                let at = Place { segment, offset, seq, crc };
+                let at = RecordBoundary { segment, offset, seq, crc };
                 PlanKind::Cut { at, first: Index(reader.u64()?) }
             }
             NEW_PENDING => PlanKind::New { segment, start: Start::decode(&mut reader)? },

@@ -116,9 +116,9 @@ impl Entries {
 
     /// Removes all entries up to `start`, which may be beyond the end of the log.
     pub(crate) fn start_at(&mut self, start: EntryId, membership: (EntryId, Arc<Membership>)) {
-        let gone = start.index.get().saturating_sub(self.start.index.get());
-        let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(self.locations.len());
-        self.locations.drain(..gone);
+        let removed = start.index.get().saturating_sub(self.start.index.get());
+        let removed = usize::try_from(removed).unwrap_or(usize::MAX).min(self.locations.len());
+        self.locations.drain(..removed);
         self.start = start;
         let first = start.index.next();
         self.term_runs.retain(|run| first < run.index);
@@ -169,8 +169,8 @@ impl Entries {
 
     /// Returns the start of the log after the segments before `segment` are removed.
     pub(crate) fn start_without(&self, segment: u32) -> Start {
-        let gone = self.locations.partition_point(|location| location.segment < segment);
-        let index = Index(self.start.index.get() + gone as u64);
+        let removed = self.locations.partition_point(|location| location.segment < segment);
+        let index = Index(self.start.index.get() + removed as u64);
         let at = self.id(index).expect("the index is within the log");
         Start { at, membership: self.membership_at(index) }
     }

@@ -149,7 +149,7 @@ pub fn force_single_member_with(
     }
     let old = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
     let old = old.unwrap_or_default();
-    let mut membership = alone(&identity, &old, request);
+    let mut membership = single_member(&identity, &old, request);
     for member in &mut membership.members {
         member.context = context(&member.context);
     }
@@ -210,17 +210,17 @@ fn open(
     if let Some(applied) = request.applied.filter(|_| request.accept_loss) {
         corruption::replace_lost(disk, dir, identity, &options, applied.index)?;
     }
-    let itself = IdentityRequest {
+    let own_identity = IdentityRequest {
         cluster: identity.cluster,
         node: identity.node,
         genesis: identity.genesis.clone(),
         new_store: identity.store,
     };
-    Log::open_locked(Arc::clone(disk), dir, lock, Some(identity.clone()), &itself, &options)
+    Log::open_locked(Arc::clone(disk), dir, lock, Some(identity.clone()), &own_identity, &options)
 }
 
 /// Returns the single-member membership. It preserves `next_id`, so that IDs are never reused.
-fn alone(identity: &Identity, old: &Membership, request: &ForceRequest) -> Membership {
+fn single_member(identity: &Identity, old: &Membership, request: &ForceRequest) -> Membership {
     let known = old.member(identity.node).or_else(|| identity.genesis.member(identity.node));
     let address = request.address.clone().or_else(|| known.map(|member| member.address.clone()));
     let member = Member {

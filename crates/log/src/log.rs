@@ -37,7 +37,7 @@ const RECORD_BYTES_MAX: usize = 1 << 30;
 
 /// Without a spare, this fraction of the configured segment size is reserved for terms, votes and
 /// purges.
-const RESERVE_PART: u64 = 64;
+const RESERVE_DIVISOR: u64 = 64;
 
 /// Space for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
 const RESERVE_BYTES_MAX: u64 = 1 << 20;
@@ -214,8 +214,8 @@ impl Log {
         if is_new {
             // Create the segment first, because an identity without a segment means a lost log.
             let start = SegmentStart { last: EntryId::ZERO, hard_state: HardState::default() };
-            let place = Place { disk: &*disk, dir: &segments_dir, store, seed };
-            place.make_segment(spares.take(0, true)?, 1, (0, 0), start)?;
+            let factory = SegmentFactory { disk: &*disk, dir: &segments_dir, store, seed };
+            factory.make_segment(spares.take(0, true)?, 1, (0, 0), start)?;
         }
         let identity = match known {
             Some(known) => {
@@ -530,7 +530,7 @@ impl Log {
 
     /// Ensures that the current segment has space for a record of `len` bytes, rotating if needed.
     fn ensure_capacity(&mut self, len: u64, may_take_reserve: bool) -> Result<(), LogError> {
-        self.settle()?;
+        self.finish_pending()?;
         let reserve = if may_take_reserve { 0 } else { self.reserve(1) };
         if self.current_bytes - self.tail.offset < len + reserve + SEAL_BYTES {
             self.roll(len, may_take_reserve)?;
@@ -540,7 +540,7 @@ impl Log {
 
     /// Completes any cleanup or rotation that a full disk interrupted. Must precede any other
     /// write.
-    fn settle(&mut self) -> Result<(), LogError> {
+    fn finish_pending(&mut self) -> Result<(), LogError> {
         let result = wipe(&self.current, &self.tail);
         self.or_poison(result)?;
         self.tail.remains_end = self.tail.offset;
@@ -567,12 +567,17 @@ impl Log {
         let start = SegmentStart { last, hard_state: self.hard_state };
         let reserve = if may_take_reserve { 0 } else { self.reserve(2) };
         let bytes = SEGMENT_HEADER_BYTES + record_bytes + reserve + SEAL_BYTES;
-        let place = Place { disk: &*self.disk, dir: &self.dir, store: self.store, seed: self.seed };
+        let factory = SegmentFactory {
+            disk: &*self.disk,
+            dir: &self.dir,
+            store: self.store,
+            seed: self.seed,
+        };
         let made = self
             .spares
             .take(bytes, may_take_reserve)
             .map_err(LogError::from)
-            .and_then(|spare| place.make_segment(spare, number, (seal.seq, seal.crc), start));
+            .and_then(|spare| factory.make_segment(spare, number, (seal.seq, seal.crc), start));
         let (segment, bytes) = self.or_poison(made)?;
         self.next = Some(Next { segment, bytes, seal });
         self.finish_roll()
@@ -655,18 +660,18 @@ impl Log {
 const SEAL_BYTES: u64 = FRAME_ALIGN as u64;
 
 fn reserve_bytes(segment_bytes: u64) -> u64 {
-    (segment_bytes / RESERVE_PART).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)
+    (segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)
 }
 
 /// The directory and identity parameters for creating segments.
-struct Place<'a> {
+struct SegmentFactory<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     store: StoreId,
     seed: u64,
 }
 
-impl Place<'_> {
+impl SegmentFactory<'_> {
     fn make_segment(
         &self,
         spare: Spare,

@@ -13,13 +13,13 @@ use crate::{
     LogError,
     corruption::CorruptLog,
     record::{CUT, ENTRIES, Head, RESET, SEAL},
-    replay::{Place, Replay},
+    replay::{RecordBoundary, Replay},
     segment::{self, MAGIC, SegmentStart},
 };
 
 /// The result of scanning a corrupt log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Findings {
+pub(crate) struct Loss {
     /// The first entry that is lost or cannot be trusted.
     pub(crate) first: Index,
     /// The highest index that any surviving header mentions.
@@ -28,39 +28,40 @@ pub(crate) struct Findings {
     pub(crate) hard_state: HardState,
 }
 
-pub(crate) fn survey(
+pub(crate) fn scan_loss(
     corrupt: &CorruptLog<'_>,
     numbers: &[u32],
     before: &Replay,
-) -> Result<Findings, LogError> {
-    let mut survey = Survey {
+) -> Result<Loss, LogError> {
+    let mut scan_loss = LossScan {
         last: before.entries.last().index.max(before.hard_state.commit),
         hard_state: before.hard_state,
         lowest: before.entries.last().index.next(),
-        next_seq: before.good.map_or(1, |good| good.seq + 1),
-        next_segment: before.good.map_or(1, |good| good.segment),
-        is_complete: before.good.is_some(),
+        next_seq: before.intact_end.map_or(1, |intact_end| intact_end.seq + 1),
+        next_segment: before.intact_end.map_or(1, |intact_end| intact_end.segment),
+        is_complete: before.intact_end.is_some(),
         is_sealed: false,
     };
-    let begin = survey.next_segment;
+    let begin = scan_loss.next_segment;
     for &number in numbers.iter().filter(|&&number| begin <= number) {
-        survey.is_complete &= number == survey.next_segment;
-        survey.next_segment = number + 1;
-        survey.segment(corrupt, number, before.good)?;
+        scan_loss.is_complete &= number == scan_loss.next_segment;
+        scan_loss.next_segment = number + 1;
+        scan_loss.segment(corrupt, number, before.intact_end)?;
     }
     // A seal proves that a segment followed.
-    survey.is_complete &= !survey.is_sealed;
+    scan_loss.is_complete &= !scan_loss.is_sealed;
     let start = before.entries.start().index;
     let committed = before.hard_state.commit.max(start).next();
-    let first = if survey.is_complete { survey.lowest } else { survey.lowest.min(committed) };
-    Ok(Findings {
+    let first =
+        if scan_loss.is_complete { scan_loss.lowest } else { scan_loss.lowest.min(committed) };
+    Ok(Loss {
         first: first.max(start.next()),
-        last: survey.last,
-        hard_state: survey.hard_state,
+        last: scan_loss.last,
+        hard_state: scan_loss.hard_state,
     })
 }
 
-struct Survey {
+struct LossScan {
     last: Index,
     hard_state: HardState,
     /// The lowest index that any scanned record wrote.
@@ -72,18 +73,18 @@ struct Survey {
     is_sealed: bool,
 }
 
-impl Survey {
+impl LossScan {
     fn segment(
         &mut self,
         corrupt: &CorruptLog<'_>,
         number: u32,
-        good: Option<Place>,
+        intact_end: Option<RecordBoundary>,
     ) -> Result<(), LogError> {
         let path = segment::path(corrupt.segments_dir, number);
         let file = corrupt.disk.open(&path).map_err(LogError::io("open", &path))?;
         let header = SegmentHeader::read(&*file, &path, MAGIC)
             .ok()
-            .filter(|header| segment::check_place(header, &path, number, corrupt.store).is_ok());
+            .filter(|header| segment::check_identity(header, &path, number, corrupt.store).is_ok());
         self.is_complete &= header.is_some();
         if let Some(start) = header.as_ref().and_then(|header| SegmentStart::decode(&header.user)) {
             self.observe(start.last.index, start.hard_state);
@@ -92,8 +93,8 @@ impl Survey {
             || segment::salt(corrupt.seed, corrupt.store, number), // correct if the seed is unchanged
             |header| header.salt,
         );
-        let (seq, from) = match good.filter(|good| good.segment == number) {
-            Some(good) => (good.seq, good.offset),
+        let (seq, from) = match intact_end.filter(|intact_end| intact_end.segment == number) {
+            Some(intact_end) => (intact_end.seq, intact_end.offset),
             None => (self.next_seq.saturating_sub(1), kontiki_disk::SEGMENT_HEADER_BYTES),
         };
         let found = find_survivors(&*file, &path, salt, seq, from)?;

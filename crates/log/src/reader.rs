@@ -137,14 +137,15 @@ impl Span {
         let mut bytes = vec![0; len];
         let path = &self.segment.path;
         self.segment.file.read_at(start, &mut bytes).map_err(LogError::io("read", path))?;
-        let places: Vec<_> = self.locations.iter().map(|location| place(location, start)).collect();
-        for (location, place) in self.locations.iter().zip(&places) {
-            unmask(self.segment.salt, location.mask, &mut bytes[place.clone()]);
+        let places: Vec<_> =
+            self.locations.iter().map(|location| byte_range(location, start)).collect();
+        for (location, byte_range) in self.locations.iter().zip(&places) {
+            unmask(self.segment.salt, location.mask, &mut bytes[byte_range.clone()]);
         }
         let bytes = Bytes::from(bytes);
         let mut index = self.first;
-        for (location, place) in self.locations.iter().zip(places) {
-            let entry = entry(index, location, &bytes.slice(place)).ok_or_else(|| {
+        for (location, byte_range) in self.locations.iter().zip(places) {
+            let entry = entry(index, location, &bytes.slice(byte_range)).ok_or_else(|| {
                 let what = "entry failed checksum or header validation";
                 LogError::damaged(path, location.offset.into(), what).at(index)
             })?;
@@ -156,7 +157,7 @@ impl Span {
 }
 
 /// Returns the byte range of an entry within a buffer that was read from offset `start`.
-fn place(location: &Location, start: u64) -> std::ops::Range<usize> {
+fn byte_range(location: &Location, start: u64) -> std::ops::Range<usize> {
     let at = usize::try_from(u64::from(location.offset) - start).expect("the offset fits in usize");
     let len = usize::try_from(location.stored_bytes()).expect("the length fits in usize");
     at..at + len

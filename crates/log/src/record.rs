@@ -32,7 +32,7 @@ const HAS_HARD_STATE: u8 = 1;
 /// The size of the header that precedes an entry's data.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
-const BLANK: u8 = 1;
+const NOOP: u8 = 1;
 const COMMAND: u8 = 2;
 const MEMBERSHIP: u8 = 3;
 const SESSION: u8 = 4;
@@ -182,7 +182,7 @@ impl Location {
         mask: u8,
     ) -> (Self, Option<Arc<Membership>>) {
         let (kind, membership) = match &entry.payload {
-            Payload::Blank => (BLANK, None),
+            Payload::Blank => (NOOP, None),
             Payload::Command(_) => (COMMAND, None),
             Payload::Session(_) => (SESSION, None),
             Payload::Membership(membership) => (MEMBERSHIP, Some(Arc::clone(membership))),
@@ -201,7 +201,7 @@ pub(crate) fn encode_entry(entry: &Entry, buf: &mut Vec<u8>) -> usize {
     let start = buf.len();
     buf.extend_from_slice(&[0; ENTRY_HEADER_BYTES]); // filled in below
     let (kind, checksum) = match &entry.payload {
-        Payload::Blank => (BLANK, 0),
+        Payload::Blank => (NOOP, 0),
         Payload::Command(command) => {
             buf.extend_from_slice(command);
             // Keep the leader's checksum, so that verification is end-to-end.
@@ -270,7 +270,7 @@ impl<'a> StoredEntry<'a> {
     /// invalid.
     pub(crate) fn membership(&self) -> Option<Option<Arc<Membership>>> {
         match self.kind {
-            BLANK | COMMAND | SESSION => Some(None),
+            NOOP | COMMAND | SESSION => Some(None),
             MEMBERSHIP => decode_membership(self.data).map(|found| Some(Arc::new(found))),
             _ => None,
         }
@@ -282,7 +282,7 @@ impl<'a> StoredEntry<'a> {
             return None;
         }
         let payload = match self.kind {
-            BLANK if data.is_empty() => Payload::Blank,
+            NOOP if data.is_empty() => Payload::Blank,
             COMMAND => Payload::Command(data),
             SESSION => Payload::Session(data),
             MEMBERSHIP => Payload::Membership(Arc::new(decode_membership(&data)?)),

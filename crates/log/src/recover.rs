@@ -242,7 +242,7 @@ fn open_segment(
     let path = segment::path(dir, number);
     let file = disk.open(&path).map_err(LogError::io("open", &path))?;
     let header = SegmentHeader::read(&*file, &path, MAGIC)?;
-    segment::check_place(&header, &path, number, store)?;
+    segment::check_identity(&header, &path, number, store)?;
     if u32::try_from(header.bytes).is_err() {
         return Err(LogError::damaged(&path, 0, "segment exceeds the maximum size"));
     }

@@ -17,7 +17,7 @@ use crate::{
 
 /// A position between two records. Everything before it is intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct RecordBoundary {
     pub(crate) segment: u32,
     pub(crate) offset: u64,
     /// The sequence number and checksum of the preceding record.
@@ -38,7 +38,7 @@ pub(crate) struct Replay {
     pub(crate) start_segment: Option<u32>,
     /// The position after the last replayed record, excluding a seal. `None` until a valid segment
     /// header has been read.
-    pub(crate) good: Option<Place>,
+    pub(crate) intact_end: Option<RecordBoundary>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -50,7 +50,7 @@ impl Replay {
             hard_state: HardState::default(),
             is_start_known,
             start_segment: None,
-            good: None,
+            intact_end: None,
             report: RecoveryReport::default(),
         }
     }
@@ -67,7 +67,7 @@ impl Replay {
         let genesis = self.entries.membership_at(Index::ZERO);
         self.entries.start_at(start.last, genesis);
         self.hard_state = start.hard_state;
-        self.good = Some(Place {
+        self.intact_end = Some(RecordBoundary {
             segment: segment.number,
             offset: SEGMENT_HEADER_BYTES,
             seq: header.prev_frame_seq,
@@ -103,7 +103,7 @@ impl Replay {
             self.record(&frame, segment.number)
                 .map_err(|what| LogError::damaged(path, frame.offset, what).at(next))?;
             if !is_sealed {
-                self.good = Some(Place {
+                self.intact_end = Some(RecordBoundary {
                     segment: segment.number,
                     offset: frame.offset + (PAYLOAD_AT + frame.payload.len()) as u64,
                     seq: frame.spec.seq,
@@ -149,7 +149,7 @@ impl Replay {
                 self.start_segment = Some(segment);
             }
             Record::Cut { first } => {
-                self.go_back_to(first)?;
+                self.rewind_to(first)?;
                 self.entries.truncate(first);
             }
         }
@@ -159,7 +159,7 @@ impl Replay {
 
     /// Handles a record that overwrites from `first`. While the start of the log is unknown, that
     /// index may precede the first remaining segment.
-    fn go_back_to(&mut self, first: Index) -> Result<(), String> {
+    fn rewind_to(&mut self, first: Index) -> Result<(), String> {
         let start = self.entries.start();
         if first <= start.index {
             if self.is_start_known || first == Index::ZERO {
@@ -180,7 +180,7 @@ impl Replay {
         mut reader: ByteReader<'_>,
     ) -> Result<(), String> {
         let first = head.first_index;
-        self.go_back_to(first)?;
+        self.rewind_to(first)?;
         let last = self.entries.last();
         if last.index.next() < first {
             return Err(format!("entries between {last} and index {first} are missing"));

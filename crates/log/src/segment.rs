@@ -70,7 +70,7 @@ fn number(name: &Path) -> Option<u32> {
 }
 
 /// Checks that a segment's header matches its file name and the directory's store ID.
-pub(crate) fn check_place(
+pub(crate) fn check_identity(
     header: &SegmentHeader,
     path: &Path,
     number: u32,

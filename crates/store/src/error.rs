@@ -96,7 +96,7 @@ impl StoreError {
     pub(crate) fn only_fatal(self) -> Fatal {
         match self {
             Self::Fatal(fatal) => fatal,
-            refusal => unreachable!("expected only a fatal error: {refusal}"),
+            rejection => unreachable!("expected only a fatal error: {rejection}"),
         }
     }
 }
@@ -131,7 +131,7 @@ pub enum Fatal {
 
 impl Fatal {
     /// Creates the error for a frame with a valid checksum but invalid contents.
-    pub(crate) fn unsound(frame_seq: u64, what: &str) -> Self {
+    pub(crate) fn invalid_frame(frame_seq: u64, what: &str) -> Self {
         let what = format!("frame {frame_seq}: {what}");
         Self::Corrupt { file: PathBuf::new(), offset: 0, what }
     }

@@ -28,7 +28,7 @@ use crate::{
     mvcc::hash::key_hash,
     storage::{
         record::{Revision, Version},
-        segment::Place,
+        segment::Location,
     },
 };
 
@@ -42,7 +42,7 @@ const EVICT_KEYS_MAX: usize = 8192;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// The number of cache lines to prefetch per value. The hardware prefetcher handles the rest.
-const DRAWN_LINES_MAX: usize = 8;
+const PREFETCH_LINES_MAX: usize = 8;
 
 /// An empty range.
 const NOTHING: Bounds<'static> = (Bound::Unbounded, Bound::Excluded(&[]));
@@ -87,7 +87,7 @@ struct Newest {
     /// The highest bit is set if the value was read since eviction last visited it. No command
     /// writes enough keys to need that bit.
     sub: AtomicU32,
-    place: Place,
+    location: Location,
 }
 
 const TOUCHED: u32 = 1 << 31;
@@ -116,8 +116,8 @@ const _: () = assert!(size_of::<Older>() == 24, "a version must stay 24 bytes");
 const TOMBSTONE: u32 = 1 << 31;
 
 impl Older {
-    pub(crate) fn new(at: Revision, place: Place, is_tombstone: bool) -> Self {
-        let Place { segment, offset, len } = place;
+    pub(crate) fn new(at: Revision, location: Location, is_tombstone: bool) -> Self {
+        let Location { segment, offset, len } = location;
         let len = if is_tombstone { len | TOMBSTONE } else { len };
         Self { main: at.main, sub: at.sub, segment, offset, len }
     }
@@ -126,9 +126,9 @@ impl Older {
         Revision { main: self.main, sub: self.sub }
     }
 
-    pub(crate) fn place(&self) -> Place {
+    pub(crate) fn location(&self) -> Location {
         let Self { segment, offset, len, .. } = *self;
-        Place { segment, offset, len: len & !TOMBSTONE }
+        Location { segment, offset, len: len & !TOMBSTONE }
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -136,8 +136,8 @@ impl Older {
     }
 
     fn hit(&self) -> Option<Hit<'static>> {
-        let (at, place) = (self.at(), self.place());
-        (!self.is_tombstone()).then_some(Hit { at, place, newest: None, value: None })
+        let (at, location) = (self.at(), self.location());
+        (!self.is_tombstone()).then_some(Hit { at, location, newest: None, value: None })
     }
 }
 
@@ -145,7 +145,7 @@ impl Older {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hit<'a> {
     pub(crate) at: Revision,
-    pub(crate) place: Place,
+    pub(crate) location: Location,
     /// The metadata of the version, if it is the newest one of its key.
     pub(crate) newest: Option<Version>,
     /// The value, if it is cached.
@@ -153,9 +153,9 @@ pub(crate) struct Hit<'a> {
 }
 
 impl Newest {
-    fn new(version: &Version, place: Place) -> Self {
+    fn new(version: &Version, location: Location) -> Self {
         let Version { at, create_revision, version, .. } = *version;
-        Self { main: at.main, create_revision, version, sub: at.sub.into(), place }
+        Self { main: at.main, create_revision, version, sub: at.sub.into(), location }
     }
 
     fn at(&self) -> Revision {
@@ -183,15 +183,15 @@ impl Newest {
 }
 
 impl KeyEntry {
-    fn new(version: &Version, place: Place, hot: Option<Box<[u8]>>) -> Self {
+    fn new(version: &Version, location: Location, hot: Option<Box<[u8]>>) -> Self {
         let more = (version.lease != 0)
             .then(|| Box::new(More { lease: version.lease, older: Vec::new() }));
-        Self { newest: Newest::new(version, place), hot, more }
+        Self { newest: Newest::new(version, location), hot, more }
     }
 
     /// Creates an entry for a recovered key.
-    pub(crate) fn restored(version: &Version, place: Place, older: Vec<Older>) -> Self {
-        let mut entry = Self::new(version, place, None);
+    pub(crate) fn restored(version: &Version, location: Location, older: Vec<Older>) -> Self {
+        let mut entry = Self::new(version, location, None);
         if !older.is_empty() {
             entry.more.get_or_insert_default().older = older;
         }
@@ -199,11 +199,11 @@ impl KeyEntry {
     }
 
     /// The newest version, which may be a tombstone, and its location.
-    pub(crate) fn newest(&self) -> (Version, Place) {
-        let Newest { create_revision, version, place, .. } = &self.newest;
-        let (create_revision, version, place) = (*create_revision, *version, *place);
+    pub(crate) fn newest(&self) -> (Version, Location) {
+        let Newest { create_revision, version, location, .. } = &self.newest;
+        let (create_revision, version, location) = (*create_revision, *version, *location);
         let lease = self.more.as_ref().map_or(0, |more| more.lease);
-        (Version { at: self.newest.at(), create_revision, version, lease }, place)
+        (Version { at: self.newest.at(), create_revision, version, lease }, location)
     }
 
     /// Hashes the key and its newest version. Returns 0 for a tombstone, which compaction may
@@ -229,8 +229,8 @@ impl KeyEntry {
                 return None;
             }
             let value = self.hot.as_deref().inspect(|_| self.newest.touch());
-            let (version, place) = self.newest();
-            return Some(Hit { at: version.at, place, newest: Some(version), value });
+            let (version, location) = self.newest();
+            return Some(Hit { at: version.at, location, newest: Some(version), value });
         }
         let older = self.older();
         let after = older.partition_point(|version| version.main <= revision);
@@ -258,10 +258,10 @@ impl KeyEntry {
     }
 
     /// Prefetches the cached value and the lease into the CPU cache.
-    pub(crate) fn draw_near(&self) {
+    pub(crate) fn prefetch(&self) {
         black_box(self.more.as_ref().map_or(0, |more| more.lease));
         let value = self.hot.as_deref().unwrap_or_default();
-        for byte in value.iter().step_by(CACHE_LINE_BYTES).take(DRAWN_LINES_MAX) {
+        for byte in value.iter().step_by(CACHE_LINE_BYTES).take(PREFETCH_LINES_MAX) {
             black_box(*byte);
         }
     }
@@ -272,10 +272,10 @@ impl KeyEntry {
     }
 
     /// Makes `version` the newest one.
-    fn push(&mut self, version: &Version, place: Place) {
+    fn push(&mut self, version: &Version, location: Location) {
         let Self { newest, .. } = &*self;
-        let replaced = Older::new(newest.at(), newest.place, newest.is_tombstone());
-        self.newest = Newest::new(version, place);
+        let replaced = Older::new(newest.at(), newest.location, newest.is_tombstone());
+        self.newest = Newest::new(version, location);
         let more = self.more.get_or_insert_default();
         more.lease = version.lease;
         if more.older.len() == more.older.capacity() {
@@ -287,27 +287,27 @@ impl KeyEntry {
     }
 
     /// The location of the version created at `at`, if it is in the index.
-    pub(crate) fn place_of(&self, at: Revision) -> Option<Place> {
+    pub(crate) fn location_of(&self, at: Revision) -> Option<Location> {
         if self.newest.at() == at {
-            return Some(self.newest.place);
+            return Some(self.newest.location);
         }
         let older = self.older();
-        older.binary_search_by_key(&at, Older::at).ok().map(|found| older[found].place())
+        older.binary_search_by_key(&at, Older::at).ok().map(|found| older[found].location())
     }
 
     /// Relocates the record of version `at` to `to` if it is at `from`. Returns whether it was.
-    pub(crate) fn move_record(&mut self, at: Revision, from: Place, to: Place) -> bool {
+    pub(crate) fn move_record(&mut self, at: Revision, from: Location, to: Location) -> bool {
         if self.newest.at() == at {
-            let is_there = self.newest.place == from;
-            if is_there {
-                self.newest.place = to;
+            let exists = self.newest.location == from;
+            if exists {
+                self.newest.location = to;
             }
-            return is_there;
+            return exists;
         }
         let Some(more) = &mut self.more else { return false };
         let found = more.older.binary_search_by_key(&at, Older::at).ok();
         match found.and_then(|found| more.older.get_mut(found)) {
-            Some(older) if older.place() == from => {
+            Some(older) if older.location() == from => {
                 *older = Older::new(at, to, older.is_tombstone());
                 true
             }
@@ -341,7 +341,7 @@ impl KeyEntry {
     }
 
     /// Removes the versions that [`retains`](Self::retains) rejects. Returns whether any remain.
-    fn compact(&mut self, compact_revision: i64, dead: &mut Vec<Place>) -> bool {
+    fn compact(&mut self, compact_revision: i64, obsolete: &mut Vec<Location>) -> bool {
         if let Some(more) = &mut self.more {
             let versions = &mut more.older;
             let mut old = versions.partition_point(|version| version.main <= compact_revision);
@@ -353,7 +353,7 @@ impl KeyEntry {
                         is_kept(last.at(), last.is_tombstone(), compact_revision)
                     }));
             }
-            dead.extend(versions.drain(..old).map(|version| version.place()));
+            obsolete.extend(versions.drain(..old).map(|version| version.location()));
             if versions.is_empty() && more.lease == 0 {
                 self.more = None;
             } else if versions.len() < versions.capacity() / 4 {
@@ -363,7 +363,7 @@ impl KeyEntry {
         let newest = &self.newest;
         let is_old = newest.main <= compact_revision;
         if is_old && !is_kept(newest.at(), newest.is_tombstone(), compact_revision) {
-            dead.push(newest.place);
+            obsolete.push(newest.location);
             return false;
         }
         true
@@ -375,10 +375,10 @@ impl KeyEntry {
     }
 
     /// Adds a tombstone. Returns the cache memory that this frees.
-    pub(crate) fn delete(&mut self, at: Revision, place: Place) -> usize {
+    pub(crate) fn delete(&mut self, at: Revision, location: Location) -> usize {
         let freed = self.hot_cost();
         self.hot = None;
-        self.push(&Version::tombstone(at), place);
+        self.push(&Version::tombstone(at), location);
         freed
     }
 }
@@ -425,7 +425,7 @@ impl KeyIndex {
     /// Adds a previously written version without caching its value. The versions of a key must
     /// arrive in order. For a known version, only the location is updated. An unknown older version
     /// is obsolete and is ignored.
-    pub(crate) fn replay(&mut self, key: &[u8], version: &Version, place: Place) {
+    pub(crate) fn replay(&mut self, key: &[u8], version: &Version, location: Location) {
         match self.keys.entry(key) {
             Entry::Occupied(entry) if entry.newest.at() < version.at => {
                 self.hot_bytes -= entry.hot_cost();
@@ -433,19 +433,19 @@ impl KeyIndex {
                 self.deleted += usize::from(version.is_tombstone());
                 self.hash = self.hash.wrapping_sub(entry.hash(key));
                 self.live_key_bytes -= entry.live_key_bytes(key);
-                entry.push(version, place);
+                entry.push(version, location);
                 self.live_key_bytes += entry.live_key_bytes(key);
                 self.hash = self.hash.wrapping_add(entry.hash(key));
                 entry.hot = None;
             }
             Entry::Occupied(entry) => {
-                if let Some(known) = entry.place_of(version.at) {
-                    entry.move_record(version.at, known, place);
+                if let Some(known) = entry.location_of(version.at) {
+                    entry.move_record(version.at, known, location);
                 }
             }
             Entry::Vacant(vacant) => {
                 self.deleted += usize::from(version.is_tombstone());
-                let entry = vacant.insert(KeyEntry::new(version, place, None));
+                let entry = vacant.insert(KeyEntry::new(version, location, None));
                 self.live_key_bytes += entry.live_key_bytes(key);
                 self.hash = self.hash.wrapping_add(entry.hash(key));
             }
@@ -464,21 +464,21 @@ impl KeyIndex {
     /// Removes all versions that are obsolete at `compact_revision`, without reporting their
     /// locations.
     pub(crate) fn compact_all(&mut self, compact_revision: i64) {
-        let (mut cursor, dead) = (None, &mut Vec::new());
+        let (mut cursor, obsolete) = (None, &mut Vec::new());
         loop {
-            cursor = self.compact(cursor.as_deref(), usize::MAX, compact_revision, dead);
+            cursor = self.compact(cursor.as_deref(), usize::MAX, compact_revision, obsolete);
             if cursor.is_none() {
                 return;
             }
-            dead.clear();
+            obsolete.clear();
         }
     }
 
     /// Calls `each` with the location of every version.
-    pub(crate) fn places(&self, each: &mut dyn FnMut(Place)) {
+    pub(crate) fn locations(&self, each: &mut dyn FnMut(Location)) {
         for (_, entry) in self.keys.iter() {
-            entry.older().iter().for_each(|older| each(older.place()));
-            each(entry.newest.place);
+            entry.older().iter().for_each(|older| each(older.location()));
+            each(entry.newest.location);
         }
     }
 
@@ -514,7 +514,7 @@ impl KeyIndex {
         at: Revision,
         lease: i64,
         value: &[u8],
-        write: impl FnOnce(&Version) -> Place,
+        write: impl FnOnce(&Version) -> Location,
     ) -> i64 {
         let value = (value.len() <= self.hot_bytes_max / 8).then_some(value);
         let mut old_lease = 0;
@@ -623,21 +623,21 @@ impl KeyIndex {
     }
 
     /// Compacts up to `keys_max` keys after `cursor`, and appends the locations of the removed
-    /// versions to `dead`. Returns the next cursor, or `None` after the last key.
+    /// versions to `obsolete`. Returns the next cursor, or `None` after the last key.
     pub(crate) fn compact(
         &mut self,
         cursor: Option<&[u8]>,
         keys_max: usize,
         compact_revision: i64,
-        dead: &mut Vec<Place>,
+        obsolete: &mut Vec<Location>,
     ) -> Option<Key> {
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let mut deleted = 0;
         let last = self.keys.retain_range((start, Bound::Unbounded), keys_max, |_, entry| {
             // Only deleted keys are removed, and they have no cached value.
-            let is_left = entry.compact(compact_revision, dead);
-            deleted += usize::from(!is_left);
-            is_left
+            let remains = entry.compact(compact_revision, obsolete);
+            deleted += usize::from(!remains);
+            remains
         })?;
         self.deleted -= deleted;
         Some(last)

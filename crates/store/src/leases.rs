@@ -151,8 +151,8 @@ impl LeaseKeys {
 impl State {
     /// Rejects a put with a lease that does not exist.
     pub(crate) fn check_lease(&self, put: &PutRequest) -> Result<(), StoreError> {
-        let is_there = put.lease == 0 || self.tables.leases().contains_key(&put.lease);
-        if is_there { Ok(()) } else { Err(StoreError::LeaseNotFound) }
+        let exists = put.lease == 0 || self.tables.leases().contains_key(&put.lease);
+        if exists { Ok(()) } else { Err(StoreError::LeaseNotFound) }
     }
 
     /// Applies a lease command at log index `index`.

@@ -46,16 +46,16 @@ use crate::{
 
 pub use command::{Outcome, StoreCommand};
 pub use options::StoreOptions;
-pub(crate) use options::chance;
+pub(crate) use options::random_u64;
 pub use read::ReadBounds;
 pub(crate) use read::STEP_KEYS;
 pub(crate) use shared::Shared;
 
 /// How long a non-blocking read waits for the lock. Applying a batch rarely takes longer.
-const GET_PATIENCE: Duration = Duration::from_micros(200);
+const TRY_LOCK_TIMEOUT: Duration = Duration::from_micros(200);
 
 /// How often `apply` checks for a failed store while it waits under backpressure.
-const ROOM_INTERVAL: Duration = Duration::from_millis(50);
+const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A persistent MVCC key-value store that implements etcd's data model.
 ///
@@ -142,15 +142,15 @@ impl Store {
         let new = Live::start(opened, &self.watchers)?;
         let revision = new.shared.state.read().position.revision;
         let mut live = self.live.write();
-        let is_patient = live.shared.is_patient.load(Ordering::Acquire);
-        new.shared.is_patient.store(is_patient, Ordering::Release);
+        let has_backpressure = live.shared.has_backpressure.load(Ordering::Acquire);
+        new.shared.has_backpressure.store(has_backpressure, Ordering::Release);
         new.shared.write_timer.follow(&live.shared.write_timer);
         let mut old = std::mem::replace(&mut *live, new);
         self.watchers.restored(revision);
         drop(live);
         old.stop();
         // The old state is no longer compacted, so release its waiters.
-        old.shared.compaction.lock().give_up();
+        old.shared.compaction.lock().abandon();
         old.shared.compacted.notify_all();
         Ok(())
     }
@@ -189,7 +189,7 @@ impl Store {
     ///
     /// Returns [`Fatal`] if the disk has failed.
     pub fn compact_step(&self) -> Result<bool, Fatal> {
-        self.shared().upkeep_step()
+        self.shared().maintenance_step()
     }
 
     /// Waits until the compaction at `revision` has removed the obsolete data. Returns `false` if
@@ -230,7 +230,7 @@ impl Store {
         shared.flush()?;
         shared.checkpoint_now()?;
         let mut flushed = shared.flushed.lock();
-        shared.tell(&mut flushed).map_err(|fatal| shared.fail(fatal))
+        shared.persist_mark(&mut flushed).map_err(|fatal| shared.fail(fatal))
     }
 
     /// Disables backpressure, so that [`apply`](Self::apply) no longer waits for flushes. Call this
@@ -239,8 +239,8 @@ impl Store {
     pub fn wait_no_more(&self) {
         // A concurrent restore copies the flag to the new state.
         let live = self.live.read();
-        live.shared.is_patient.store(false, Ordering::Release);
-        live.shared.room.notify_all();
+        live.shared.has_backpressure.store(false, Ordering::Release);
+        live.shared.flush_done.notify_all();
     }
 
     /// Waits briefly before the caller retries an operation that failed on a full disk. Returns
@@ -250,9 +250,10 @@ impl Store {
     pub fn wait_for_space(&self) -> bool {
         let shared = self.shared();
         shared.remove_checkpoints();
-        let may_wait = shared.options.background && shared.is_patient.load(Ordering::Acquire);
+        let may_wait = shared.options.background && shared.has_backpressure.load(Ordering::Acquire);
         if may_wait {
-            let _timed_out = shared.room.wait_for(&mut shared.signal.lock(), ROOM_INTERVAL);
+            let _timed_out =
+                shared.flush_done.wait_for(&mut shared.signal.lock(), BACKPRESSURE_INTERVAL);
         }
         may_wait
     }
@@ -264,21 +265,21 @@ impl Store {
         self.shared().torn.clone()
     }
 
-    /// Runs `look` on the state, excluding applies and restores.
-    pub(crate) fn hold_still<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, Fatal> {
+    /// Runs `inspect` on the state, excluding applies and restores.
+    pub(crate) fn with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> Result<T, Fatal> {
         let live = self.live.read();
         let state = live.shared.read_state()?;
-        Ok(look(&state))
+        Ok(inspect(&state))
     }
 
-    /// Like [`hold_still`](Self::hold_still), but returns `None` if the lock is contended.
-    pub(crate) fn try_hold_still<T>(
+    /// Like [`with_state`](Self::with_state), but returns `None` if the lock is contended.
+    pub(crate) fn try_with_state<T>(
         &self,
-        look: impl FnOnce(&State) -> T,
+        inspect: impl FnOnce(&State) -> T,
     ) -> Option<Result<T, Fatal>> {
         let live = self.live.try_read()?;
-        let state = live.shared.state.try_read_for(GET_PATIENCE)?;
-        Some(live.shared.check().map(|()| look(&state)))
+        let state = live.shared.state.try_read_for(TRY_LOCK_TIMEOUT)?;
+        Some(live.shared.check().map(|()| inspect(&state)))
     }
 
     pub(crate) fn watchers(&self) -> &Arc<Watchers> {
@@ -293,7 +294,7 @@ impl Store {
 
 impl Live {
     fn start(mut opened: Opened, watchers: &Arc<Watchers>) -> std::io::Result<Self> {
-        opened.state.tell(watchers);
+        opened.state.attach_watchers(watchers);
         let shared = Arc::new(Shared::new(opened));
         let background = shared.options.background;
         let thread = background.then(|| writer::spawn(Arc::clone(&shared))).transpose()?;

@@ -134,7 +134,7 @@ pub struct WatchCounts {
 pub(crate) struct Watchers {
     hub: Mutex<Hub>,
     /// Set once a watcher has been added. Until then, writes skip the hub's lock.
-    are_there: AtomicBool,
+    has_watchers: AtomicBool,
 }
 
 impl Watchers {
@@ -145,7 +145,7 @@ impl Watchers {
 
 /// The events of the current batch that match a watcher.
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct PendingEvents {
     watchers: Arc<Watchers>,
     events: Vec<WatchEvent>,
 }
@@ -153,7 +153,7 @@ pub(crate) struct News {
 /// Holds the hub's lock until the events of a batch are published.
 pub(crate) struct Publisher<'a>(Option<MutexGuard<'a, Hub>>);
 
-impl News {
+impl PendingEvents {
     pub(crate) fn for_watchers(watchers: &Arc<Watchers>) -> Self {
         Self { watchers: Arc::clone(watchers), events: Vec::new() }
     }
@@ -161,8 +161,8 @@ impl News {
     /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
     /// value.
     pub(crate) fn interest(&self, key: &[u8]) -> Option<bool> {
-        let are_there = self.watchers.are_there.load(Ordering::Acquire);
-        if are_there { self.watchers.hub.lock().interest(key) } else { None }
+        let has_watchers = self.watchers.has_watchers.load(Ordering::Acquire);
+        if has_watchers { self.watchers.hub.lock().interest(key) } else { None }
     }
 
     pub(crate) fn push(&mut self, event: WatchEvent) {
@@ -178,7 +178,7 @@ impl Publisher<'_> {
     /// Must be called under the state lock, so that a reader who sees a revision in the state also
     /// finds it published in the hub.
     pub(crate) fn of(watchers: &Watchers) -> Publisher<'_> {
-        Publisher(watchers.are_there.load(Ordering::Acquire).then(|| watchers.hub.lock()))
+        Publisher(watchers.has_watchers.load(Ordering::Acquire).then(|| watchers.hub.lock()))
     }
 
     pub(crate) fn publish(self, revision: i64, events: Vec<WatchEvent>) {
@@ -235,7 +235,7 @@ impl WatchStream {
         if 0 < start && start < compacted {
             return Err(StoreError::Compacted);
         }
-        self.watchers.are_there.store(true, Ordering::Release);
+        self.watchers.has_watchers.store(true, Ordering::Release);
         let keys = (request.key.clone(), request.range_end.clone());
         let mut hub = self.watchers.hub.lock();
         let id = hub.watch(self.id, keys, request.prev_kv, (start, revision));
@@ -287,7 +287,7 @@ impl Store {
         stream: &WatchStream,
         request: &WatchRequest,
     ) -> Result<(WatcherId, i64), StoreError> {
-        self.hold_still(|state| stream.add(state, request))?
+        self.with_state(|state| stream.add(state, request))?
     }
 
     /// A non-blocking [`watch`](Self::watch). Returns `None` if the store is busy.
@@ -297,7 +297,7 @@ impl Store {
         stream: &WatchStream,
         request: &WatchRequest,
     ) -> Option<Result<(WatcherId, i64), StoreError>> {
-        let added = self.try_hold_still(|state| stream.add(state, request))?;
+        let added = self.try_with_state(|state| stream.add(state, request))?;
         Some(added.unwrap_or_else(|fatal| Err(fatal.into())))
     }
 
@@ -325,7 +325,7 @@ mod tests;
 
 impl State {
     /// Publishes all later writes to `watchers`.
-    pub(crate) fn tell(&mut self, watchers: &Arc<Watchers>) {
-        self.news = News::for_watchers(watchers);
+    pub(crate) fn attach_watchers(&mut self, watchers: &Arc<Watchers>) {
+        self.watch_events = PendingEvents::for_watchers(watchers);
     }
 }

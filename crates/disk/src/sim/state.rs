@@ -40,24 +40,24 @@ pub(super) struct State {
     pub(super) names: BTreeMap<PathBuf, InodeId>,
     durable_names: BTreeMap<PathBuf, InodeId>,
     /// Unsynced directory operations.
-    pending: Vec<Name>,
+    pending: Vec<DirOp>,
     inodes: BTreeMap<InodeId, Inode>,
     next_inode: InodeId,
 }
 
 /// A directory operation.
 #[derive(Clone, Debug)]
-pub(super) enum Name {
-    Made { path: PathBuf, inode: InodeId },
+pub(super) enum DirOp {
+    Created { path: PathBuf, inode: InodeId },
     Renamed { from: PathBuf, to: PathBuf },
     Removed { path: PathBuf },
     Dir { path: PathBuf },
 }
 
-impl Name {
+impl DirOp {
     fn dir(&self) -> Option<&Path> {
         match self {
-            Self::Made { path, .. }
+            Self::Created { path, .. }
             | Self::Removed { path }
             | Self::Dir { path }
             | Self::Renamed { to: path, .. } => path.parent(),
@@ -66,7 +66,7 @@ impl Name {
 
     fn apply(&self, names: &mut BTreeMap<PathBuf, InodeId>) {
         match self {
-            Self::Made { path, inode } => {
+            Self::Created { path, inode } => {
                 names.insert(path.clone(), *inode);
             }
             Self::Renamed { from, to } => {
@@ -148,14 +148,14 @@ impl State {
 
     pub(super) fn close(&mut self, id: InodeId) {
         self.inode(id).handles -= 1;
-        self.forget_unused();
+        self.remove_unreachable();
     }
 
     /// Drops the files that nothing can reach any more, not even after a crash.
-    fn forget_unused(&mut self) {
+    fn remove_unreachable(&mut self) {
         let made = self.pending.iter().filter_map(|name| match name {
-            Name::Made { inode, .. } => Some(*inode),
-            Name::Renamed { .. } | Name::Removed { .. } | Name::Dir { .. } => None,
+            DirOp::Created { inode, .. } => Some(*inode),
+            DirOp::Renamed { .. } | DirOp::Removed { .. } | DirOp::Dir { .. } => None,
         });
         let named = self.names.values().chain(self.durable_names.values()).copied();
         let used: BTreeSet<InodeId> = named.chain(made).collect();
@@ -184,11 +184,11 @@ impl State {
         let bytes = path.as_os_str().as_encoded_bytes();
         let key = bytes.iter().fold(0, |key, &byte| mix(key, byte.into()));
         self.inodes.insert(inode, Inode { key, ..Inode::default() });
-        self.name(Name::Made { path: path.to_owned(), inode });
+        self.name(DirOp::Created { path: path.to_owned(), inode });
         Ok(inode)
     }
 
-    pub(super) fn name(&mut self, name: Name) {
+    pub(super) fn name(&mut self, name: DirOp) {
         name.apply(&mut self.names);
         self.pending.push(name);
     }
@@ -199,7 +199,7 @@ impl State {
         let (here, elsewhere): (Vec<_>, Vec<_>) =
             pending.into_iter().partition(|name| name.dir() == Some(dir));
         let kept = if is_faulty {
-            chance_below(here.len() + 1, mix(self.seed, self.ops))
+            random_below(here.len() + 1, mix(self.seed, self.ops))
         } else {
             here.len()
         };
@@ -208,12 +208,12 @@ impl State {
         }
         self.pending = elsewhere;
         self.pending.extend(here.into_iter().skip(kept));
-        self.forget_unused();
+        self.remove_unreachable();
     }
 
-    fn make_durable(&mut self, name: &Name) {
+    fn make_durable(&mut self, name: &DirOp) {
         name.apply(&mut self.durable_names);
-        if let Name::Dir { path } = name {
+        if let DirOp::Dir { path } = name {
             self.durable_dirs.insert(path.clone());
         }
     }
@@ -231,7 +231,7 @@ impl State {
             self.dirs.insert(dir.to_owned());
             // The root was there before.
             if self.habits.forgets_directories && dir.parent().is_some() {
-                self.pending.push(Name::Dir { path: dir.to_owned() });
+                self.pending.push(DirOp::Dir { path: dir.to_owned() });
             } else {
                 self.durable_dirs.insert(dir.to_owned());
             }
@@ -239,10 +239,10 @@ impl State {
     }
 
     /// Makes the names of a directory and those above it durable, whoever has made them.
-    pub(super) fn sync_names_of_dirs(&mut self, dir: &Path) {
-        let is_on_the_way =
-            |name: &Name| matches!(name, Name::Dir { path } if dir.starts_with(path));
-        for name in self.pending.extract_if(.., |name| is_on_the_way(name)).collect::<Vec<_>>() {
+    pub(super) fn sync_ancestors(&mut self, dir: &Path) {
+        let is_ancestor =
+            |name: &DirOp| matches!(name, DirOp::Dir { path } if dir.starts_with(path));
+        for name in self.pending.extract_if(.., |name| is_ancestor(name)).collect::<Vec<_>>() {
             self.make_durable(&name);
         }
     }
@@ -266,20 +266,24 @@ impl State {
         if is_full && !self.habits.allocates_late {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let luck = mix(self.seed, self.ops);
+        let random = mix(self.seed, self.ops);
         let start = to_usize(offset);
         let inode = self.inode(id);
         inode.rewrite_torn(start, bytes)?;
         match fault {
             None => {
-                inode.write(start, bytes, luck);
+                inode.write(start, bytes, random);
                 Ok(())
             }
             Some(error) => {
                 // Some of the sectors reached the cache before it failed.
                 for (sector, part) in sectors(start, bytes) {
-                    if mix(luck, sector as u64).is_multiple_of(2) {
-                        inode.write(part.start, &bytes[part.start - start..part.end - start], luck);
+                    if mix(random, sector as u64).is_multiple_of(2) {
+                        inode.write(
+                            part.start,
+                            &bytes[part.start - start..part.end - start],
+                            random,
+                        );
                     }
                 }
                 Err(error)
@@ -303,27 +307,27 @@ impl State {
     }
 
     pub(super) fn sync_data(&mut self, id: InodeId, fault: Option<io::Error>) -> io::Result<()> {
-        let luck = mix(self.seed, self.ops);
+        let random = mix(self.seed, self.ops);
         let is_full = self.habits.allocates_late && self.capacity < self.used();
         let copies_on_write = self.habits.copies_on_write;
         let inode = self.inode(id);
         // Allocated sectors can be synced, except on a copy-on-write disk.
         let takes_space = copies_on_write || inode.durable.len() < inode.volatile.len();
-        let is_refused = is_full && takes_space && !inode.dirty.is_empty();
-        let fault = fault.or_else(|| is_refused.then(|| io::ErrorKind::StorageFull.into()));
+        let is_rejected = is_full && takes_space && !inode.dirty.is_empty();
+        let fault = fault.or_else(|| is_rejected.then(|| io::ErrorKind::StorageFull.into()));
         match fault {
             None => {
                 inode.flush();
                 Ok(())
             }
             Some(error) => {
-                inode.fail_to_flush(mix(luck, inode.key));
+                inode.fail_to_flush(mix(random, inode.key));
                 Err(error)
             }
         }
     }
 
-    pub(super) fn end_of_process(&mut self) {
+    pub(super) fn exit_process(&mut self) {
         self.epoch += 1;
         self.has_failed = false;
         for inode in self.inodes.values_mut() {
@@ -335,9 +339,9 @@ impl State {
     }
 
     pub(super) fn crash(&mut self, seed: u64) {
-        self.end_of_process();
+        self.exit_process();
         self.crash_names(seed);
-        self.forget_unused();
+        self.remove_unreachable();
         let hides_torn = self.habits.hides_torn_sectors;
         for inode in self.inodes.values_mut() {
             inode.crash(mix(seed, inode.key), hides_torn);
@@ -364,16 +368,16 @@ impl State {
             pending.iter().map(|name| name.dir().map(Path::to_owned)).collect();
         for (number, dir) in (0..).zip(dirs) {
             let here = || pending.iter().filter(|name| name.dir() == dir.as_deref());
-            let kept = chance_below(here().count() + 1, mix(mix(seed, 0xD1), number));
+            let kept = random_below(here().count() + 1, mix(mix(seed, 0xD1), number));
             for name in here().take(kept) {
                 self.make_durable(name);
             }
         }
         // Losing a directory loses its contents.
         let known = std::mem::take(&mut self.durable_dirs);
-        let is_there = |dir: &Path| dir.ancestors().all(|above| known.contains(above));
-        self.durable_names.retain(|path, _| path.parent().is_none_or(is_there));
-        self.durable_dirs = known.iter().filter(|dir| is_there(dir)).cloned().collect();
+        let exists = |dir: &Path| dir.ancestors().all(|above| known.contains(above));
+        self.durable_names.retain(|path, _| path.parent().is_none_or(exists));
+        self.durable_dirs = known.iter().filter(|dir| exists(dir)).cloned().collect();
         self.dirs = self.durable_dirs.clone();
         self.names = self.durable_names.clone();
     }
@@ -413,14 +417,14 @@ impl Inode {
         Ok(())
     }
 
-    fn write(&mut self, start: usize, bytes: &[u8], luck: u64) {
+    fn write(&mut self, start: usize, bytes: &[u8], random: u64) {
         let end = start + bytes.len();
         if self.volatile.len() < end {
             self.volatile.resize(end, 0);
         }
         for (sector, _) in sectors(start, bytes) {
             // The cache may already have written back the previous contents.
-            if !self.dirty.insert(sector) && mix(luck, sector as u64).is_multiple_of(2) {
+            if !self.dirty.insert(sector) && mix(random, sector as u64).is_multiple_of(2) {
                 self.write_back(sector, SECTOR_BYTES);
             }
         }
@@ -456,10 +460,10 @@ impl Inode {
 
     /// Some sectors become durable. The others are clean in the eyes of the kernel, and will
     /// never be written: their bytes are dropped at once, or stay to be read until the restart.
-    fn fail_to_flush(&mut self, luck: u64) {
-        let are_dropped = luck.is_multiple_of(2);
+    fn fail_to_flush(&mut self, random: u64) {
+        let are_dropped = random.is_multiple_of(2);
         for sector in std::mem::take(&mut self.dirty) {
-            if mix(luck, sector as u64).is_multiple_of(2) {
+            if mix(random, sector as u64).is_multiple_of(2) {
                 self.write_back(sector, SECTOR_BYTES);
             } else if are_dropped {
                 let start = sector * SECTOR_BYTES;
@@ -472,22 +476,22 @@ impl Inode {
         }
     }
 
-    fn crash(&mut self, luck: u64, hides_torn: bool) {
+    fn crash(&mut self, random: u64, hides_torn: bool) {
         self.torn_edges.clear();
         // Some crashes lose everything or nothing, which independent choices per sector rarely
         // would.
-        let mood = mix(luck, 1) % 4;
+        let mode = mix(random, 1) % 4;
         let dirty = std::mem::take(&mut self.dirty);
         for &sector in &dirty {
-            let luck = mix(luck, sector as u64 + 2);
-            let survives = match mood {
+            let random = mix(random, sector as u64 + 2);
+            let survives = match mode {
                 0 => false,
                 1 => true,
-                _ => luck.is_multiple_of(2),
+                _ => random.is_multiple_of(2),
             };
             if survives {
-                let is_torn = mix(luck, 3) % 100 < TORN_PERCENT;
-                let cut = chance_below(SECTOR_BYTES / WORD_BYTES, mix(luck, 4)) * WORD_BYTES;
+                let is_torn = mix(random, 3) % 100 < TORN_PERCENT;
+                let cut = random_below(SECTOR_BYTES / WORD_BYTES, mix(random, 4)) * WORD_BYTES;
                 self.write_back(sector, if is_torn { cut } else { SECTOR_BYTES });
                 if is_torn && hides_torn && sector * SECTOR_BYTES < self.durable.len() {
                     let is_inside = dirty.contains(&(sector + 1))
@@ -498,7 +502,7 @@ impl Inode {
             }
         }
         // The length may become durable before the data.
-        if self.durable.len() != self.volatile.len() && mix(luck, 5).is_multiple_of(2) {
+        if self.durable.len() != self.volatile.len() && mix(random, 5).is_multiple_of(2) {
             self.durable.resize(self.volatile.len(), 0);
         }
         self.volatile.clone_from(&self.durable);
@@ -519,8 +523,8 @@ fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).expect("a simulated file must fit in memory")
 }
 
-fn chance_below(bound: usize, luck: u64) -> usize {
-    to_usize(luck % (bound as u64))
+fn random_below(bound: usize, random: u64) -> usize {
+    to_usize(random % (bound as u64))
 }
 
 /// Every bit of the output depends on every bit of both inputs.

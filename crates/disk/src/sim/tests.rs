@@ -209,7 +209,7 @@ fn a_torn_sector_may_be_unreadable_until_it_is_written_as_a_whole() {
 
 #[test]
 fn a_directory_may_be_gone_with_all_that_is_in_it() {
-    let is_there = |synced: bool, seed| {
+    let exists = |synced: bool, seed| {
         let disk = SimDisk::with_seed(0);
         disk.set_habits(Habits { forgets_directories: true, ..Habits::default() });
         disk.make_dirs(Path::new("/a/b"));
@@ -223,7 +223,7 @@ fn a_directory_may_be_gone_with_all_that_is_in_it() {
         assert_eq!(disk.list(Path::new("/a/b")).is_ok(), is_file);
         is_file
     };
-    assert!((0..20).all(|seed| is_there(true, seed)));
-    assert!((0..20).any(|seed| is_there(false, seed)));
-    assert!((0..20).any(|seed| !is_there(false, seed)));
+    assert!((0..20).all(|seed| exists(true, seed)));
+    assert!((0..20).any(|seed| exists(false, seed)));
+    assert!((0..20).any(|seed| !exists(false, seed)));
 }

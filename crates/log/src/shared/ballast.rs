@@ -27,7 +27,7 @@ impl Ballast {
     }
 
     /// Runs `write`, and releases space for as long as it finds the disk full.
-    pub(super) fn make_room_for(
+    pub(super) fn retry_with_space(
         &mut self,
         mut write: impl FnMut() -> Result<(), LogError>,
     ) -> Result<(), LogError> {
@@ -43,7 +43,7 @@ impl Ballast {
     }
 
     /// Takes back as much of the released space as is available.
-    pub(super) fn refill(&mut self) {
+    pub(super) fn replenish(&mut self) {
         let Some(file) = self.file.as_ref().filter(|_| self.len < BYTES) else { return };
         let missing = vec![0; usize::try_from(BYTES - self.len).unwrap_or_default()];
         drop(file.write_at(self.len, &missing).and_then(|()| file.sync_data()));

@@ -119,9 +119,9 @@ impl Collector {
             });
         }
         if !body.is_empty() {
-            let has_room = append_if_room(frames, body)?;
-            self.pass = if has_room { Some(pass) } else { self.pass };
-            return Ok(has_room);
+            let has_capacity = append_if_fits(frames, body)?;
+            self.pass = if has_capacity { Some(pass) } else { self.pass };
+            return Ok(has_capacity);
         }
         let target = pass.may_rewrite.then(|| self.segment_to_rewrite(current)).flatten();
         self.pass = Some(Pass { may_rewrite: target.is_some(), ..pass });
@@ -173,7 +173,7 @@ impl Collector {
         let index = self.index.lock();
         let log = index.get(group)?;
         let head = restatement(log);
-        let pinning = log.runs.iter().take_while(|run| run.place.segment <= oldest);
+        let pinning = log.runs.iter().take_while(|run| run.location.segment <= oldest);
         let Some(upto) = pinning.last().map(|run| run.end().prev()) else {
             body.push(group, head, &[]); // only the start of the log is that old
             return None;
@@ -251,12 +251,12 @@ impl Collector {
         let bytes = self.index.lock().live_bytes_in(*sources.end()) + REWRITE_OVERHEAD_BYTES;
         let lacks_space = pressure.free_bytes.map_or(pressure.is_disk_full, |free| free < bytes);
         let uses_spare = lacks_space && 0 < frames.maker.spares.count();
-        let result = self.restate(*sources.end(), frames).and_then(|has_room| {
-            if has_room {
+        let result = self.restate(*sources.end(), frames).and_then(|has_capacity| {
+            if has_capacity {
                 let index = self.index.clone();
                 self.rewrite = Some(Rewrite::begin(index, &frames.maker, sources, uses_spare)?);
             }
-            Ok(has_room)
+            Ok(has_capacity)
         });
         self.after_rewrite_step(result, frames)
     }
@@ -315,11 +315,11 @@ impl Collector {
         for (group, head) in heads {
             body.push(group, head, &[]);
             let is_complete = STEP_BYTES_MAX.min(frames.maker.size_limit / 8) <= body.len() as u64;
-            if is_complete && !append_if_room(frames, std::mem::take(&mut body))? {
+            if is_complete && !append_if_fits(frames, std::mem::take(&mut body))? {
                 return Ok(false);
             }
         }
-        Ok(body.is_empty() || append_if_room(frames, body)?)
+        Ok(body.is_empty() || append_if_fits(frames, body)?)
     }
 }
 
@@ -329,10 +329,10 @@ fn restatement(log: &GroupLog) -> Head {
 }
 
 /// Returns `false`, without writing, if `body` would take the space that is left for votes.
-fn append_if_room(frames: &mut FrameWriter, body: Body) -> Result<bool, LogError> {
-    let has_room = frames.has_room_for(&body, 0);
-    if has_room {
+fn append_if_fits(frames: &mut FrameWriter, body: Body) -> Result<bool, LogError> {
+    let has_capacity = frames.has_capacity_for(&body, 0);
+    if has_capacity {
         frames.append(body, true)?;
     }
-    Ok(has_room)
+    Ok(has_capacity)
 }

@@ -14,7 +14,7 @@ use super::{
     GroupId,
     directory::{self, BLOCK_BYTES, Listing, Manifest},
     index::SharedIndex,
-    section::{Head, Place, Section},
+    section::{Head, PayloadLocation, Section},
 };
 use crate::{
     LogError,
@@ -196,7 +196,7 @@ impl FrameWriter {
     }
 
     /// Whether an essential frame leaves room for a vote from every group, and `margin` bytes more.
-    pub(super) fn has_room_for(&self, body: &Body, margin: u64) -> bool {
+    pub(super) fn has_capacity_for(&self, body: &Body, margin: u64) -> bool {
         let votes = VOTE_BYTES * self.index.lock().groups().len() as u64;
         0 < self.maker.spares.count()
             || 2 * (body.len() as u64 + BLOCK_BYTES) + votes + margin <= self.free_bytes()
@@ -251,8 +251,8 @@ impl FrameWriter {
             written => written?,
         }
         let (frame, mut index) = (self.unfinished.take().expect("above"), self.index.lock());
-        position.complete(frame, |group, section, place| {
-            index.update(group, |log| log.apply(section, place));
+        position.complete(frame, |group, section, location| {
+            index.update(group, |log| log.apply(section, location));
         });
         Ok(())
     }
@@ -306,12 +306,13 @@ impl Position {
     pub(super) fn complete(
         &mut self,
         frame: Unfinished,
-        mut on_section: impl FnMut(GroupId, Section, Place),
+        mut on_section: impl FnMut(GroupId, Section, PayloadLocation),
     ) {
         let Unfinished { bytes, crc, manifest, sections } = frame;
         for ((offset, listing), section) in manifest.sections().zip(sections) {
-            let place = Place { segment: self.segment.number, offset, mask: manifest.mask };
-            on_section(listing.group, section, place);
+            let location =
+                PayloadLocation { segment: self.segment.number, offset, mask: manifest.mask };
+            on_section(listing.group, section, location);
         }
         self.advance(bytes.len(), crc, manifest);
     }

@@ -10,7 +10,7 @@ use kontiki_raft::{EntryId, HardState, Index, Membership, NodeId, Recovered};
 
 use super::{
     GroupId, ReplicaSpec,
-    section::{Head, Place, Run, Section},
+    section::{Head, PayloadLocation, Run, Section},
 };
 use crate::{record::Start, segment::Segment};
 
@@ -158,7 +158,7 @@ impl GroupLog {
     }
 
     fn pin(&self) -> u32 {
-        self.runs.front().map_or(u32::MAX, |run| run.place.segment).min(self.start_segment)
+        self.runs.front().map_or(u32::MAX, |run| run.location.segment).min(self.start_segment)
     }
 
     pub(super) fn is_damaged(&self) -> bool {
@@ -172,8 +172,8 @@ impl GroupLog {
 
     /// The positions in `runs` of the runs that lie in `segments`.
     fn runs_in(&self, segments: &RangeInclusive<u32>) -> Range<usize> {
-        let first = self.runs.partition_point(|run| run.place.segment < *segments.start());
-        first..self.runs.partition_point(|run| run.place.segment <= *segments.end())
+        let first = self.runs.partition_point(|run| run.location.segment < *segments.start());
+        first..self.runs.partition_point(|run| run.location.segment <= *segments.end())
     }
 
     /// The entries that lie in `segments` and are not purged.
@@ -210,8 +210,8 @@ impl GroupLog {
         Head { node, hard_state, damaged, is_checkpoint: false, start: None, first }
     }
 
-    /// Applies the section at `place`. Sections of an earlier replica of the group are ignored.
-    pub(super) fn apply(&mut self, section: Section, place: Place) {
+    /// Applies the section at `location`. Sections of an earlier replica of the group are ignored.
+    pub(super) fn apply(&mut self, section: Section, location: PayloadLocation) {
         let Section { head, runs, memberships } = section;
         if head.node != self.node {
             return;
@@ -220,7 +220,7 @@ impl GroupLog {
         self.next = runs.last().map_or(head.first, Run::end);
         for run in runs {
             self.bytes += u64::from(run.len);
-            self.runs.push_back(run.in_section_at(place));
+            self.runs.push_back(run.in_section_at(location));
         }
         self.memberships.extend(memberships);
         if let Some(start) = head.start {
@@ -229,7 +229,7 @@ impl GroupLog {
             }
             self.runs.shrink_to(2 * self.runs.len());
             self.memberships.retain(|(at, _)| start.at.index < at.index);
-            (self.start, self.start_segment, self.awaits_start) = (start, place.segment, false);
+            (self.start, self.start_segment, self.awaits_start) = (start, location.segment, false);
         }
         (self.hard_state, self.damaged, self.is_uncertain) = (head.hard_state, head.damaged, false);
     }
@@ -242,11 +242,11 @@ impl GroupLog {
 
     /// Records that a rewritten segment was replayed. It may have held a checkpoint that replaced
     /// older entries, which only a later start of the log reveals.
-    pub(super) fn note_rewritten(&mut self) {
+    pub(super) fn mark_rewritten(&mut self) {
         self.awaits_start = !self.runs.is_empty();
     }
 
-    pub(super) fn note_corrupt(&mut self, at: Index) {
+    pub(super) fn mark_corrupt(&mut self, at: Index) {
         self.corrupt_at = Some(self.corrupt_at.map_or(at, |known| known.min(at)));
     }
 

@@ -226,11 +226,11 @@ impl SharedLog {
         self.guarded(|log| {
             log.frames.finish()?;
             let (body, _) = log.encode(writes);
-            let has_room = log.frames.has_room_for(&body, log.space().segment_bytes / 4);
-            if has_room && !body.is_empty() {
+            let has_capacity = log.frames.has_capacity_for(&body, log.space().segment_bytes / 4);
+            if has_capacity && !body.is_empty() {
                 log.frames.append(body, true)?;
             }
-            Ok(has_room)
+            Ok(has_capacity)
         })
     }
 

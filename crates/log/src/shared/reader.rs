@@ -32,7 +32,7 @@ impl GroupReader {
         for (run, segment) in self.locate(&range, bytes_max)? {
             let found = read_run(&run, &segment, &range).inspect_err(|_| {
                 let at = run.first.max(*range.start());
-                self.index.lock().update(self.group, |log| log.note_corrupt(at));
+                self.index.lock().update(self.group, |log| log.mark_corrupt(at));
             });
             for entry in found? {
                 bytes += entry.byte_len();
@@ -67,7 +67,7 @@ impl GroupReader {
             }
             // Most of the first run may precede the range.
             bytes += if found.is_empty() { 0 } else { run.len as usize };
-            found.push((*run, Arc::clone(&guard.segments[&run.place.segment].0)));
+            found.push((*run, Arc::clone(&guard.segments[&run.location.segment].0)));
         }
         Ok(found)
     }
@@ -79,10 +79,10 @@ fn read_run(
     segment: &Segment,
     range: &RangeInclusive<Index>,
 ) -> Result<Vec<Entry>, LogError> {
-    let (path, offset) = (&segment.path, u64::from(run.place.offset));
+    let (path, offset) = (&segment.path, u64::from(run.location.offset));
     let mut bytes = vec![0; run.len as usize];
     segment.file.read_at(offset, &mut bytes).map_err(LogError::io("read", path))?;
-    unmask(segment.salt, run.place.mask, &mut bytes);
+    unmask(segment.salt, run.location.mask, &mut bytes);
     let bytes = Bytes::from(bytes);
     let (mut reader, mut entries) = (ByteReader::new(&bytes), Vec::new());
     for index in (run.first.get()..run.end().get()).map(Index).take_while(|at| at <= range.end()) {

@@ -18,7 +18,7 @@ use super::{
     frames::{MAGIC, Position, SEAL},
     index::{GroupLog, LogIndex},
     rewrite::is_rewritten,
-    section::{Place, Section},
+    section::{PayloadLocation, Section},
 };
 use crate::{
     LogError,
@@ -75,7 +75,7 @@ impl Recovery<'_> {
         }
         let mut replayed = self.replay(last, None)?;
         if is_rewritten(replayed.seq) {
-            self.index.update_all(GroupLog::note_rewritten);
+            self.index.update_all(GroupLog::mark_rewritten);
             self.index.rewritten_upto = last.segment.number;
             (replayed.is_sealed, replayed.seq) = (true, 0);
         }
@@ -102,12 +102,12 @@ impl Recovery<'_> {
         let salt = segment::salt(seed, store, number);
         let (header, prev_seq) = match SegmentHeader::read(&*file, &path, MAGIC) {
             Ok(header) => {
-                segment::check_place(&header, &path, number, store)?;
+                segment::check_identity(&header, &path, number, store)?;
                 let prev_seq = header.prev_frame_seq;
                 (Some(header), Some(prev_seq))
             }
             Err(error) => {
-                self.note(error.into())?;
+                self.record_corruption(error.into())?;
                 let first = Salvage::read(&*file, &path, salt)?.frames.into_iter().next();
                 let first = first.filter(|frame| frame.offset as u64 == SEGMENT_HEADER_BYTES);
                 (None, first.map(|frame| frame.spec.seq.saturating_sub(1)))
@@ -119,7 +119,7 @@ impl Recovery<'_> {
     }
 
     /// Records corruption, and returns any other error.
-    fn note(&mut self, error: LogError) -> Result<(), LogError> {
+    fn record_corruption(&mut self, error: LogError) -> Result<(), LogError> {
         if !error.is_damage() {
             return Err(error);
         }
@@ -138,7 +138,7 @@ impl Recovery<'_> {
         if !self.replay(opened, None)?.is_sealed {
             self.lose_all(&opened.segment.path, "the last frames of the segment are missing");
         }
-        self.index.update_all(GroupLog::note_rewritten);
+        self.index.update_all(GroupLog::mark_rewritten);
         self.index.rewritten_upto = opened.segment.number;
         Ok(())
     }
@@ -173,9 +173,10 @@ impl Recovery<'_> {
                 &frame.payload[directory::end_in_frame(&frame.spec.user) - FRAME_ALIGN..];
             for (offset, listing) in manifest.sections() {
                 let bytes = rest.split_off(..listing.len as usize).ok_or_else(invalid)?;
-                let place = Place { segment: segment.number, offset, mask: frame.mask };
+                let location =
+                    PayloadLocation { segment: segment.number, offset, mask: frame.mask };
                 let section = Section::decode(bytes).ok_or_else(invalid)?;
-                self.apply(listing.group, section, place, segment)?;
+                self.apply(listing.group, section, location, segment)?;
             }
             let len = frame_len(frame.payload.len());
             (last_frame, is_sealed) = (Some((frame.offset, len)), frame.spec.kind == SEAL);
@@ -190,7 +191,7 @@ impl Recovery<'_> {
                 let what = "the last frames of the segment are missing";
                 self.corruption.push(LogError::damaged(&segment.path, tail.offset, what));
             }
-            Err(error) => self.note(error.into())?,
+            Err(error) => self.record_corruption(error.into())?,
         }
         self.salvage(segment, Some(position.seq), end)
     }
@@ -232,9 +233,10 @@ impl Recovery<'_> {
             }
             next = seq + 1;
             for (offset, listing) in manifest.sections() {
-                let place = Place { segment: segment.number, offset, mask: manifest.mask };
+                let location =
+                    PayloadLocation { segment: segment.number, offset, mask: manifest.mask };
                 match read_section(&salvage, segment, manifest, offset, listing) {
-                    Some(section) => self.apply(listing.group, section, place, segment)?,
+                    Some(section) => self.apply(listing.group, section, location, segment)?,
                     None => self.index.update(listing.group, GroupLog::lose_section),
                 }
             }
@@ -256,16 +258,16 @@ impl Recovery<'_> {
         &mut self,
         group: GroupId,
         section: Section,
-        place: Place,
+        location: PayloadLocation,
         segment: &Segment,
     ) -> Result<(), LogError> {
         // Only a replica's first checkpoint is written before it is registered.
         let registered = self.registrations.get(&group).map(|it| it.spec.node);
         if registered < Some(section.head.node) && section.head.hard_state.term != Term(0) {
             let what = format!("the registry has lost the record of a replica of {group}");
-            return Err(LogError::damaged(&segment.path, place.offset.into(), what));
+            return Err(LogError::damaged(&segment.path, location.offset.into(), what));
         }
-        self.index.update(group, |log| log.apply(section, place));
+        self.index.update(group, |log| log.apply(section, location));
         Ok(())
     }
 }

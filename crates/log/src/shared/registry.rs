@@ -162,7 +162,8 @@ impl Registry {
                 match (replace_file(disk, &path, merged), found) {
                     (Err(LogError::NoSpace { .. }), Some(found)) if has_intact => {
                         drop(disk.remove(&path.with_extension("tmp")));
-                        ballast.make_room_for(|| repair_in_place(disk, &path, &found, merged))?;
+                        ballast
+                            .retry_with_space(|| repair_in_place(disk, &path, &found, merged))?;
                     }
                     (result, _) => result?,
                 }
@@ -171,7 +172,7 @@ impl Registry {
             file.sync_data().map_err(DiskError::making("sync", &path))?;
             copies.push((path, file));
         }
-        ballast.refill();
+        ballast.replenish();
         disk.sync_dir(root).map_err(LogError::io("sync", root))?;
         Ok(Self { copies, len: merged.len() as u64, unfinished: Vec::new(), ballast })
     }
@@ -195,7 +196,7 @@ impl Registry {
             let encode = |buf: &mut Vec<u8>| records.iter().for_each(|record| record.encode(buf));
             self.unfinished.extend(batch(offset, encode));
         }
-        self.ballast.make_room_for(|| {
+        self.ballast.retry_with_space(|| {
             for (path, file) in &self.copies {
                 let written = file.write_at(self.len, &self.unfinished);
                 written.map_err(DiskError::making("write", path))?;
@@ -203,7 +204,7 @@ impl Registry {
             }
             Ok(())
         })?;
-        self.ballast.refill();
+        self.ballast.replenish();
         self.len += std::mem::take(&mut self.unfinished).len() as u64;
         Ok(())
     }

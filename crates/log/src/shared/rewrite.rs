@@ -141,8 +141,8 @@ impl Rewrite {
     fn write(&mut self, kind: u8, body: Body, len_min: usize) -> Result<(), LogError> {
         let frame = self.position.encode(kind, body, len_min);
         write_durably(&self.position.segment, self.position.offset, &frame.bytes)?;
-        self.position.complete(frame, |group, section, place| {
-            let runs = section.runs.into_iter().map(|run| run.in_section_at(place));
+        self.position.complete(frame, |group, section, location| {
+            let runs = section.runs.into_iter().map(|run| run.in_section_at(location));
             self.copies.entry(group).or_default().extend(runs);
         });
         Ok(())

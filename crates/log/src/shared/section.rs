@@ -42,12 +42,12 @@ pub(super) struct Run {
     pub(super) count: u32,
     pub(super) len: u32,
     /// The offset is relative to the section until the run is added to the index.
-    pub(super) place: Place,
+    pub(super) location: PayloadLocation,
 }
 
 /// A position in a frame's payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct PayloadLocation {
     pub(super) segment: u32,
     pub(super) offset: u32,
     pub(super) mask: u8,
@@ -60,9 +60,9 @@ impl Run {
     }
 
     /// Makes the run's offset absolute, given the position of its section.
-    pub(super) fn in_section_at(self, section: Place) -> Self {
-        let offset = section.offset.saturating_add(self.place.offset);
-        Self { place: Place { offset, ..section }, ..self }
+    pub(super) fn in_section_at(self, section: PayloadLocation) -> Self {
+        let offset = section.offset.saturating_add(self.location.offset);
+        Self { location: PayloadLocation { offset, ..section }, ..self }
     }
 
     /// Removes the entries from `from` on, which must follow the first entry.
@@ -150,8 +150,8 @@ impl Section {
                 run.len = run.len.saturating_add(len);
             }
             _ => {
-                let place = Place { offset, ..Place::default() };
-                self.runs.push(Run { first: id.index, term: id.term, count: 1, len, place });
+                let location = PayloadLocation { offset, ..PayloadLocation::default() };
+                self.runs.push(Run { first: id.index, term: id.term, count: 1, len, location });
             }
         }
     }

@@ -115,14 +115,14 @@ impl SnapshotReceiver {
         if self.next.is_multiple_of(SYNC_CHUNKS)
             && let Err(error) = self.file.sync_data()
         {
-            return Err(self.lose(error));
+            return Err(self.discard(error));
         }
         Ok(())
     }
 
     /// Deletes the partial file after a failed sync. A later successful sync would not prove that
     /// these bytes are durable, even if the cause was a full disk.
-    fn lose(&self, error: io::Error) -> LogError {
+    fn discard(&self, error: io::Error) -> LogError {
         drop(self.snapshots.disk().remove(&self.path));
         DiskError::making("sync", &self.path)(error).into()
     }
@@ -194,7 +194,7 @@ impl SnapshotReceiver {
         self.file
             .set_len(at + trailer.len() as u64)
             .map_err(DiskError::making("truncate", &self.path))?;
-        self.file.sync_data().map_err(|error| self.lose(error))?;
+        self.file.sync_data().map_err(|error| self.discard(error))?;
         self.snapshots.publish(&self.file, &self.path, &self.offer, Origin::Received)
     }
 }

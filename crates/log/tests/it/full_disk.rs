@@ -154,22 +154,22 @@ fn a_spare_is_deleted_to_make_space_for_a_vote() {
         while log.spares().fill().unwrap() {}
         log.write([batch(vote(1, 2, 0), [entry(1, 1, 100)])]).unwrap();
         log.sync().unwrap();
-        let has_room = AtomicBool::new(false);
+        let has_capacity = AtomicBool::new(false);
         disk.fail_when(move |_, call| {
             if matches!(call, Call::Remove) {
-                has_room.store(true, Ordering::Relaxed);
+                has_capacity.store(true, Ordering::Relaxed);
             }
-            let takes_room = match call {
+            let allocates = match call {
                 Call::Write { .. } => !is_found_at_sync,
                 Call::Sync => is_found_at_sync,
                 _ => false,
             };
-            (takes_room && !has_room.load(Ordering::Relaxed)).then(no_space)
+            (allocates && !has_capacity.load(Ordering::Relaxed)).then(no_space)
         });
         for _ in 0..3 {
             let written = log.write([batch(vote(1, 2, 0), [entry(2, 1, 100)])]);
-            let refused = if is_found_at_sync { log.sync() } else { written };
-            assert!(matches!(refused, Err(LogError::NoSpace { .. })), "{refused:?}");
+            let rejected = if is_found_at_sync { log.sync() } else { written };
+            assert!(matches!(rejected, Err(LogError::NoSpace { .. })), "{rejected:?}");
         }
         log.write_hard_state(vote(2, 1, 0)).unwrap();
         let (_, opened) = open(&disk.crash(|_, _| false));
@@ -273,20 +273,20 @@ fn the_disk_may_be_full_at_every_call() {
                 for survivors in 0..4 {
                     let disk = disk.crash(|_, sector| survivors & (1 << (sector % 2)) != 0);
                     let (_, opened) = open(&disk);
-                    let place = format!("calls {from}..{upto}, survivors {survivors}");
-                    assert_eq!(opened.recovered.damaged, None, "{place}");
-                    assert!(durable <= opened.recovered.last.index.get(), "{place}");
+                    let context = format!("calls {from}..{upto}, survivors {survivors}");
+                    assert_eq!(opened.recovered.damaged, None, "{context}");
+                    assert!(durable <= opened.recovered.last.index.get(), "{context}");
                 }
             }
         });
         let (last, start) = (log.last(), log.start());
         let all = log.reader().read(start.index.next()..=last.index, usize::MAX).unwrap();
         let (log, opened) = open(&disk.crash(|_, _| false));
-        let place = format!("calls {from}..{upto}");
-        assert_eq!((opened.recovered.damaged, log.last()), (None, last), "{place}");
-        assert!(start.index <= log.start().index, "{place}");
+        let context = format!("calls {from}..{upto}");
+        assert_eq!((opened.recovered.damaged, log.last()), (None, last), "{context}");
+        assert!(start.index <= log.start().index, "{context}");
         let found = log.reader().read(log.start().index.next()..=last.index, usize::MAX).unwrap();
-        assert_eq!(found, all[all.len() - found.len()..], "{place}");
+        assert_eq!(found, all[all.len() - found.len()..], "{context}");
         calls.load(Ordering::Relaxed)
     };
     let calls = run(0, 0);

@@ -89,20 +89,20 @@ fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
                     let start = sector * SECTOR;
                     lose(&disk, start..start + SECTOR);
                     let (mut log, opened) = open(&disk);
-                    let place = format!("{before} {len} {sector} {survivors}");
+                    let context = format!("{before} {len} {sector} {survivors}");
                     if start < durable {
-                        assert_ne!(opened.recovered.damaged, None, "{place}");
+                        assert_ne!(opened.recovered.damaged, None, "{context}");
                         damaged += 1;
                         continue;
                     }
                     if opened.recovered.damaged.is_some() {
                         // The sector may have held another record, which cannot be ruled out.
                         let is_first = start == durable;
-                        assert!(is_first || end < start + SECTOR, "{place}");
+                        assert!(is_first || end < start + SECTOR, "{context}");
                         continue;
                     }
                     torn += 1;
-                    assert_eq!(opened.recovered.last.index, Index(2), "{place}");
+                    assert_eq!(opened.recovered.last.index, Index(2), "{context}");
                     write(&mut log, 700);
                     log.sync().unwrap();
                     let (log, opened) = open(&disk.crash(|_, _| false));

@@ -153,17 +153,17 @@ impl Subject for Redb {
     }
 
     fn compact_half(&self) {
-        let mut dead = Vec::new();
+        let mut obsolete = Vec::new();
         {
             let mut index = self.index.write();
             let compacted = index.revision / 4 * 3;
             for (revisions, _) in index.keys.values_mut() {
                 let old = revisions.partition_point(|at| *at <= compacted);
-                dead.extend(revisions.drain(..old.saturating_sub(1)));
+                obsolete.extend(revisions.drain(..old.saturating_sub(1)));
             }
         }
-        dead.sort_unstable();
-        for chunk in dead.chunks(1000) {
+        obsolete.sort_unstable();
+        for chunk in obsolete.chunks(1000) {
             let mut write = self.database.begin_write().unwrap();
             write.set_durability(Durability::None).unwrap();
             {

@@ -15,8 +15,8 @@ pub(crate) struct Ours(Store);
 impl Ours {
     fn apply_one(&self, request: Request) {
         let index = self.0.applied().0 + 1;
-        for answer in self.0.apply(&[(index, 1, request)], (index, 1)).unwrap() {
-            drop(answer.unwrap());
+        for response in self.0.apply(&[(index, 1, request)], (index, 1)).unwrap() {
+            drop(response.unwrap());
         }
     }
 }
@@ -49,8 +49,8 @@ impl Subject for Ours {
             })
             .collect();
         let upto = before + batch.len() as u64;
-        let answers = self.0.apply(&requests, (upto, 1)).unwrap();
-        assert!(answers.iter().all(Result::is_ok));
+        let responses = self.0.apply(&requests, (upto, 1)).unwrap();
+        assert!(responses.iter().all(Result::is_ok));
     }
 
     fn get(&self, key: &[u8]) -> bool {
@@ -65,9 +65,9 @@ impl Subject for Ours {
             range_end: Bytes::copy_from_slice(end),
             ..RangeRequest::default()
         };
-        let answer = self.0.range(&range).unwrap();
-        assert!(answer.kvs.iter().all(|kv| !kv.value.is_empty()));
-        answer.kvs.len()
+        let response = self.0.range(&range).unwrap();
+        assert!(response.kvs.iter().all(|kv| !kv.value.is_empty()));
+        response.kvs.len()
     }
 
     fn scan(&self) -> u64 {
@@ -83,8 +83,8 @@ impl Subject for Ours {
     }
 
     fn snapshot(&self, take: &mut dyn FnMut(&[u8])) {
-        struct Taker<'a>(&'a mut dyn FnMut(&[u8]));
-        impl io::Write for Taker<'_> {
+        struct CallbackWriter<'a>(&'a mut dyn FnMut(&[u8]));
+        impl io::Write for CallbackWriter<'_> {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
                 (self.0)(bytes);
                 Ok(bytes.len())
@@ -93,7 +93,7 @@ impl Subject for Ours {
                 Ok(())
             }
         }
-        self.0.snapshot().unwrap().write_to(&mut Taker(take)).unwrap();
+        self.0.snapshot().unwrap().write_to(&mut CallbackWriter(take)).unwrap();
     }
 
     fn compact_half(&self) {

@@ -47,7 +47,7 @@ struct Row {
     unit: &'static str,
     /// A lower bound, or if negative, an upper bound of its absolute value.
     target: Option<f64>,
-    figures: Vec<(&'static str, f64)>,
+    values: Vec<(&'static str, f64)>,
 }
 
 impl Table {
@@ -55,18 +55,18 @@ impl Table {
         &mut self,
         name: &'static str,
         what: &str,
-        figure: f64,
+        value: f64,
         unit: &'static str,
         target: Option<f64>,
     ) {
-        println!("  {name:8} {what:44} {figure:10.2} {unit}");
+        println!("  {name:8} {what:44} {value:10.2} {unit}");
         match self.0.iter_mut().find(|row| row.what == what) {
-            Some(row) => row.figures.push((name, figure)),
+            Some(row) => row.values.push((name, value)),
             None => self.0.push(Row {
                 what: what.to_owned(),
                 unit,
                 target,
-                figures: vec![(name, figure)],
+                values: vec![(name, value)],
             }),
         }
     }
@@ -89,8 +89,8 @@ impl Table {
     pub(crate) fn print(&self) {
         println!("\n| | kontiki | redb | | target | |\n| --- | --- | --- | --- | --- | --- |");
         for row in &self.0 {
-            let of = |name| row.figures.iter().find(|(of, _)| *of == name).map(|(_, it)| *it);
-            let cell = |figure: Option<f64>| figure.map_or(String::new(), |it| format!("{it:.2}"));
+            let of = |name| row.values.iter().find(|(of, _)| *of == name).map(|(_, it)| *it);
+            let cell = |value: Option<f64>| value.map_or(String::new(), |it| format!("{it:.2}"));
             let ours = of("kontiki");
             let (target, verdict) = match (row.target, ours) {
                 (Some(target), Some(it)) => {

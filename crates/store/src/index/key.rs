@@ -25,8 +25,8 @@ impl From<&[u8]> for Key {
     fn from(key: &[u8]) -> Self {
         let mut bytes = [0; INLINE_BYTES];
         match (bytes.get_mut(..key.len()), u8::try_from(key.len())) {
-            (Some(place), Ok(len)) => {
-                place.copy_from_slice(key);
+            (Some(location), Ok(len)) => {
+                location.copy_from_slice(key);
                 Self(Repr::Inline { len, bytes })
             }
             _ => Self(Repr::Heap(key.into())),

@@ -62,7 +62,7 @@ struct Branch<V, const N: usize> {
 
 /// A position in the map: before the key at `at`, which may be the end of the leaf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Spot {
+struct Position {
     branch: usize,
     leaf: usize,
     at: usize,
@@ -81,12 +81,12 @@ pub(crate) enum Entry<'a, V, const N: usize = FANOUT> {
 pub(crate) struct Vacant<'a, V, const N: usize = FANOUT> {
     map: &'a mut SortedMap<V, N>,
     key: Key,
-    spot: Spot,
+    position: Position,
 }
 
 impl<'a, V, const N: usize> Vacant<'a, V, N> {
     pub(crate) fn insert(self, value: V) -> &'a mut V {
-        self.map.insert_at(self.spot, self.key, value)
+        self.map.insert_at(self.position, self.key, value)
     }
 }
 
@@ -138,15 +138,15 @@ impl<V, const N: usize> SortedMap<V, N> {
     }
 
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
-        let spot = self.search(&Probe::new(key)).ok()?;
-        Some(self.value_mut(spot))
+        let position = self.search(&Probe::new(key)).ok()?;
+        Some(self.value_mut(position))
     }
 
     /// Finds a key's value or its insertion point, in one search.
     pub(crate) fn entry(&mut self, key: &[u8]) -> Entry<'_, V, N> {
         match self.search(&Probe::new(key)) {
-            Ok(spot) => Entry::Occupied(self.value_mut(spot)),
-            Err(spot) => Entry::Vacant(Vacant { map: self, key: key.into(), spot }),
+            Ok(position) => Entry::Occupied(self.value_mut(position)),
+            Err(position) => Entry::Vacant(Vacant { map: self, key: key.into(), position }),
         }
     }
 
@@ -159,28 +159,28 @@ impl<V, const N: usize> SortedMap<V, N> {
         keys_max: usize,
         mut keep: impl FnMut(&Key, &mut V) -> bool,
     ) -> Option<Key> {
-        let (start, end) = self.spots(bounds)?;
-        let (mut spot, mut keys_left, mut last) = (start, keys_max, None);
+        let (start, end) = self.positions(bounds)?;
+        let (mut position, mut keys_left, mut last) = (start, keys_max, None);
         // Small nodes are merged afterwards, so that positions stay valid during the loop.
-        while spot < end && 0 < keys_left {
-            let branch = &mut self.branches[spot.branch];
-            let leaf = &mut branch.leaves[spot.leaf];
-            let is_end = (spot.branch, spot.leaf) == (end.branch, end.leaf);
+        while position < end && 0 < keys_left {
+            let branch = &mut self.branches[position.branch];
+            let leaf = &mut branch.leaves[position.leaf];
+            let is_end = (position.branch, position.leaf) == (end.branch, end.leaf);
             let leaf_end = if is_end { end.at } else { leaf.len() };
-            let seen = spot.at..leaf_end.min(spot.at.saturating_add(keys_left));
+            let seen = position.at..leaf_end.min(position.at.saturating_add(keys_left));
             keys_left -= seen.len();
             last = leaf.keys()[seen.clone()].last().cloned().or(last);
             let removed = leaf.retain(seen, &mut keep);
             branch.len -= removed;
             self.len -= removed;
-            spot = match spot {
-                _ if spot.leaf + 1 < branch.leaves.len() => {
-                    Spot { leaf: spot.leaf + 1, at: 0, ..spot }
+            position = match position {
+                _ if position.leaf + 1 < branch.leaves.len() => {
+                    Position { leaf: position.leaf + 1, at: 0, ..position }
                 }
-                _ => Spot { branch: spot.branch + 1, leaf: 0, at: 0 },
+                _ => Position { branch: position.branch + 1, leaf: 0, at: 0 },
             };
         }
-        let touched = start.branch..self.branches.len().min(spot.branch + 1);
+        let touched = start.branch..self.branches.len().min(position.branch + 1);
         for branch in touched.clone() {
             let leaves = &mut self.branches[branch].leaves;
             leaves.merge_small(0..leaves.len());
@@ -196,95 +196,103 @@ impl<V, const N: usize> SortedMap<V, N> {
 
     /// Counts the keys between two bounds, at little more than the cost of finding the bounds.
     pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
-        let Some((start, end)) = self.spots(bounds) else { return 0 };
-        let in_branch_before = |spot: Spot| {
-            let leaves = &self.branches[spot.branch].leaves[..spot.leaf];
-            leaves.iter().map(Leaf::len).sum::<usize>() + spot.at
+        let Some((start, end)) = self.positions(bounds) else { return 0 };
+        let in_branch_before = |position: Position| {
+            let leaves = &self.branches[position.branch].leaves[..position.leaf];
+            leaves.iter().map(Leaf::len).sum::<usize>() + position.at
         };
         let between = self.branches[start.branch..end.branch].iter().map(|branch| branch.len);
         between.sum::<usize>() + in_branch_before(end) - in_branch_before(start)
     }
 
     /// Returns the positions of two bounds, or `None` if the range is empty or inverted.
-    fn spots(&self, (start, end): Bounds<'_>) -> Option<(Spot, Spot)> {
+    fn positions(&self, (start, end): Bounds<'_>) -> Option<(Position, Position)> {
         let start = match start {
-            Bound::Included(key) => self.search(&Probe::new(key)).unwrap_or_else(|spot| spot),
+            Bound::Included(key) => {
+                self.search(&Probe::new(key)).unwrap_or_else(|position| position)
+            }
             Bound::Excluded(key) => self.after(key),
-            Bound::Unbounded => Spot::default(),
+            Bound::Unbounded => Position::default(),
         };
         let end = match end {
             Bound::Included(key) => self.after(key),
-            Bound::Excluded(key) => self.search(&Probe::new(key)).unwrap_or_else(|spot| spot),
+            Bound::Excluded(key) => {
+                self.search(&Probe::new(key)).unwrap_or_else(|position| position)
+            }
             Bound::Unbounded => {
                 let branch = self.branches.len() - 1;
                 let leaf = self.branches[branch].leaves.len() - 1;
-                Spot { branch, leaf, at: self.branches[branch].leaves[leaf].len() }
+                Position { branch, leaf, at: self.branches[branch].leaves[leaf].len() }
             }
         };
         (start < end).then_some((start, end))
     }
 
     /// Returns the position after `key`, whether or not it exists.
-    fn after(&self, key: &[u8]) -> Spot {
+    fn after(&self, key: &[u8]) -> Position {
         match self.search(&Probe::new(key)) {
-            Ok(spot) => Spot { at: spot.at + 1, ..spot },
-            Err(spot) => spot,
+            Ok(position) => Position { at: position.at + 1, ..position },
+            Err(position) => position,
         }
     }
 
     /// Returns the position of a key, or its insertion point as the error.
-    fn search(&self, probe: &Probe<'_>) -> Result<Spot, Spot> {
+    fn search(&self, probe: &Probe<'_>) -> Result<Position, Position> {
         let branch = self.branches.find(probe);
         let leaves = &self.branches[branch].leaves;
         let leaf = leaves.find(probe);
         match leaves[leaf].search(probe) {
-            Ok(at) => Ok(Spot { branch, leaf, at }),
-            Err(at) => Err(Spot { branch, leaf, at }),
+            Ok(at) => Ok(Position { branch, leaf, at }),
+            Err(at) => Err(Position { branch, leaf, at }),
         }
     }
 
-    fn value_mut(&mut self, spot: Spot) -> &mut V {
-        &mut self.branches[spot.branch].leaves[spot.leaf].values_mut()[spot.at]
+    fn value_mut(&mut self, position: Position) -> &mut V {
+        &mut self.branches[position.branch].leaves[position.leaf].values_mut()[position.at]
     }
 
-    fn insert_at(&mut self, spot: Spot, key: Key, value: V) -> &mut V {
-        let spot = self.make_room(spot, &key);
+    fn insert_at(&mut self, position: Position, key: Key, value: V) -> &mut V {
+        let position = self.split_if_full(position, &key);
         self.len += 1;
-        let branch = &mut self.branches[spot.branch];
+        let branch = &mut self.branches[position.branch];
         branch.len += 1;
-        branch.leaves[spot.leaf].insert(spot.at, key, value)
+        branch.leaves[position.leaf].insert(position.at, key, value)
     }
 
-    /// Splits the leaf at `spot` if it is full, and returns the resulting insertion point for
+    /// Splits the leaf at `position` if it is full, and returns the resulting insertion point for
     /// `key`.
-    fn make_room(&mut self, mut spot: Spot, key: &Key) -> Spot {
-        let branch = &self.branches[spot.branch];
-        if branch.leaves[spot.leaf].len() < N {
-            return spot;
+    fn split_if_full(&mut self, mut position: Position, key: &Key) -> Position {
+        let branch = &self.branches[position.branch];
+        if branch.leaves[position.leaf].len() < N {
+            return position;
         }
         // Sequential insertions at the end never fill the lower half, so split unevenly.
-        let is_end = spot.branch + 1 == self.branches.len()
-            && spot.leaf + 1 == branch.leaves.len()
-            && spot.at == N;
+        let is_end = position.branch + 1 == self.branches.len()
+            && position.leaf + 1 == branch.leaves.len()
+            && position.at == N;
         let half = if is_end { split_last(N) } else { N / 2 };
 
         if branch.leaves.len() == N {
-            let (separator, right) = self.branches[spot.branch].split_off(half);
-            self.branches.insert_after(spot.branch, separator, right);
-            if half <= spot.leaf {
-                spot = Spot { branch: spot.branch + 1, leaf: spot.leaf - half, ..spot };
+            let (separator, right) = self.branches[position.branch].split_off(half);
+            self.branches.insert_after(position.branch, separator, right);
+            if half <= position.leaf {
+                position = Position {
+                    branch: position.branch + 1,
+                    leaf: position.leaf - half,
+                    ..position
+                };
             }
         }
-        let leaves = &mut self.branches[spot.branch].leaves;
-        let left = &mut leaves[spot.leaf];
+        let leaves = &mut self.branches[position.branch].leaves;
+        let left = &mut leaves[position.leaf];
         let right = left.split_off(half);
         let separator = separator(left, &right);
         // At the split point, only the separator determines which leaf gets the key.
         let is_right = separator <= *key;
-        leaves.insert_after(spot.leaf, separator, right);
+        leaves.insert_after(position.leaf, separator, right);
         match is_right {
-            true => Spot { leaf: spot.leaf + 1, at: spot.at - half, ..spot },
-            false => spot,
+            true => Position { leaf: position.leaf + 1, at: position.at - half, ..position },
+            false => position,
         }
     }
 }

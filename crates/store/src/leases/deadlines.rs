@@ -31,7 +31,7 @@ struct Deadline {
     renewed_at: u64,
     ends: Duration,
     /// When the lease is next reported as expired, unless it is renewed.
-    look_at: Duration,
+    check_at: Duration,
 }
 
 impl LeaseDeadlines {
@@ -47,14 +47,14 @@ impl LeaseDeadlines {
         }
         let ttl = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or_default());
         let ends = now.saturating_add(ttl);
-        let look_at = ends.saturating_add(RENEWAL_SLACK);
-        let deadline = Deadline { renewed_at: lease.renewed_at, ends, look_at };
+        let check_at = ends.saturating_add(RENEWAL_SLACK);
+        let deadline = Deadline { renewed_at: lease.renewed_at, ends, check_at };
         self.leases.insert(id, deadline);
-        self.queue.push(Reverse((look_at, id)));
+        self.queue.push(Reverse((check_at, id)));
         if 4 * self.leases.len() + 1_024 < self.queue.len() {
             let leases = &self.leases;
             self.queue.retain(|Reverse((at, id))| {
-                leases.get(id).is_some_and(|deadline| deadline.look_at == *at)
+                leases.get(id).is_some_and(|deadline| deadline.check_at == *at)
             });
         }
     }
@@ -64,8 +64,8 @@ impl LeaseDeadlines {
             && deadline.renewed_at == renewed_at
             && ends < deadline.ends
         {
-            *deadline = Deadline { renewed_at, ends, look_at: ends.saturating_add(RENEWAL_SLACK) };
-            self.queue.push(Reverse((deadline.look_at, id)));
+            *deadline = Deadline { renewed_at, ends, check_at: ends.saturating_add(RENEWAL_SLACK) };
+            self.queue.push(Reverse((deadline.check_at, id)));
         }
     }
 
@@ -78,8 +78,8 @@ impl LeaseDeadlines {
     }
 
     /// Retains only the leases for which the predicate returns `true`.
-    pub(super) fn keep(&mut self, is_there: impl Fn(i64) -> bool) {
-        self.leases.retain(|id, _| is_there(*id));
+    pub(super) fn keep(&mut self, exists: impl Fn(i64) -> bool) {
+        self.leases.retain(|id, _| exists(*id));
     }
 
     /// Returns the remaining time of a lease.
@@ -101,11 +101,11 @@ impl LeaseDeadlines {
             && at <= now
         {
             self.queue.pop();
-            let deadline = self.leases.get_mut(&id).filter(|deadline| deadline.look_at == at);
+            let deadline = self.leases.get_mut(&id).filter(|deadline| deadline.check_at == at);
             if let Some(deadline) = deadline {
                 due.push((id, deadline.renewed_at));
-                deadline.look_at = now.saturating_add(retry_delay);
-                self.queue.push(Reverse((deadline.look_at, id)));
+                deadline.check_at = now.saturating_add(retry_delay);
+                self.queue.push(Reverse((deadline.check_at, id)));
             }
         }
         due

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub struct LeaseExpiry {
     deadlines: LeaseDeadlines,
     leads_since: Option<Duration>,
-    looked_at: Duration,
+    checked_at: Duration,
 }
 
 impl LeaseExpiry {
@@ -80,9 +80,9 @@ impl LeaseExpiry {
         election_timeout: Duration,
     ) -> Option<LeaseCommand> {
         let grace = 2 * election_timeout;
-        let was_away = grace < now.saturating_sub(self.looked_at);
-        self.looked_at = now;
-        if !is_leader || was_away {
+        let was_paused = grace < now.saturating_sub(self.checked_at);
+        self.checked_at = now;
+        if !is_leader || was_paused {
             self.leads_since = None;
             return None;
         }
@@ -104,9 +104,9 @@ mod tests {
     }
 
     /// Polls every 100 ms, like a server. Returns the time of the first expiry, if any.
-    fn look_for(expiry: &mut LeaseExpiry, from: u64, upto: u64, leads: bool) -> Option<u64> {
-        let is_over = |&at: &u64| expiry.look(millis(at), leads, millis(1_000)).is_some();
-        (from..upto).step_by(100).find(is_over)
+    fn poll_for(expiry: &mut LeaseExpiry, from: u64, upto: u64, leads: bool) -> Option<u64> {
+        let is_over_limit = |&at: &u64| expiry.look(millis(at), leads, millis(1_000)).is_some();
+        (from..upto).step_by(100).find(is_over_limit)
     }
 
     #[test]
@@ -120,16 +120,16 @@ mod tests {
             expiry.follow_all(millis(0), &store);
             expiry
         };
-        assert_eq!(look_for(&mut expiry(), 0, 20_000, true), Some(10_500));
-        assert_eq!(look_for(&mut expiry(), 0, 20_000, false), None);
+        assert_eq!(poll_for(&mut expiry(), 0, 20_000, true), Some(10_500));
+        assert_eq!(poll_for(&mut expiry(), 0, 20_000, false), None);
 
         let mut elected = expiry();
-        assert_eq!(look_for(&mut elected, 0, 15_000, false), None);
-        assert_eq!(look_for(&mut elected, 15_000, 20_000, true), Some(17_000));
+        assert_eq!(poll_for(&mut elected, 0, 15_000, false), None);
+        assert_eq!(poll_for(&mut elected, 15_000, 20_000, true), Some(17_000));
 
         // The machine was suspended until long after the lease's deadline.
         let mut suspended = expiry();
-        assert_eq!(look_for(&mut suspended, 0, 5_000, true), None);
-        assert_eq!(look_for(&mut suspended, 60_000, 70_000, true), Some(62_100));
+        assert_eq!(poll_for(&mut suspended, 0, 5_000, true), None);
+        assert_eq!(poll_for(&mut suspended, 60_000, 70_000, true), Some(62_100));
     }
 }

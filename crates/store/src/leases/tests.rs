@@ -18,14 +18,14 @@ fn options() -> StoreOptions {
     }
 }
 
-struct World {
+struct Harness {
     disk: Arc<MemoryDisk>,
     store: Store,
     index: u64,
     seed: u64,
 }
 
-impl World {
+impl Harness {
     fn new(seed: u64) -> Self {
         let disk = Arc::new(MemoryDisk::default());
         let store = Store::open_on(Arc::clone(&disk) as _, Path::new("/s"), options()).unwrap();
@@ -83,61 +83,61 @@ impl World {
 fn leases_survive_compaction_restarts_and_restores() {
     let mut restarts = 0;
     for seed in 0..30 {
-        let mut world = World::new(seed);
-        let mut truth: BTreeMap<i64, (i64, u64, Vec<Bytes>)> = BTreeMap::new();
+        let mut env = Harness::new(seed);
+        let mut reference: BTreeMap<i64, (i64, u64, Vec<Bytes>)> = BTreeMap::new();
         for _ in 0..500 {
-            let id = i64::try_from(world.below(8)).unwrap() + 1;
-            let known = truth.get(&id).cloned();
-            match world.below(16) {
+            let id = i64::try_from(env.below(8)).unwrap() + 1;
+            let known = reference.get(&id).cloned();
+            match env.below(16) {
                 0..=2 => {
-                    let granted = world.lease(&LeaseCommand::Grant { id, ttl: id * 10 });
+                    let granted = env.lease(&LeaseCommand::Grant { id, ttl: id * 10 });
                     assert_eq!(granted.is_ok(), known.is_none());
-                    truth.entry(id).or_insert((id * 10, world.index, Vec::new()));
+                    reference.entry(id).or_insert((id * 10, env.index, Vec::new()));
                 }
                 3 => {
-                    let revoked = world.lease(&LeaseCommand::Revoke { id });
-                    assert_eq!(revoked.is_ok(), truth.remove(&id).is_some());
+                    let revoked = env.lease(&LeaseCommand::Revoke { id });
+                    assert_eq!(revoked.is_ok(), reference.remove(&id).is_some());
                 }
                 4 => {
-                    let renewed = world.lease(&LeaseCommand::Renew { ids: vec![id, 99] }).unwrap();
+                    let renewed = env.lease(&LeaseCommand::Renew { ids: vec![id, 99] }).unwrap();
                     let LeaseResponse::Renewed { ttls, .. } = renewed else { panic!() };
                     assert_eq!(ttls, [known.map(|it| it.0), None]);
-                    if let Some(it) = truth.get_mut(&id) {
-                        it.1 = world.index;
+                    if let Some(it) = reference.get_mut(&id) {
+                        it.1 = env.index;
                     }
                 }
                 5 => {
                     // Half of the expiry commands are stale.
-                    let late = world.below(2);
-                    let renewed_at = known.map_or(0, |it| it.1).saturating_sub(late);
-                    let revision = world.store.revision();
-                    world.lease(&LeaseCommand::Expire { leases: vec![(id, renewed_at)] }).unwrap();
-                    if late == 0 {
-                        let keys = truth.remove(&id).map_or(0, |it| it.2.len());
-                        assert_eq!(world.store.revision(), revision + i64::from(0 < keys));
+                    let staleness = env.below(2);
+                    let renewed_at = known.map_or(0, |it| it.1).saturating_sub(staleness);
+                    let revision = env.store.revision();
+                    env.lease(&LeaseCommand::Expire { leases: vec![(id, renewed_at)] }).unwrap();
+                    if staleness == 0 {
+                        let keys = reference.remove(&id).map_or(0, |it| it.2.len());
+                        assert_eq!(env.store.revision(), revision + i64::from(0 < keys));
                     }
                 }
-                6 if world.below(4) == 0 => {
-                    world.reopen();
+                6 if env.below(4) == 0 => {
+                    env.reopen();
                     restarts += 1;
                 }
-                7 if world.below(4) == 0 => world.restore(),
+                7 if env.below(4) == 0 => env.restore(),
                 8 => {
-                    let revision = world.store.revision();
+                    let revision = env.store.revision();
                     let compact = CompactRequest { revision, physical: false };
-                    drop(world.apply(StoreCommand::Request(Request::Compact(compact))));
+                    drop(env.apply(StoreCommand::Request(Request::Compact(compact))));
                 }
                 9 => {
-                    world.store.flush().unwrap();
-                    while world.store.compact_step().unwrap() {}
+                    env.store.flush().unwrap();
+                    while env.store.compact_step().unwrap() {}
                 }
                 _ => {
-                    let key = format!("key-{}", world.below(20));
-                    let lease = if world.below(3) == 0 { 0 } else { id };
-                    if world.put(&key, lease).is_ok() {
+                    let key = format!("key-{}", env.below(20));
+                    let lease = if env.below(3) == 0 { 0 } else { id };
+                    if env.put(&key, lease).is_ok() {
                         let key = Bytes::from(key);
-                        truth.values_mut().for_each(|it| it.2.retain(|other| *other != key));
-                        if let Some(it) = truth.get_mut(&lease) {
+                        reference.values_mut().for_each(|it| it.2.retain(|other| *other != key));
+                        if let Some(it) = reference.get_mut(&lease) {
                             it.2.push(key);
                             it.2.sort();
                         }
@@ -146,10 +146,10 @@ fn leases_survive_compaction_restarts_and_restores() {
                     }
                 }
             }
-            assert_eq!(world.found(), truth, "seed {seed}, command {}", world.index);
+            assert_eq!(env.found(), reference, "seed {seed}, command {}", env.index);
         }
-        world.reopen();
-        assert_eq!(world.found(), truth, "seed {seed}, final state");
+        env.reopen();
+        assert_eq!(env.found(), reference, "seed {seed}, final state");
     }
     assert!(0 < restarts);
 }
@@ -157,20 +157,21 @@ fn leases_survive_compaction_restarts_and_restores() {
 /// All keys of a lease are deleted in one revision, and watchers see them together.
 #[test]
 fn the_keys_of_a_lease_are_deleted_in_one_revision() {
-    let mut world = World::new(1);
-    world.lease(&LeaseCommand::Grant { id: 7, ttl: 10 }).unwrap();
+    let mut env = Harness::new(1);
+    env.lease(&LeaseCommand::Grant { id: 7, ttl: 10 }).unwrap();
     for key in ["b", "a", "c"] {
-        world.put(key, 7).unwrap();
+        env.put(key, 7).unwrap();
     }
-    world.put("c", 0).unwrap(); // it stays
-    let stream = world.store.open_watch_stream(Arc::new(|| {}));
+    env.put("c", 0).unwrap(); // it stays
+    let stream = env.store.open_watch_stream(Arc::new(|| {}));
     let all = crate::WatchRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
-    world.store.watch(&stream, &all).unwrap();
-    let revision = world.store.revision();
-    world.lease(&LeaseCommand::Revoke { id: 7 }).unwrap();
+    env.store.watch(&stream, &all).unwrap();
+    let revision = env.store.revision();
+    env.lease(&LeaseCommand::Revoke { id: 7 }).unwrap();
     let Some(crate::Told::Events(_, events)) = stream.take(1 << 20) else { panic!() };
-    let told: Vec<_> = events.iter().map(|it| (it.kv.key.clone(), it.kv.mod_revision)).collect();
-    assert_eq!(told, [("a".into(), revision + 1), ("b".into(), revision + 1)]);
+    let received: Vec<_> =
+        events.iter().map(|it| (it.kv.key.clone(), it.kv.mod_revision)).collect();
+    assert_eq!(received, [("a".into(), revision + 1), ("b".into(), revision + 1)]);
 }
 
 /// A checkpoint rewrites all leases, which must not trigger another checkpoint.
@@ -199,19 +200,22 @@ fn many_leases_do_not_cause_a_segment_per_command() {
     let grant = |id| StoreCommand::Lease(LeaseCommand::Grant { id, ttl: 10 });
     let leases: Vec<_> = (1..=100_i64).map(|id| (id.unsigned_abs(), 1, grant(id))).collect();
     store.apply_commands(&leases, (100, 1)).unwrap();
-    let settle = || {
+    let truncate_and_sync = || {
         store.flush().unwrap();
         while store.compact_step().unwrap() {}
         store.shared().flushed.lock().since_checkpoint
     };
-    settle();
-    let written = settle();
-    assert_eq!(settle(), written, "nothing was applied");
+    truncate_and_sync();
+    let written = truncate_and_sync();
+    assert_eq!(truncate_and_sync(), written, "nothing was applied");
     for index in 101..=200 {
         let key = Bytes::from(index.to_string());
         let put = PutRequest { key, value: "v".into(), ..PutRequest::default() };
         store.apply(&[(index, 1, Request::Put(put))], (index, 1)).unwrap();
     }
     let leases = 100 * LEASE_ENTRY_BYTES as u64;
-    assert!(settle() < written + 20 * leases, "all leases are written with each command");
+    assert!(
+        truncate_and_sync() < written + 20 * leases,
+        "all leases are written with each command"
+    );
 }

@@ -22,7 +22,7 @@ use crate::{
     storage::{
         files::{DurableMark, Files},
         frame::Position,
-        segments::{Held, Segments},
+        segments::{SegmentUsage, Segments},
         varint,
     },
     store::Shared,
@@ -200,8 +200,8 @@ impl Shared {
             // Recovery takes the tables from a later frame. `STATE` must cover that frame, so that
             // it is never truncated as a torn write.
             let mut flushed = self.flushed.lock();
-            self.tell(&mut flushed)?;
-            if flushed.told != flushed.mark && !flushed.is_replaced {
+            self.persist_mark(&mut flushed)?;
+            if flushed.persisted_mark != flushed.mark && !flushed.is_replaced {
                 return Ok(Step::NoSpace);
             }
         }
@@ -218,7 +218,7 @@ impl Shared {
                 files.remove(&path).map_err(|error| Fatal::io("checkpoint", error))?;
             }
         }
-        self.tell(&mut self.flushed.lock())?;
+        self.persist_mark(&mut self.flushed.lock())?;
         Ok(Step::Done)
     }
 }
@@ -263,16 +263,16 @@ impl Block {
         self.last_key.truncate(shared);
         self.last_key.extend_from_slice(suffix);
 
-        let (version, place) = entry.newest();
+        let (version, location) = entry.newest();
         let older = entry.older();
         varint::put(out, version.at.main.cast_unsigned());
         varint::put(out, version.at.sub.into());
         varint::put(out, version.version.cast_unsigned());
         varint::put(out, version.create_revision.cast_unsigned());
         varint::put(out, version.lease.cast_unsigned());
-        varint::put(out, segments.seq(place.segment));
-        varint::put(out, place.offset.into());
-        varint::put(out, place.len.into());
+        varint::put(out, segments.seq(location.segment));
+        varint::put(out, location.offset.into());
+        varint::put(out, location.len.into());
         varint::put(out, older.len() as u64);
         for version in older {
             push_older(out, version, segments);
@@ -282,12 +282,12 @@ impl Block {
 }
 
 fn push_older(out: &mut Vec<u8>, version: &Older, segments: &Segments) {
-    let (at, place) = (version.at(), version.place());
+    let (at, location) = (version.at(), version.location());
     varint::put(out, at.main.cast_unsigned());
     varint::put(out, at.sub.into());
-    varint::put(out, segments.seq(place.segment));
-    varint::put(out, place.offset.into());
-    varint::put(out, u64::from(place.len) << 1 | u64::from(version.is_tombstone()));
+    varint::put(out, segments.seq(location.segment));
+    varint::put(out, location.offset.into());
+    varint::put(out, u64::from(location.len) << 1 | u64::from(version.is_tombstone()));
 }
 
 fn encode_header(epoch: u64, mark: &DurableMark, position: &Position) -> Vec<u8> {
@@ -324,14 +324,14 @@ fn encode_block(content: &[u8], count: u32) -> Vec<u8> {
 }
 
 /// Encodes the key count and the segments that the blocks refer to, by sequence number.
-fn encode_footer(segments: &[(u32, Held)], keys: u64) -> Vec<u8> {
+fn encode_footer(segments: &[(u32, SegmentUsage)], keys: u64) -> Vec<u8> {
     let mut content = Vec::new();
     varint::put(&mut content, keys);
     varint::put(&mut content, segments.len() as u64);
-    for (_, held) in segments {
-        varint::put(&mut content, held.header.seq);
-        varint::put(&mut content, held.header.generation.into());
-        varint::put(&mut content, held.end);
+    for (_, usage) in segments {
+        varint::put(&mut content, usage.header.seq);
+        varint::put(&mut content, usage.header.generation.into());
+        varint::put(&mut content, usage.end);
     }
     encode_block(&content, 0)
 }

@@ -12,7 +12,7 @@ use crate::{
     index::key::Key,
     maintenance::rewrite::{Planned, Progress, Rewrite},
     mvcc::state::State,
-    storage::{files::DurableMark, segments::Held},
+    storage::{files::DurableMark, segments::SegmentUsage},
     store::Shared,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 const STEP_KEYS: usize = 500;
 
 /// An active segment below this size is not sealed early, even if it is mostly obsolete.
-const LEFT_BYTES_MIN: u64 = 1 << 20;
+const EARLY_SEAL_BYTES_MIN: u64 = 1 << 20;
 
 /// A rewrite that found the disk full is retried once this many frames have become durable.
 const STALLED_FRAMES: u64 = 64;
@@ -38,7 +38,7 @@ pub(crate) struct Compaction {
     done: i64,
     /// A segment that was sealed early because it is mostly obsolete, and has no durable successor
     /// yet.
-    left_seq: Option<u64>,
+    sealed_seq: Option<u64>,
     walk: Option<Walk>,
     rewrite: Option<Rewrite>,
     stall: Option<Stall>,
@@ -74,8 +74,8 @@ struct Walk {
 impl Compaction {
     /// The index must contain no version that is obsolete at `walked`.
     pub(crate) fn new(walked: i64) -> Self {
-        let left_seq = None;
-        Self { walked, done: walked, left_seq, walk: None, rewrite: None, stall: None }
+        let sealed_seq = None;
+        Self { walked, done: walked, sealed_seq, walk: None, rewrite: None, stall: None }
     }
 
     pub(crate) fn done(&self) -> i64 {
@@ -88,27 +88,29 @@ impl Compaction {
     }
 
     /// Marks all compaction as complete, after the state was replaced.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         *self = Self::new(i64::MAX);
     }
 }
 
 impl State {
     /// Removes the obsolete versions of the keys after `cursor`. Returns the next cursor.
-    pub(crate) fn forget_dead(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
-        let mut dead = Vec::new();
-        let next = self.index.compact(cursor, STEP_KEYS, revision, &mut dead);
-        dead.into_iter().for_each(|place| self.segments.bury(place));
+    pub(crate) fn remove_obsolete(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
+        let mut obsolete = Vec::new();
+        let next = self.index.compact(cursor, STEP_KEYS, revision, &mut obsolete);
+        obsolete.into_iter().for_each(|location| self.segments.subtract_live(location));
         next
     }
 
     /// Seals the active segment if it is mostly obsolete, and returns its sequence number. The
     /// active segment is never rewritten, so an idle store could not reclaim its space otherwise.
-    fn leave_dead_segment(&mut self) -> Option<u64> {
+    fn seal_obsolete_segment(&mut self) -> Option<u64> {
         let (number, header) = self.tail.segment();
-        let held = self.segments.get(number);
-        let is_dead = |held: &Held| LEFT_BYTES_MIN <= held.end && held.live_bytes < held.end / 2;
-        if !held.is_some_and(is_dead) {
+        let usage = self.segments.get(number);
+        let is_obsolete = |usage: &SegmentUsage| {
+            EARLY_SEAL_BYTES_MIN <= usage.end && usage.live_bytes < usage.end / 2
+        };
+        if !usage.is_some_and(is_obsolete) {
             return None;
         }
         self.tail.roll();
@@ -129,18 +131,18 @@ impl Shared {
         let (due, mark, complete_seq) = self.durable_limits()?;
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
-        let Compaction { walked, done, left_seq, walk, rewrite, stall } = &mut *compaction;
+        let Compaction { walked, done, sealed_seq, walk, rewrite, stall } = &mut *compaction;
         stall.take_if(|stall| stall.step(mark.frame_seq));
         if walk.is_none() && rewrite.is_none() && *walked < due {
             *walk = Some(Walk { revision: due, cursor: None });
         }
         if let Some(pass) = walk {
             let mut state = self.state.write();
-            pass.cursor = state.forget_dead(pass.cursor.as_deref(), pass.revision);
+            pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
             if pass.cursor.is_none()
-                && let Some(seq) = state.leave_dead_segment()
+                && let Some(seq) = state.seal_obsolete_segment()
             {
-                *left_seq = Some(seq);
+                *sealed_seq = Some(seq);
                 self.wake_writer(0);
             }
             RwLockWriteGuard::unlock_fair(state);
@@ -173,8 +175,8 @@ impl Shared {
         if stall.is_some() {
             self.retry_compaction();
         }
-        left_seq.take_if(|left| *left < complete_seq);
-        if *done < *walked && left_seq.is_none() && stall.is_none() {
+        sealed_seq.take_if(|left| *left < complete_seq);
+        if *done < *walked && sealed_seq.is_none() && stall.is_none() {
             *done = *walked;
             self.compacted.notify_all();
             return Ok(true);
@@ -193,17 +195,20 @@ impl Shared {
     fn durable_limits(&self) -> Result<(i64, DurableMark, u64), Fatal> {
         let has_tables = self.state.read().tables.are_used();
         let mut flushed = self.flushed.lock();
-        let is_begun =
-            has_tables && flushed.told.last_frame_segment() < flushed.mark.last_frame_segment();
-        if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {
-            self.tell(&mut flushed).map_err(|fatal| self.fail(fatal))?;
-            if flushed.told != flushed.mark && !flushed.is_replaced {
+        let is_begun = has_tables
+            && flushed.persisted_mark.last_frame_segment() < flushed.mark.last_frame_segment();
+        if is_begun || flushed.persisted_compact_revision < flushed.position.compact_revision {
+            self.persist_mark(&mut flushed).map_err(|fatal| self.fail(fatal))?;
+            if flushed.persisted_mark != flushed.mark && !flushed.is_replaced {
                 self.retry_compaction();
             }
         }
-        let complete_seq =
-            if has_tables { flushed.told.last_frame_segment() } else { flushed.mark.segment_seq };
-        Ok((flushed.told_compact_revision, flushed.mark, complete_seq))
+        let complete_seq = if has_tables {
+            flushed.persisted_mark.last_frame_segment()
+        } else {
+            flushed.mark.segment_seq
+        };
+        Ok((flushed.persisted_compact_revision, flushed.mark, complete_seq))
     }
 
     /// Frees what it can after compaction found the disk full, and schedules another step. The

@@ -26,8 +26,8 @@ use crate::{
     storage::{
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
         record::{Event, Revision},
-        segment::{Marks, Place, SEGMENT_HEADER_BYTES, Segment},
-        segments::{Graves, Held},
+        segment::{Location, Marks, SEGMENT_HEADER_BYTES, Segment},
+        segments::{RetainedTombstones, SegmentUsage},
     },
     store::Shared,
 };
@@ -37,7 +37,7 @@ const LIVE_RATIO: f64 = 0.7;
 
 /// Retained tombstones are purged once they exceed both one segment and this fraction of the live
 /// bytes. The value is an estimate. In the worst case, a purge reads the whole store.
-const GRAVES_SHARE: u64 = 4;
+const TOMBSTONES_SHARE: u64 = 4;
 
 /// A segment is oversized if it exceeds the configured size by this factor.
 const OVERSIZED_FACTOR: u64 = 2;
@@ -72,7 +72,7 @@ pub(crate) enum Progress {
 /// A rewrite of adjacent segments into one.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
-    sources: Vec<(u32, Held)>,
+    sources: Vec<(u32, SegmentUsage)>,
     /// The index of the source being read, and the offset in it.
     reading: usize,
     offset: u64,
@@ -94,7 +94,7 @@ pub(crate) struct Rewrite {
     /// older segments contain no obsolete puts.
     walked: i64,
     floor: i64,
-    graves: Graves,
+    tombstones: RetainedTombstones,
     moves: Vec<Move>,
     /// The number of `moves` that are applied to the index.
     moved: usize,
@@ -114,8 +114,8 @@ pub(crate) enum Planned {
 struct Move {
     key: Key,
     at: Revision,
-    from: Place,
-    to: Place,
+    from: Location,
+    to: Location,
 }
 
 impl Shared {
@@ -123,17 +123,17 @@ impl Shared {
     /// contains no version that is obsolete at the compact revision `walked`.
     pub(crate) fn plan_rewrite(&self, active_seq: u64, walked: i64) -> Result<Planned, Fatal> {
         let mut complete = self.state.read().segments.in_order();
-        complete.retain(|(_, held)| held.header.last_seq < active_seq);
+        complete.retain(|(_, usage)| usage.header.last_seq < active_seq);
         let Some(run) = choose(&complete, self.options.segment_bytes) else {
             return Ok(Planned::Nothing);
         };
         let older = complete[..run.start].iter();
-        let floor = older.map(|(_, held)| held.graves.clean_at).min().unwrap_or(i64::MAX);
+        let floor = older.map(|(_, usage)| usage.tombstones.clean_at).min().unwrap_or(i64::MAX);
         let sources = complete[run].to_vec();
         let (Some((_, first)), Some((_, last))) = (sources.first(), sources.last()) else {
             return Ok(Planned::Nothing);
         };
-        let generation = sources.iter().map(|(_, held)| held.header.generation).max();
+        let generation = sources.iter().map(|(_, usage)| usage.header.generation).max();
         let seqs = (first.header.seq, last.header.last_seq);
         let generation = generation.unwrap_or(0) + 1;
         let header = self.files.header_of(seqs, generation, first.header.prev_frame_seq);
@@ -162,7 +162,7 @@ impl Shared {
             last_written,
             walked,
             floor,
-            graves: Graves { clean_at: walked, ..Graves::default() },
+            tombstones: RetainedTombstones { clean_at: walked, ..RetainedTombstones::default() },
             moves: Vec::new(),
             moved: 0,
             is_published: false,
@@ -176,39 +176,39 @@ impl Shared {
 }
 
 /// Chooses the adjacent segments whose rewrite reclaims the most space per byte copied.
-fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> {
-    let len = |held: &Held| held.end - SEGMENT_HEADER_BYTES as u64;
+fn choose(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<Range<usize>> {
+    let len = |usage: &SegmentUsage| usage.end - SEGMENT_HEADER_BYTES as u64;
     #[expect(clippy::cast_precision_loss, reason = "a ratio")]
-    let ratio = |held: &Held| held.kept_bytes() as f64 / len(held).max(1) as f64;
-    let is_small = |held: &Held| held.end <= segment_bytes / 4;
-    let is_worn = |held: &Held| ratio(held) < LIVE_RATIO;
+    let ratio = |usage: &SegmentUsage| usage.kept_bytes() as f64 / len(usage).max(1) as f64;
+    let is_small = |usage: &SegmentUsage| usage.end <= segment_bytes / 4;
+    let is_sparse = |usage: &SegmentUsage| ratio(usage) < LIVE_RATIO;
     // A large deletion writes an oversized segment, and its copy may have to retain most of the
     // tombstones. Rewriting the other segments first frees the space for that copy.
-    let is_oversized = |held: &Held| OVERSIZED_FACTOR * segment_bytes < held.end;
-    let order = |a: &Held, b: &Held| {
+    let is_oversized = |usage: &SegmentUsage| OVERSIZED_FACTOR * segment_bytes < usage.end;
+    let order = |a: &SegmentUsage, b: &SegmentUsage| {
         is_oversized(a).cmp(&is_oversized(b)).then(ratio(a).total_cmp(&ratio(b)))
     };
     // A segment that cannot shrink never starts a run, but it may be merged into one.
     let worst = (0..complete.len())
-        .filter(|&at| is_worn(&complete[at].1) && has_dead(&complete[at].1))
+        .filter(|&at| is_sparse(&complete[at].1) && can_shrink(&complete[at].1))
         .min_by(|&a, &b| order(&complete[a].1, &complete[b].1));
     // A small segment is worth rewriting only together with a small neighbor.
-    let alone = worst.or_else(|| buried(complete, segment_bytes));
+    let alone = worst.or_else(|| choose_for_tombstones(complete, segment_bytes));
     let start = alone.or_else(|| {
         (1..complete.len()).find(|&at| is_small(&complete[at - 1].1) && is_small(&complete[at].1))
     })?;
     let mut run = start..start + 1;
     let (mut kept, mut bytes) = (complete[start].1.kept_bytes(), complete[start].1.end);
-    let mut joins = |held: &Held| {
-        let (and_kept, and_bytes) = (kept + held.kept_bytes(), bytes + held.end);
+    let mut joins = |usage: &SegmentUsage| {
+        let (and_kept, and_bytes) = (kept + usage.kept_bytes(), bytes + usage.end);
         let fits = and_kept <= segment_bytes && and_bytes <= RUN_BYTES;
-        let joins = fits && !is_oversized(held) && (is_worn(held) || is_small(held));
+        let joins = fits && !is_oversized(usage) && (is_sparse(usage) || is_small(usage));
         if joins {
             (kept, bytes) = (and_kept, and_bytes);
         }
         joins
     };
-    while run.len() < RUN_MAX && complete.get(run.end).is_some_and(|(_, held)| joins(held)) {
+    while run.len() < RUN_MAX && complete.get(run.end).is_some_and(|(_, usage)| joins(usage)) {
         run.end += 1;
     }
     while run.len() < RUN_MAX && 0 < run.start && joins(&complete[run.start - 1].1) {
@@ -220,22 +220,23 @@ fn choose(complete: &[(u32, Held)], segment_bytes: u64) -> Option<Range<usize>> 
 /// Returns the next segment to rewrite if too many tombstones are retained. That is the oldest
 /// segment that may contain puts deleted by the oldest retained tombstones, or else the segment of
 /// those tombstones. The set of such puts never grows, so this terminates.
-fn buried(complete: &[(u32, Held)], segment_bytes: u64) -> Option<usize> {
-    let sum = |of: fn(&Held) -> u64| complete.iter().map(|(_, held)| of(held)).sum::<u64>();
-    let graves = sum(|held| held.graves.bytes);
-    if graves <= segment_bytes.max(sum(|held| held.live_bytes) / GRAVES_SHARE) {
+fn choose_for_tombstones(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<usize> {
+    let sum =
+        |of: fn(&SegmentUsage) -> u64| complete.iter().map(|(_, usage)| of(usage)).sum::<u64>();
+    let tombstones = sum(|usage| usage.tombstones.bytes);
+    if tombstones <= segment_bytes.max(sum(|usage| usage.live_bytes) / TOMBSTONES_SHARE) {
         return None;
     }
-    let first = complete.iter().position(|(_, held)| 0 < held.graves.bytes)?;
-    let upto = complete[first].1.graves.upto;
-    complete[..first].iter().position(|(_, held)| held.graves.clean_at < upto).or(Some(first))
+    let first = complete.iter().position(|(_, usage)| 0 < usage.tombstones.bytes)?;
+    let upto = complete[first].1.tombstones.upto;
+    complete[..first].iter().position(|(_, usage)| usage.tombstones.clean_at < upto).or(Some(first))
 }
 
 /// Whether a copy would be smaller. A segment that holds little more than its last position would
 /// otherwise be rewritten forever.
-fn has_dead(held: &Held) -> bool {
-    let frame = (FRAME_HEADER_BYTES as u64 + held.kept_bytes()).next_multiple_of(8);
-    SEGMENT_HEADER_BYTES as u64 + frame < held.end
+fn can_shrink(usage: &SegmentUsage) -> bool {
+    let frame = (FRAME_HEADER_BYTES as u64 + usage.kept_bytes()).next_multiple_of(8);
+    SEGMENT_HEADER_BYTES as u64 + frame < usage.end
 }
 
 impl Rewrite {
@@ -246,7 +247,7 @@ impl Rewrite {
         } else if !self.is_published {
             self.publish(shared)
         } else if self.moved < self.moves.len() {
-            self.point(shared);
+            self.update_index(shared);
             Ok(true)
         } else {
             return self.clean_up(shared).map(|()| Progress::Done);
@@ -266,24 +267,24 @@ impl Rewrite {
         let mut scan = segment.scan(self.offset, source.end);
         while self.offset < until {
             let Some((offset, header, frame)) = scan.next_intact()? else { break };
-            let mut place = Place { segment: number, offset: 0, len: 0 };
+            let mut location = Location { segment: number, offset: 0, len: 0 };
             let mut at = offset + FRAME_HEADER_BYTES as u64;
             let state = shared.read_state()?;
             for item in header.records(frame) {
                 let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
                 let too_long = |_| segment.damaged(offset, "record offset is out of range");
-                place.offset = u32::try_from(at).map_err(too_long)?;
-                place.len = u32::try_from(record.len()).map_err(too_long)?;
+                location.offset = u32::try_from(at).map_err(too_long)?;
+                location.len = u32::try_from(record.len()).map_err(too_long)?;
                 at += record.len() as u64;
                 let known = state.index.get(event.key);
-                if known.and_then(|key| key.place_of(event.version.at)) == Some(place) {
-                    let to = self.keep(place, record);
+                if known.and_then(|key| key.location_of(event.version.at)) == Some(location) {
+                    let to = self.keep(location, record);
                     let (key, at) = (event.key.into(), event.version.at);
-                    self.moves.push(Move { key, at, from: place, to });
-                } else if self.is_grave(&event, known) {
-                    self.keep(place, record);
-                    self.graves.bytes += record.len() as u64;
-                    self.graves.upto = self.graves.upto.max(event.version.at.main);
+                    self.moves.push(Move { key, at, from: location, to });
+                } else if self.is_needed_tombstone(&event, known) {
+                    self.keep(location, record);
+                    self.tombstones.bytes += record.len() as u64;
+                    self.tombstones.upto = self.tombstones.upto.max(event.version.at.main);
                 }
             }
             drop(state);
@@ -301,7 +302,7 @@ impl Rewrite {
     }
 
     /// Whether `event` is an obsolete tombstone that recovery still needs.
-    fn is_grave(&self, event: &Event<'_>, known: Option<&KeyEntry>) -> bool {
+    fn is_needed_tombstone(&self, event: &Event<'_>, known: Option<&KeyEntry>) -> bool {
         let at = event.version.at;
         event.version.is_tombstone()
             && self.floor < at.main
@@ -309,7 +310,7 @@ impl Rewrite {
     }
 
     /// Copies a record, and returns its new location.
-    fn keep(&mut self, from: Place, record: &[u8]) -> Place {
+    fn keep(&mut self, from: Location, record: &[u8]) -> Location {
         if self.frame_count == 0 {
             self.begin_frame();
         }
@@ -317,7 +318,7 @@ impl Rewrite {
         let offset = u32::try_from(offset).expect("a copy is shorter than its sources");
         self.out.extend_from_slice(record);
         self.frame_count += 1;
-        Place { segment: self.number, offset, len: from.len }
+        Location { segment: self.number, offset, len: from.len }
     }
 
     fn begin_frame(&mut self) {
@@ -384,23 +385,23 @@ impl Rewrite {
         let Segment { file, header, .. } = &self.target;
         let (file, path, marks) = (Arc::clone(file), self.path.clone(), Marks::default());
         let segment = Segment { file, path, header: *header, marks };
-        let graves = self.graves;
-        let on_disk = Held::on_disk(Arc::new(segment), self.out_start);
-        let held = Held { is_copy: true, graves, ..on_disk };
-        shared.state.write().segments.insert(self.number, held);
+        let tombstones = self.tombstones;
+        let on_disk = SegmentUsage::on_disk(Arc::new(segment), self.out_start);
+        let usage = SegmentUsage { is_copy: true, tombstones, ..on_disk };
+        shared.state.write().segments.insert(self.number, usage);
         self.is_published = true;
         Ok(true)
     }
 
     /// Updates the index for the next batch of copied records.
-    fn point(&mut self, shared: &Shared) {
+    fn update_index(&mut self, shared: &Shared) {
         let mut state = shared.state.write();
         let state_ref = &mut *state;
         for Move { key, at, from, to } in self.moves.iter().skip(self.moved).take(STEP_MOVES) {
             let entry = state_ref.index.get_mut(key);
             if entry.is_some_and(|entry| entry.move_record(*at, *from, *to)) {
-                state_ref.segments.bury(*from);
-                state_ref.segments.revive(*to);
+                state_ref.segments.subtract_live(*from);
+                state_ref.segments.add_live(*to);
             }
         }
         self.moved += STEP_MOVES;

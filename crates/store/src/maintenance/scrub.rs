@@ -4,7 +4,7 @@
 use crate::{
     error::Fatal,
     storage::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
-    store::{Store, chance},
+    store::{Store, random_u64},
 };
 
 /// The position at which [`Store::scrub`] continues. The default is the first segment.
@@ -13,7 +13,7 @@ pub struct ScrubCursor {
     /// The sequence number of the next segment.
     seq: u64,
     /// The partially scrubbed segment, and the offset reached.
-    half_read: Option<(SegmentHeader, u64)>,
+    partial: Option<(SegmentHeader, u64)>,
 }
 
 impl Store {
@@ -29,20 +29,20 @@ impl Store {
     /// Returns [`Fatal::Corrupt`] if data is corrupt or unreadable.
     pub fn scrub(&self, cursor: &mut ScrubCursor, bytes_max: u64) -> Result<u64, Fatal> {
         let mut segments = self.shared().state.read().segments.in_order();
-        let next = segments.partition_point(|(_, held)| held.header.last_seq < cursor.seq);
+        let next = segments.partition_point(|(_, usage)| usage.header.last_seq < cursor.seq);
         segments.rotate_left(next);
         let mut read = 0;
-        for (_, held) in segments {
-            let Some(segment) = held.segment else { continue };
+        for (_, usage) in segments {
+            let Some(segment) = usage.segment else { continue };
             // A segment that has since been rewritten is scrubbed from the start.
-            let half_read = cursor.half_read.take().filter(|(header, _)| *header == held.header);
-            let offset = half_read.map_or(0, |(_, offset)| offset);
-            cursor.seq = held.header.last_seq + 1;
-            let upto = segment.verify(offset, held.end, bytes_max - read)?;
+            let partial = cursor.partial.take().filter(|(header, _)| *header == usage.header);
+            let offset = partial.map_or(0, |(_, offset)| offset);
+            cursor.seq = usage.header.last_seq + 1;
+            let upto = segment.verify(offset, usage.end, bytes_max - read)?;
             read += upto - offset;
-            if upto < held.end {
-                cursor.seq = held.header.seq;
-                cursor.half_read = Some((held.header, upto));
+            if upto < usage.end {
+                cursor.seq = usage.header.seq;
+                cursor.partial = Some((usage.header, upto));
             }
             if bytes_max <= read {
                 break;
@@ -57,8 +57,8 @@ impl Store {
     #[must_use]
     pub fn scrub_anywhere(&self) -> ScrubCursor {
         let segments = self.shared().state.read().segments.in_order();
-        let last = segments.last().map_or(0, |(_, held)| held.header.last_seq);
-        ScrubCursor { seq: chance() % (last + 1), half_read: None }
+        let last = segments.last().map_or(0, |(_, usage)| usage.header.last_seq);
+        ScrubCursor { seq: random_u64() % (last + 1), partial: None }
     }
 }
 

@@ -42,9 +42,9 @@ pub(crate) struct Flushed {
     /// The number and end offset of that frame.
     pub(crate) mark: DurableMark,
     /// The mark that is recorded in `STATE`.
-    pub(crate) told: DurableMark,
-    /// The compact revision at `told`.
-    pub(crate) told_compact_revision: i64,
+    pub(crate) persisted_mark: DurableMark,
+    /// The compact revision at `persisted_mark`.
+    pub(crate) persisted_compact_revision: i64,
     /// Bytes written since the last checkpoint of the index.
     pub(crate) since_checkpoint: u64,
     /// A restore has switched to another epoch, so this state must not write `STATE`.
@@ -69,12 +69,12 @@ pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
 
 fn run(shared: &Shared) -> Result<(), Fatal> {
     loop {
-        let mut is_busy = shared.upkeep_step()?;
+        let mut is_busy = shared.maintenance_step()?;
         for _ in 0..STEPS_PER_FLUSH {
             if !is_busy || shared.pause(STEP_PAUSE) {
                 break;
             }
-            is_busy = shared.upkeep_step()?;
+            is_busy = shared.maintenance_step()?;
         }
         if !is_busy && !shared.wait_for_work() {
             return Ok(());
@@ -98,7 +98,7 @@ fn run(shared: &Shared) -> Result<(), Fatal> {
 
 impl Shared {
     /// Performs one maintenance step. A checkpoint takes priority over compaction.
-    pub(crate) fn upkeep_step(&self) -> Result<bool, Fatal> {
+    pub(crate) fn maintenance_step(&self) -> Result<bool, Fatal> {
         Ok(self.checkpoint_step()? || self.compact_step()?)
     }
 
@@ -118,8 +118,8 @@ impl Shared {
     /// Pauses between steps. Returns `true` if an urgent flush or a shutdown interrupts the pause.
     fn pause(&self, duration: Duration) -> bool {
         let mut signal = self.signal.lock();
-        let must_go_on = |signal: &mut Signal| !signal.is_urgent && !signal.is_stopping;
-        !self.wake.wait_while_for(&mut signal, must_go_on, duration).timed_out()
+        let keeps_waiting = |signal: &mut Signal| !signal.is_urgent && !signal.is_stopping;
+        !self.wake.wait_while_for(&mut signal, keeps_waiting, duration).timed_out()
     }
 
     /// Notifies the writer that `pending` bytes are buffered. Repeated calls are cheap.
@@ -165,7 +165,7 @@ impl Shared {
             }
         }
         self.is_full.store(is_full, Ordering::Release);
-        self.room.notify_all();
+        self.flush_done.notify_all();
         Ok(())
     }
 
@@ -182,8 +182,8 @@ impl Shared {
                 return Ok(Written::NoSpace);
             }
         }
-        let known = self.state.read().segments.get(first.segment).and_then(|held| {
-            let segment = held.segment.as_ref()?;
+        let known = self.state.read().segments.get(first.segment).and_then(|usage| {
+            let segment = usage.segment.as_ref()?;
             Some(Arc::clone(segment))
         });
         let began = WriteTimer::now();
@@ -192,7 +192,7 @@ impl Shared {
             None => {
                 // The previous segment is sealed. Record that, so that recovery treats an invalid
                 // frame in it as corruption.
-                self.tell(flushed)?;
+                self.persist_mark(flushed)?;
                 let path = self.files.segment_path(&first.header);
                 match full(
                     Segment::create(&*self.files.disk, path, first.header),
@@ -230,9 +230,9 @@ impl Shared {
         flushed.since_checkpoint += bytes as u64;
         let mut state = self.state.write();
         state.segments.written(first.segment, &segment, last.end());
-        let forgotten = state.tail.forget(chunks.len());
+        let forgotten = state.tail.release(chunks.len());
         state.durable_frame = last.last_frame;
-        self.note_sizes(&state);
+        self.update_sizes(&state);
         drop(state);
         drop(forgotten);
         self.durable_applied.store(last.position.applied_index, Ordering::Release);
@@ -240,13 +240,13 @@ impl Shared {
     }
 
     /// Records the durable position in `STATE`. Does nothing if the disk is full.
-    pub(crate) fn tell(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
-        let is_due = !flushed.is_replaced && flushed.told != flushed.mark;
+    pub(crate) fn persist_mark(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
+        let is_due = !flushed.is_replaced && flushed.persisted_mark != flushed.mark;
         if is_due && self.files.write_state(flushed.mark, flushed.has_metadata)? {
-            flushed.told = flushed.mark;
+            flushed.persisted_mark = flushed.mark;
         }
-        if flushed.told == flushed.mark {
-            flushed.told_compact_revision = flushed.position.compact_revision;
+        if flushed.persisted_mark == flushed.mark {
+            flushed.persisted_compact_revision = flushed.position.compact_revision;
         }
         Ok(())
     }

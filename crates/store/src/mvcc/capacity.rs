@@ -185,7 +185,7 @@ impl State {
 
     fn value_len(&self, key: &[u8]) -> u64 {
         let hit = self.index.get(key).and_then(|entry| entry.at(i64::MAX));
-        hit.map_or(0, |hit| u64::from(hit.place.len).saturating_sub(tombstone_bytes(key)))
+        hit.map_or(0, |hit| u64::from(hit.location.len).saturating_sub(tombstone_bytes(key)))
     }
 }
 

@@ -29,11 +29,11 @@ use crate::{
 
 /// The maximum data that one command copies under the lock, including per-row overhead. It equals
 /// the size of one step of a read.
-pub(crate) const AT_ONCE_BYTES: usize = 256 << 10;
+pub(crate) const IMMEDIATE_READ_BYTES: usize = 256 << 10;
 
 /// A deferred part of a response.
 #[derive(Debug)]
-pub(crate) struct Late {
+pub(crate) struct DeferredRead {
     /// The index of the operation within the command, with nested transactions flattened.
     pub(crate) op: usize,
     pub(crate) request: RangeRequest,
@@ -43,7 +43,7 @@ pub(crate) struct Late {
     pub(crate) before: Revision,
 }
 
-impl Late {
+impl DeferredRead {
     fn selection(&self) -> Selection<'_> {
         Selection::before(&self.request, self.before, self.current)
     }
@@ -59,7 +59,7 @@ pub struct Unread(Arc<Inner>);
 
 struct Inner {
     response: Response,
-    parts: Vec<Late>,
+    parts: Vec<DeferredRead>,
     shared: Arc<Shared>,
     pin: i64,
 }
@@ -78,7 +78,7 @@ impl Pins {
 
 impl Unread {
     /// Must be called with the state locked, before any further command is applied.
-    pub(crate) fn new(response: Response, parts: Vec<Late>, shared: &Arc<Shared>) -> Self {
+    pub(crate) fn new(response: Response, parts: Vec<DeferredRead>, shared: &Arc<Shared>) -> Self {
         let pin = parts.iter().map(|part| part.before.main).min().unwrap_or(i64::MAX);
         *shared.pins.0.lock().entry(pin).or_default() += 1;
         Self(Arc::new(Inner { response, parts, shared: Arc::clone(shared), pin }))
@@ -98,7 +98,8 @@ impl Unread {
     /// [`StoreError::Fatal`] if the disk fails.
     pub fn read(&self, bounds: ReadBounds<'_>) -> Result<Response, StoreError> {
         let Inner { response, parts, shared, .. } = &*self.0;
-        let ranges = shared.read_all(parts.iter().map(Late::selection).collect(), bounds)?;
+        let ranges =
+            shared.read_all(parts.iter().map(DeferredRead::selection).collect(), bounds)?;
         let mut response = response.clone();
         for (part, range) in parts.iter().zip(ranges) {
             complete(&mut response, part.op, range);

@@ -34,9 +34,9 @@ impl Store {
         };
         let compact_revision = history.position.compact_revision;
         let mut hasher =
-            Hasher { shared: &shared, crc: 0, upto: at, compact_revision, is_late: false };
+            Hasher { shared: &shared, crc: 0, upto: at, compact_revision, is_compacted: false };
         history.frames(&mut |header, frame| hasher.add(header, frame))?;
-        if hasher.is_late {
+        if hasher.is_compacted {
             return Err(StoreError::Compacted);
         }
         Ok(HashKv {
@@ -143,18 +143,18 @@ struct Hasher<'a> {
     upto: i64,
     compact_revision: i64,
     /// Whether a compaction was applied during the scan.
-    is_late: bool,
+    is_compacted: bool,
 }
 
 impl Hasher<'_> {
     fn add(&mut self, header: &FrameHeader, frame: &[u8]) -> Result<(), Fatal> {
-        if self.is_late {
+        if self.is_compacted {
             return Ok(());
         }
         let state = self.shared.read_state()?;
-        self.is_late = self.compact_revision != state.position.compact_revision;
+        self.is_compacted = self.compact_revision != state.position.compact_revision;
         for item in header.records(frame) {
-            let (event, record) = item.map_err(|what| Fatal::unsound(header.seq, what))?;
+            let (event, record) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
             let at = event.version.at;
             if self.upto < at.main {
                 break;

@@ -74,7 +74,7 @@ impl Store {
         metadata: &[(Bytes, Option<Bytes>)],
     ) -> Result<(), RestoreError> {
         let mut tables = Tables::default();
-        let changes = self.hold_still(|state| {
+        let changes = self.with_state(|state| {
             state.tables.leases().values().for_each(|it| tables.set_lease(it.id, Some(*it)));
             for (key, value) in state.tables.metadata().iter().filter(|it| *it.0 != CURSOR_KEY) {
                 tables.set_metadata(key, Some(value));
@@ -144,14 +144,14 @@ impl State {
         }
         for (at, event) in command.events.iter().enumerate() {
             let KeyValue { create_revision, mod_revision, version, lease, .. } = *event;
-            let is_sound = if version == 0 {
+            let is_valid = if version == 0 {
                 create_revision == 0 && lease == 0 && event.value.is_empty()
             } else {
                 [create_revision, version].iter().all(|it| (1..=mod_revision).contains(it))
             };
-            let has_room =
+            let has_capacity =
                 revision < mod_revision || next_sub.is_some() || self.contains(command, at);
-            if !is_sound || !has_room || event.key.is_empty() || mod_revision < last {
+            if !is_valid || !has_capacity || event.key.is_empty() || mod_revision < last {
                 return Err(StoreError::InvalidImport);
             }
             if lease != 0 && !self.tables.leases().contains_key(&lease) {
@@ -196,14 +196,14 @@ impl State {
         let at = Revision { main: mod_revision, sub };
         let version = Version { at, create_revision, version, lease };
         let entry = self.index.get(key);
-        if let Some(wants_prev) = self.news.interest(key) {
+        if let Some(wants_prev) = self.watch_events.interest(key) {
             let hit = entry.and_then(|entry| entry.at(i64::MAX)).filter(|_| wants_prev);
             let prev = hit.map(|hit| complete(&self.tail, &self.segments, key, hit)).transpose()?;
-            self.news.push(WatchEvent::new(key_value(key, &version, value.clone()), prev));
+            self.watch_events.push(WatchEvent::new(key_value(key, &version, value.clone()), prev));
         }
         self.leases.move_key(key, entry.and_then(KeyEntry::live).map_or(0, |it| it.lease), lease);
-        let place = self.tail.push(&Event { version, key, value });
-        self.index.replay(key, &version, place);
+        let location = self.tail.push(&Event { version, key, value });
+        self.index.replay(key, &version, location);
         Ok(())
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     storage::{
         frame::Position,
         record::{HEADER_BYTES, Revision, Version},
-        segment::{Place, Segment},
+        segment::{Location, Segment},
     },
     store::ReadBounds,
 };
@@ -66,7 +66,7 @@ pub(crate) struct Selection<'a> {
     /// The store's revision when the read began.
     current: i64,
     rows: Vec<Row>,
-    /// The number of selected rows, including those discarded because of `is_over`.
+    /// The number of selected rows, including those discarded because of `is_over_limit`.
     picked: usize,
     /// The bytes of keys and values.
     bytes: Chunks,
@@ -76,7 +76,7 @@ pub(crate) struct Selection<'a> {
     /// The size at which a page is full. A paged read does not count the remaining keys.
     page_bytes: usize,
     /// The memory limit is exceeded. Rows are discarded, and only their size is accumulated.
-    is_over: bool,
+    is_over_limit: bool,
     /// The estimated number of rows.
     expected: usize,
     /// The rows whose values must be fetched from disk.
@@ -104,7 +104,7 @@ struct Row {
 /// A record that is on disk.
 #[derive(Clone, Copy, Debug)]
 struct Cold {
-    place: Place,
+    location: Location,
     at: Revision,
     is_newest: bool,
     /// The index in `rows` before sorting.
@@ -120,28 +120,28 @@ pub(crate) struct Fetched {
 }
 
 /// The revision that a range outside of transactions reads.
-pub(crate) fn readable(asked: i64, state: &Position) -> Result<i64, StoreError> {
-    if asked <= 0 {
+pub(crate) fn readable(requested: i64, state: &Position) -> Result<i64, StoreError> {
+    if requested <= 0 {
         return Ok(state.revision);
     }
-    check_revision(asked, state).map(|()| asked)
+    check_revision(requested, state).map(|()| requested)
 }
 
 /// The revision that a range in a transaction reads. Only zero means the current one.
-pub(crate) fn readable_in_txn(asked: i64, state: &Position) -> Result<i64, StoreError> {
-    if asked != 0 {
-        check_revision(asked, state)?;
+pub(crate) fn readable_in_txn(requested: i64, state: &Position) -> Result<i64, StoreError> {
+    if requested != 0 {
+        check_revision(requested, state)?;
     }
     // etcd rejects a negative revision as compacted. The exception is -1 in a store that was never
     // compacted: it equals etcd's marker for that state, and reads the current revision.
-    Ok(if asked <= 0 { state.revision } else { asked })
+    Ok(if requested <= 0 { state.revision } else { requested })
 }
 
-fn check_revision(asked: i64, state: &Position) -> Result<(), StoreError> {
-    if state.revision < asked {
+fn check_revision(requested: i64, state: &Position) -> Result<(), StoreError> {
+    if state.revision < requested {
         return Err(StoreError::FutureRevision);
     }
-    if asked < state.compact_revision {
+    if requested < state.compact_revision {
         return Err(StoreError::Compacted);
     }
     Ok(())
@@ -160,7 +160,7 @@ impl<'a> Selection<'a> {
             needed: 0,
             bounds: ReadBounds::NONE,
             page_bytes: usize::MAX,
-            is_over: false,
+            is_over_limit: false,
             expected: 1,
             cold: Vec::new(),
             sources: BTreeMap::new(),
@@ -263,7 +263,7 @@ impl<'a> Selection<'a> {
             block.clear();
             block.extend(keys.by_ref().take(len));
             if reads_values {
-                block.iter().for_each(|(_, entry)| entry.draw_near());
+                block.iter().for_each(|(_, entry)| entry.prefetch());
             }
             for &(key, entry) in &block {
                 self.visit(key, entry, state)?;
@@ -363,7 +363,7 @@ impl<'a> Selection<'a> {
         self.matched += usize::from(!self.is_counted);
         if self.picked < self.picked_max() {
             self.picked += 1;
-            if self.has_room(key, hit) {
+            if self.has_capacity(key, hit) {
                 self.pick(key, hit, state)?;
             }
         }
@@ -399,19 +399,19 @@ impl<'a> Selection<'a> {
 
     /// Adds the size of a row, which the index supplies. Returns `false` if the memory limit is
     /// exceeded.
-    fn has_room(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
+    fn has_capacity(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
         let value = if self.needs_values() {
-            hit.place.record_len().saturating_sub(HEADER_BYTES + key.len())
+            hit.location.record_len().saturating_sub(HEADER_BYTES + key.len())
         } else {
             0
         };
         self.needed = self.needed.saturating_add(ROW_BYTES + key.len() + value);
-        if !self.is_over && self.bounds.bytes_max < self.needed {
-            self.is_over = true;
+        if !self.is_over_limit && self.bounds.bytes_max < self.needed {
+            self.is_over_limit = true;
             (self.rows, self.bytes) = (Vec::new(), Chunks::default());
             (self.cold, self.sources) = (Vec::new(), BTreeMap::new());
         }
-        !self.is_over
+        !self.is_over_limit
     }
 
     fn pick(&mut self, key: &[u8], hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
@@ -419,7 +419,7 @@ impl<'a> Selection<'a> {
         match (hit.newest, hit.value) {
             (Some(version), Some(value)) if needs_values => self.push(key, version, value),
             (Some(version), _) if !needs_values => self.push(key, version, &[]),
-            (newest, _) => match state.tail.find(hit.place)? {
+            (newest, _) => match state.tail.find(hit.location)? {
                 Some(event) => self.push(key, event.version, event.value),
                 None => {
                     self.fetch_later(hit, state)?;
@@ -442,11 +442,11 @@ impl<'a> Selection<'a> {
 
     /// Records the disk location of the next row's value.
     fn fetch_later(&mut self, hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
-        let Hit { at, place, .. } = hit;
+        let Hit { at, location, .. } = hit;
         let is_newest = hit.newest.is_some();
-        self.cold.push(Cold { place, at, is_newest, position: self.rows.len() });
-        if let Entry::Vacant(vacant) = self.sources.entry(place.segment) {
-            vacant.insert(Arc::clone(file_of(&state.segments, place)?));
+        self.cold.push(Cold { location, at, is_newest, position: self.rows.len() });
+        if let Entry::Vacant(vacant) = self.sources.entry(location.segment) {
+            vacant.insert(Arc::clone(file_of(&state.segments, location)?));
         }
         Ok(())
     }
@@ -502,7 +502,7 @@ impl<'a> Selection<'a> {
 
     /// Fetches the uncached records in file order.
     fn fetch(&mut self, fetched: &mut Vec<Fetched>) -> Result<(), StoreError> {
-        self.cold.sort_unstable_by_key(|cold| cold.place);
+        self.cold.sort_unstable_by_key(|cold| cold.location);
         let mut buf = Vec::new();
         let mut kept_bytes = 0;
         for cold in &self.cold {
@@ -511,13 +511,13 @@ impl<'a> Selection<'a> {
             }
             let segment = self
                 .sources
-                .get(&cold.place.segment)
+                .get(&cold.location.segment)
                 .expect("the segment was saved with the record");
-            let event = segment.read(cold.place, &mut buf)?;
+            let event = segment.read(cold.location, &mut buf)?;
             let row = &mut self.rows[cold.position];
             if event.key != self.bytes.get(row.key) || event.version.at != cold.at {
                 let what = "record key or revision does not match the index";
-                return Err(segment.damaged(cold.place.offset.into(), what).into());
+                return Err(segment.damaged(cold.location.offset.into(), what).into());
             }
             row.version = event.version;
             row.value = self.bytes.add(event.value);
@@ -554,8 +554,8 @@ impl Chunks {
 
     /// Appends bytes and returns their location.
     fn add(&mut self, new: &[u8]) -> Slice {
-        let has_room = |chunk: &Vec<u8>| new.len() <= chunk.capacity() - chunk.len();
-        if !self.chunks.last().is_some_and(has_room) {
+        let has_capacity = |chunk: &Vec<u8>| new.len() <= chunk.capacity() - chunk.len();
+        if !self.chunks.last().is_some_and(has_capacity) {
             // Chunks grow geometrically, because the allocator returns large ones to the system at
             // once but retains small ones. Untouched pages use no memory.
             let bytes = self.len.clamp(STEP_BYTES, CHUNK_BYTES_MAX);

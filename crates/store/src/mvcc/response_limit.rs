@@ -24,24 +24,24 @@ use crate::{
 /// The maximum size in bytes of one command's range results. It is far above typical reads, and
 /// fits in any server's memory. It is not configurable, because replicas with different limits
 /// would diverge.
-pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The approximate in-memory overhead of a key-value pair. It must be the same on every platform.
 const KEY_OVERHEAD: usize = 128;
 
 /// The remaining size budget for one command's response.
-pub(crate) struct Measure<'a> {
+pub(crate) struct ResponseBudget<'a> {
     state: &'a State,
     left: usize,
 }
 
 impl State {
     /// Rejects a sequence of operations whose combined response would be too large.
-    pub(crate) fn check_answer<'a>(
+    pub(crate) fn check_response_size<'a>(
         &self,
         ops: impl IntoIterator<Item = &'a RequestOp>,
     ) -> Result<(), StoreError> {
-        let mut measure = Measure::new(self);
+        let mut measure = ResponseBudget::new(self);
         for op in ops {
             match op {
                 RequestOp::Range(range) => measure.range(range)?,
@@ -53,9 +53,9 @@ impl State {
     }
 }
 
-impl<'a> Measure<'a> {
+impl<'a> ResponseBudget<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
-        Self { state, left: state.answer_bytes_max }
+        Self { state, left: state.response_bytes_max }
     }
 
     fn range(&mut self, request: &RangeRequest) -> Result<(), StoreError> {
@@ -65,7 +65,7 @@ impl<'a> Measure<'a> {
         let current = self.state.position.revision;
         let at = if request.revision <= 0 { current } else { request.revision };
         let selection = Selection::new(request, at, current);
-        let Some(span) = several(&request.key, &request.range_end) else { return Ok(()) };
+        let Some(span) = multi_key_span(&request.key, &request.range_end) else { return Ok(()) };
         let keys = self.state.index.span(span);
         if selection.is_descending() {
             self.keys(keys.rev(), &selection)
@@ -98,7 +98,7 @@ impl<'a> Measure<'a> {
     }
 
     pub(crate) fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<(), StoreError> {
-        let Some(span) = several(&request.key, &request.range_end) else { return Ok(()) };
+        let Some(span) = multi_key_span(&request.key, &request.range_end) else { return Ok(()) };
         if !request.prev_kv {
             return Ok(());
         }
@@ -113,7 +113,7 @@ impl<'a> Measure<'a> {
 
     /// Counts a value. Its length follows from the record length, so it need not be read.
     fn value(&mut self, key: &[u8], hit: Hit<'_>) -> Result<(), StoreError> {
-        self.take_bytes(hit.place.record_len().saturating_sub(HEADER_BYTES + key.len()))
+        self.take_bytes(hit.location.record_len().saturating_sub(HEADER_BYTES + key.len()))
     }
 
     fn take(&mut self, key_len: usize) -> Result<(), StoreError> {
@@ -127,7 +127,7 @@ impl<'a> Measure<'a> {
 }
 
 /// Returns the span, unless it is a single key.
-fn several<'a>(key: &'a [u8], range_end: &'a [u8]) -> Option<Span<'a>> {
+fn multi_key_span<'a>(key: &'a [u8], range_end: &'a [u8]) -> Option<Span<'a>> {
     let span = Span::new(key, range_end);
     (!matches!(span, Span::One(_))).then_some(span)
 }

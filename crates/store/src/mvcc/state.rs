@@ -21,20 +21,20 @@ use crate::{
     leases::LeaseKeys,
     mvcc::{
         capacity::{WriteLimits, WriteOp},
-        deferred::{AT_ONCE_BYTES, Late},
+        deferred::{DeferredRead, IMMEDIATE_READ_BYTES},
         read::{Selection, key_value},
-        response_limit::Measure,
+        response_limit::ResponseBudget,
     },
     storage::{
         frame::Position,
         record::{Event, Revision, Version},
-        segment::{Place, Segment},
+        segment::{Location, Segment},
         segments::Segments,
         tables::Tables,
         tail::Tail,
     },
     store::{ReadBounds, STEP_KEYS},
-    watch::{News, WatchEvent},
+    watch::{PendingEvents, WatchEvent},
 };
 
 /// A put with a larger value is not brief.
@@ -55,15 +55,15 @@ pub(crate) struct State {
     pub(crate) position: Position,
     /// The last frame that is known to be durable.
     pub(crate) durable_frame: u64,
-    /// [`ANSWER_BYTES_MAX`](crate::mvcc::response_limit::ANSWER_BYTES_MAX), except in tests.
-    pub(crate) answer_bytes_max: usize,
+    /// [`RESPONSE_BYTES_MAX`](crate::mvcc::response_limit::RESPONSE_BYTES_MAX), except in tests.
+    pub(crate) response_bytes_max: usize,
     pub(crate) limits: WriteLimits,
     pub(crate) leases: LeaseKeys,
     pub(crate) tables: Tables,
     /// The watch events to publish at the end of the batch.
-    pub(crate) news: News,
+    pub(crate) watch_events: PendingEvents,
     /// The deferred reads for the response of the last applied command.
-    pub(crate) late: Vec<Late>,
+    pub(crate) deferred_reads: Vec<DeferredRead>,
 }
 
 impl State {
@@ -93,7 +93,7 @@ impl State {
                 self.write(|write| write.put(put)).map(Response::Put)
             }
             Request::DeleteRange(delete) => {
-                let mut measure = Measure::new(self);
+                let mut measure = ResponseBudget::new(self);
                 measure.delete_range(delete)?;
                 self.reserve_ops(iter::once(WriteOp::Delete(delete)), u64::MAX)?;
                 self.write(|write| write.delete_range(delete)).map(Response::DeleteRange)
@@ -101,7 +101,7 @@ impl State {
             Request::Txn(txn) => {
                 let plan = self.plan(txn)?;
                 let path = Self::path(txn, &plan);
-                self.check_answer(path.iter().copied())?;
+                self.check_response_size(path.iter().copied())?;
                 self.reserve_ops(path.iter().copied().filter_map(WriteOp::of), copied_max)?;
                 let mut response = self.write(|write| write.txn(txn, &plan))?;
                 response.revision = self.position.revision;
@@ -134,26 +134,26 @@ impl State {
     fn is_brief_put(&self, put: &PutRequest) -> bool {
         let needs_prev = put.ignore_value || put.ignore_lease;
         put.value.len() <= BRIEF_BYTES_MAX
-            && (!needs_prev && !self.is_prev_watched(&put.key) || self.is_at_hand(&put.key))
+            && (!needs_prev && !self.is_prev_watched(&put.key) || self.is_in_memory(&put.key))
     }
 
     fn is_brief_deletion(&self, delete: &DeleteRangeRequest) -> bool {
         delete.range_end.is_empty()
-            && (!self.is_prev_watched(&delete.key) || self.is_at_hand(&delete.key))
+            && (!self.is_prev_watched(&delete.key) || self.is_in_memory(&delete.key))
     }
 
     fn is_brief_guard(&self, compare: &Compare) -> bool {
         let needs_value = matches!(compare.target, CompareTarget::Value(_));
-        compare.range_end.is_empty() && (!needs_value || self.is_at_hand(&compare.key))
+        compare.range_end.is_empty() && (!needs_value || self.is_in_memory(&compare.key))
     }
 
     /// Whether a watcher of the key has requested previous values.
     fn is_prev_watched(&self, key: &[u8]) -> bool {
-        self.news.interest(key) == Some(true)
+        self.watch_events.interest(key) == Some(true)
     }
 
     /// Whether the key is absent or its value is cached.
-    fn is_at_hand(&self, key: &[u8]) -> bool {
+    fn is_in_memory(&self, key: &[u8]) -> bool {
         let hit = self.index.get(key).and_then(|entry| entry.at(i64::MAX));
         hit.is_none_or(|hit| hit.value.is_some())
     }
@@ -171,7 +171,8 @@ impl State {
         run: impl FnOnce(&mut Write<'_>) -> Result<T, Fatal>,
     ) -> Result<T, StoreError> {
         let main = self.position.revision + 1;
-        let mut write = Write { main, next_sub: 0, ops: 0, bytes_left: AT_ONCE_BYTES, state: self };
+        let mut write =
+            Write { main, next_sub: 0, ops: 0, bytes_left: IMMEDIATE_READ_BYTES, state: self };
         let result = run(&mut write)?;
         let revision = write.revision();
         self.position.revision = revision;
@@ -234,7 +235,12 @@ impl Write<'_> {
         } else {
             Revision { main: at + 1, sub: 0 }
         };
-        self.state.late.push(Late { op: self.ops, request: request.clone(), current, before });
+        self.state.deferred_reads.push(DeferredRead {
+            op: self.ops,
+            request: request.clone(),
+            current,
+            before,
+        });
         Ok(RangeResponse::default())
     }
 
@@ -246,7 +252,7 @@ impl Write<'_> {
 
     /// Applies a validated put.
     pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Fatal> {
-        let interest = self.state.news.interest(&request.key);
+        let interest = self.state.watch_events.interest(&request.key);
         let wants_prev = interest.unwrap_or(false);
         let needs_prev = request.ignore_value || wants_prev;
         let prev = if needs_prev { self.newest(&request.key)? } else { None };
@@ -269,12 +275,12 @@ impl Write<'_> {
             request.lease
         };
         let at = self.next();
-        let State { index, tail, news, leases, .. } = &mut *self.state;
+        let State { index, tail, watch_events, leases, .. } = &mut *self.state;
         let old_lease = index.put(&request.key, at, lease, value, |version| {
             if interest.is_some() {
                 // Copied, because the request may share a much larger buffer.
                 let kv = key_value(&request.key, version, Bytes::copy_from_slice(value));
-                news.push(WatchEvent::new(kv, prev.clone().filter(|_| wants_prev)));
+                watch_events.push(WatchEvent::new(kv, prev.clone().filter(|_| wants_prev)));
             }
             tail.push(&Event { version: *version, key: &request.key, value })
         });
@@ -292,9 +298,9 @@ impl Write<'_> {
             response.prev_kvs = self.read_prev(&request.key, &request.range_end)?;
         }
         let (mut deleted, mut key_bytes, mut hashes, mut freed) = (0, 0, 0_u64, 0);
-        let State { index, tail, segments, news, leases, .. } = &mut *self.state;
+        let State { index, tail, segments, watch_events, leases, .. } = &mut *self.state;
         for (key, entry) in index.span_mut(Span::new(&request.key, &request.range_end)) {
-            let interest = news.interest(key).filter(|_| entry.live().is_some());
+            let interest = watch_events.interest(key).filter(|_| entry.live().is_some());
             let prev = match entry.at(i64::MAX) {
                 Some(hit) if interest == Some(true) => Some(complete(tail, segments, key, hit)?),
                 _ => None,
@@ -306,7 +312,7 @@ impl Write<'_> {
                 let version = Version::tombstone(at);
                 if let Some(wants_prev) = interest {
                     let kv = key_value(key, &version, Bytes::new());
-                    news.push(WatchEvent::new(kv, prev.filter(|_| wants_prev)));
+                    watch_events.push(WatchEvent::new(kv, prev.filter(|_| wants_prev)));
                 }
                 hashes = hashes.wrapping_add(entry.hash(key));
                 freed += entry.delete(at, tail.push(&Event { version, key, value: &[] }));
@@ -348,19 +354,19 @@ pub(crate) fn complete(
         return Ok(key_value(key, version, Bytes::copy_from_slice(value)));
     }
     let mut buf = Vec::new();
-    let event = match tail.find(hit.place)? {
+    let event = match tail.find(hit.location)? {
         Some(event) => event,
-        None => file_of(segments, hit.place)?.read(hit.place, &mut buf)?,
+        None => file_of(segments, hit.location)?.read(hit.location, &mut buf)?,
     };
     Ok(key_value(key, &event.version, Bytes::copy_from_slice(event.value)))
 }
 
 /// The file that contains a record.
-pub(crate) fn file_of(segments: &Segments, place: Place) -> Result<&Arc<Segment>, Fatal> {
-    segments.file(place).ok_or_else(|| Fatal::Corrupt {
+pub(crate) fn file_of(segments: &Segments, location: Location) -> Result<&Arc<Segment>, Fatal> {
+    segments.file(location).ok_or_else(|| Fatal::Corrupt {
         file: PathBuf::new(),
-        offset: u64::from(place.offset),
-        what: format!("the index refers to missing segment {}", place.segment),
+        offset: u64::from(location.offset),
+        what: format!("the index refers to missing segment {}", location.segment),
     })
 }
 

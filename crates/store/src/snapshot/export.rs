@@ -68,13 +68,13 @@ impl StoreSnapshot {
     fn tables(&self) -> io::Result<Tables> {
         let mut tables = Tables::default();
         for part in &self.history.parts {
-            let mut flaw = None;
+            let mut reason = None;
             let read = part.frames(&mut |header, frame| {
-                flaw = flaw.or(tables.replay(header.trailer(frame)).err());
+                reason = reason.or(tables.replay(header.trailer(frame)).err());
                 Ok(())
             });
             read.map_err(io::Error::other)?;
-            flaw.map_or(Ok(()), |flaw| Err(io::Error::other(flaw)))?;
+            reason.map_or(Ok(()), |reason| Err(io::Error::other(reason)))?;
         }
         Ok(tables)
     }
@@ -142,16 +142,16 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         })
     }
 
-    /// Adds a key with the sub revision `place`. Add each key once, ordered by revision and then by
+    /// Adds a key with the sub revision `sub_revision`. Add each key once, ordered by revision and then by
     /// sub revision.
     ///
     /// # Errors
     ///
     /// Returns any error from `out`, or [`io::ErrorKind::InvalidInput`] if the key and value exceed
     /// 1 GiB.
-    pub fn put(&mut self, event: StoredEvent<'_>, place: u32) -> io::Result<()> {
+    pub fn put(&mut self, event: StoredEvent<'_>, sub_revision: u32) -> io::Result<()> {
         let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
-        let at = Revision { main: mod_revision, sub: place };
+        let at = Revision { main: mod_revision, sub: sub_revision };
         let version = Version { at, create_revision, version, lease };
         let event = Event { version, key, value };
         check_size("a key-value pair", event.encoded_len() as u64)?;

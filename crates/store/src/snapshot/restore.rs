@@ -26,14 +26,14 @@ use crate::{
         files::{DurableMark, Files},
         frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
         record::{Event, Revision, decode},
-        recovery::{Opened, place_of},
+        recovery::{Opened, location_of},
         segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
-        segments::{Held, Segments},
+        segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
     },
     store::{Shared, Store, StoreOptions},
-    watch::News,
+    watch::PendingEvents,
 };
 
 /// The size of each write.
@@ -116,15 +116,16 @@ impl Store {
         old.check()?;
         let mut opened = build(&old, at, from)?;
         opened.state.tail.set_changes(changes);
-        let told = {
+        let is_written = {
             // The lock keeps the old state from overwriting `STATE` with its own epoch.
             let mut flushed = old.flushed.lock();
-            let told = opened.files.write_state(opened.flushed.mark, opened.flushed.has_metadata);
+            let is_written =
+                opened.files.write_state(opened.flushed.mark, opened.flushed.has_metadata);
             // After an error, it is unknown which epoch a restart would find.
-            flushed.is_replaced = told.map_err(|fatal| old.fail(fatal))?;
+            flushed.is_replaced = is_written.map_err(|fatal| old.fail(fatal))?;
             flushed.is_replaced
         };
-        if !told {
+        if !is_written {
             drop(opened.files.remove_all());
             let full = io::Error::from(io::ErrorKind::StorageFull);
             return Err(Fatal::io("restore", full).into());
@@ -217,9 +218,9 @@ impl Input<'_> {
         if covered.map(crc32c::crc32c) != Some(u32::from_le_bytes(fields.take()?)) {
             return Err(RestoreError::Damaged(what));
         }
-        let is_sound = (1..=REVISION_MAX).contains(&position.revision)
+        let is_valid = (1..=REVISION_MAX).contains(&position.revision)
             && (-1..=position.revision).contains(&position.compact_revision);
-        if !is_sound {
+        if !is_valid {
             return Err(RestoreError::Damaged("invalid revisions in the header"));
         }
         if SEGMENTS_MAX < segments {
@@ -359,8 +360,8 @@ impl Builder {
         }
         output.segment.file.sync_data().map_err(failed)?;
         self.last_seq = header.last_seq;
-        let held = Held::on_disk(Arc::new(output.segment), output.at);
-        self.segments.insert(number, held);
+        let usage = SegmentUsage::on_disk(Arc::new(output.segment), output.at);
+        self.segments.insert(number, usage);
         Ok(())
     }
 
@@ -388,9 +389,9 @@ impl Builder {
             let event = decode(record).map_err(RestoreError::Damaged)?;
             self.check(&event, header.position.revision)?;
             self.last = event.version.at;
-            let place = place_of(number, at, record.len());
-            let place = place.ok_or(RestoreError::Damaged("segment is too large"))?;
-            self.index.replay(event.key, &event.version, place);
+            let location = location_of(number, at, record.len());
+            let location = location.ok_or(RestoreError::Damaged("segment is too large"))?;
+            self.index.replay(event.key, &event.version, location);
             at += record.len() as u64;
         }
         self.tables.replay(header.trailer(frame)).map_err(RestoreError::Damaged)?;
@@ -406,13 +407,13 @@ impl Builder {
         if version.at <= self.last || upto < version.at.main || self.upto.revision < upto {
             return Err(RestoreError::Damaged("event is out of order"));
         }
-        let is_sound = if version.is_tombstone() {
+        let is_valid = if version.is_tombstone() {
             version.create_revision == 0 && event.value.is_empty()
         } else {
             (1..=version.at.main).contains(&version.create_revision)
                 && (1..=version.at.main).contains(&version.version)
         };
-        if !is_sound {
+        if !is_valid {
             return Err(RestoreError::Damaged("invalid event"));
         }
         Ok(())
@@ -432,7 +433,7 @@ impl Builder {
         tail.mark(&position, self.frame_seq, &self.tables.take_entries(true));
         let mut mark = DurableMark {
             segment_seq: self.last_seq,
-            offset: self.segments.iter().next_back().map_or(0, |(_, held)| held.end),
+            offset: self.segments.iter().next_back().map_or(0, |(_, usage)| usage.end),
             frame_seq: self.frame_seq,
         };
         for chunk in tail.seal() {
@@ -440,16 +441,16 @@ impl Builder {
             let made = Segment::create(&*self.files.disk, path, chunk.header).map_err(failed)?;
             made.file.write_at(chunk.start.into(), &chunk.bytes).map_err(failed)?;
             made.file.sync_data().map_err(failed)?;
-            self.segments.insert(chunk.segment, Held::on_disk(Arc::new(made), chunk.end()));
+            self.segments.insert(chunk.segment, SegmentUsage::on_disk(Arc::new(made), chunk.end()));
             mark.segment_seq = chunk.header.seq;
             (mark.offset, mark.frame_seq) = (chunk.end(), chunk.last_frame);
-            drop(tail.forget(1));
+            drop(tail.release(1));
         }
         self.files.sync_dir().map_err(failed)?;
         let compact_revision = position.compact_revision;
         let mut index = self.index;
         index.compact_all(compact_revision);
-        index.places(&mut |place| self.segments.revive(place));
+        index.locations(&mut |location| self.segments.add_live(location));
         let leases = LeaseKeys::from_index(&index, &self.tables);
         let state = State {
             index,
@@ -457,18 +458,18 @@ impl Builder {
             segments: self.segments,
             position,
             durable_frame: mark.frame_seq,
-            answer_bytes_max: crate::mvcc::response_limit::ANSWER_BYTES_MAX,
+            response_bytes_max: crate::mvcc::response_limit::RESPONSE_BYTES_MAX,
             limits: WriteLimits::default(),
             leases,
             tables: self.tables,
-            news: News::default(),
-            late: Vec::new(),
+            watch_events: PendingEvents::default(),
+            deferred_reads: Vec::new(),
         };
         let flushed = Flushed {
             position,
             mark,
-            told: mark,
-            told_compact_revision: compact_revision,
+            persisted_mark: mark,
+            persisted_compact_revision: compact_revision,
             since_checkpoint: 0,
             is_replaced: false,
             has_metadata: state.tables.had_metadata(),

@@ -37,7 +37,7 @@ const STATE_VERSION: u32 = 2;
 /// of mistaking the metadata for corruption.
 const METADATA_VERSION: u32 = 3;
 /// The file name of version 1.
-const FORMER: &str = "events.redb";
+const V1_FILE: &str = "events.redb";
 const SEGMENT: &str = "seg";
 const CHECKPOINT: &str = "ck";
 const TEMPORARY: &str = "tmp";
@@ -98,8 +98,8 @@ impl Files {
             }
         })?;
         let names = disk.list(dir).map_err(io)?;
-        if names.iter().any(|name| name == Path::new(FORMER)) {
-            let path = dir.join(FORMER);
+        if names.iter().any(|name| name == Path::new(V1_FILE)) {
+            let path = dir.join(V1_FILE);
             return Err(OpenError::Version { path, found: 1, known: STATE_VERSION });
         }
         let mut files = Self { disk, dir: dir.to_owned(), epoch: 1, secret, _lock: lock.into() };
@@ -134,7 +134,7 @@ impl Files {
             checkpoints: BTreeMap::new(),
         };
         for name in names {
-            found.sort_in(&name).map_err(io)?;
+            found.classify(&name).map_err(io)?;
         }
         Ok(found)
     }
@@ -230,7 +230,7 @@ impl Files {
 
 impl Found {
     /// Records a file of the current epoch, or removes an obsolete or temporary one.
-    fn sort_in(&mut self, name: &Path) -> io::Result<()> {
+    fn classify(&mut self, name: &Path) -> io::Result<()> {
         let path = self.files.dir.join(name);
         let kind = name.extension().and_then(|kind| kind.to_str()).unwrap_or_default();
         let numbers = numbers(name);

@@ -138,8 +138,8 @@ impl FrameHeader {
         let (crcs, covered) = frame.split_at_mut(8);
         let mut rest = &mut *covered;
         for field in fields {
-            let (place, after) = rest.split_at_mut(field.len());
-            place.copy_from_slice(field);
+            let (location, after) = rest.split_at_mut(field.len());
+            location.copy_from_slice(field);
             rest = after;
         }
         let (header, _) = covered.split_at(FRAME_HEADER_BYTES.saturating_sub(8));
@@ -260,11 +260,11 @@ mod tests {
         for bit in 0..frame.len() * 8 {
             let mut damaged = frame.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let is_sound = match FrameHeader::read(&damaged, SALT) {
+            let is_valid = match FrameHeader::read(&damaged, SALT) {
                 HeaderAt::Intact(header) => header.covers(&damaged, SALT),
                 HeaderAt::Version(_) | HeaderAt::Broken => false,
             };
-            assert!(!is_sound, "bit {bit}");
+            assert!(!is_valid, "bit {bit}");
         }
     }
 

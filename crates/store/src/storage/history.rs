@@ -109,7 +109,7 @@ impl Store {
         let (mut is_enough, mut is_overtaken) = (false, false);
         let scanned = history.frames_from(revision, &mut |header, frame| {
             for item in header.records(frame) {
-                let (event, _) = item.map_err(|what| Fatal::unsound(header.seq, what))?;
+                let (event, _) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
                 let at = event.version.at;
                 let is_wanted = revision <= at.main && !is_enough;
                 if !is_wanted {
@@ -154,9 +154,9 @@ impl History {
             .segments
             .in_order()
             .into_iter()
-            .filter_map(|(_, held)| {
-                let file = (held.segment?, held.end);
-                Some(Part::new(held.header, Some(file)))
+            .filter_map(|(_, usage)| {
+                let file = (usage.segment?, usage.end);
+                Some(Part::new(usage.header, Some(file)))
             })
             .collect();
         for chunk in chunks {

@@ -4,20 +4,20 @@ use std::thread::{Builder, Scope, ScopedJoinHandle};
 
 /// A task that is running on another thread, or has already completed.
 #[derive(Debug)]
-pub(crate) enum Beside<'scope, T> {
+pub(crate) enum Task<'scope, T> {
     Running(ScopedJoinHandle<'scope, T>),
     Done(T),
 }
 
 /// Runs `work` on a new thread, or on the current one if the thread cannot be spawned.
-pub(crate) fn beside<'scope, T: Send + 'scope>(
+pub(crate) fn spawn_or_run<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     work: impl FnOnce() -> T + Copy + Send + 'scope,
-) -> Beside<'scope, T> {
-    Builder::new().spawn_scoped(scope, work).map_or_else(|_| Beside::Done(work()), Beside::Running)
+) -> Task<'scope, T> {
+    Builder::new().spawn_scoped(scope, work).map_or_else(|_| Task::Done(work()), Task::Running)
 }
 
-impl<T> Beside<'_, T> {
+impl<T> Task<'_, T> {
     /// Waits for the result.
     ///
     /// # Panics

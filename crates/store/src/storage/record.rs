@@ -85,8 +85,8 @@ impl Event<'_> {
         ];
         let mut rest = header.as_mut_slice();
         for field in fields {
-            let (place, after) = rest.split_at_mut(field.len());
-            place.copy_from_slice(field);
+            let (location, after) = rest.split_at_mut(field.len());
+            location.copy_from_slice(field);
             rest = after;
         }
         let start = out.len();
@@ -103,9 +103,9 @@ impl Event<'_> {
 }
 
 /// A description of why a record is invalid.
-pub(crate) type Flaw = &'static str;
+pub(crate) type ParseError = &'static str;
 
-const SHORT: Flaw = "record is truncated";
+const SHORT: ParseError = "record is truncated";
 
 /// An iterator over the records of a verified frame. It ends after the first invalid record.
 #[derive(Clone, Debug)]
@@ -121,7 +121,7 @@ impl<'a> Records<'a> {
     }
 
     /// Splits off the next record without parsing it.
-    fn split(&mut self) -> Result<&'a [u8], Flaw> {
+    fn split(&mut self) -> Result<&'a [u8], ParseError> {
         let len = u32_at(self.rest, 4).ok_or(SHORT)?;
         let len = usize::try_from(len).map_err(|_| SHORT)?;
         if len < HEADER_BYTES {
@@ -134,7 +134,7 @@ impl<'a> Records<'a> {
 }
 
 impl<'a> Iterator for Records<'a> {
-    type Item = Result<(Event<'a>, &'a [u8]), Flaw>;
+    type Item = Result<(Event<'a>, &'a [u8]), ParseError>;
 
     /// Returns the next event and its raw record, which the frame's checksum has already verified.
     fn next(&mut self) -> Option<Self::Item> {
@@ -160,7 +160,7 @@ fn revision_of(record: &[u8]) -> Option<Revision> {
 }
 
 /// Verifies a record's length and checksum, and decodes it.
-pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, Flaw> {
+pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, ParseError> {
     let covered = record.get(4..).ok_or(SHORT)?;
     if u32_at(record, 4).and_then(|len| usize::try_from(len).ok()) != Some(record.len()) {
         return Err("record length mismatch");
@@ -172,7 +172,7 @@ pub(crate) fn decode(record: &[u8]) -> Result<Event<'_>, Flaw> {
 }
 
 /// Decodes a record that has already been verified.
-fn parse(record: &[u8]) -> Result<Event<'_>, Flaw> {
+fn parse(record: &[u8]) -> Result<Event<'_>, ParseError> {
     let version = Version {
         at: revision_of(record).ok_or(SHORT)?,
         create_revision: i64_at(record, 24).ok_or(SHORT)?,

@@ -32,15 +32,15 @@ use crate::{
     storage::{
         files::{DurableMark, Files, Found},
         frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Position, find_proof},
-        parallel::{Beside, beside},
+        parallel::{Task, spawn_or_run},
         record::Version,
-        segment::{Place, SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
-        segments::{Held, Segments},
+        segment::{Location, SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
+        segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
     },
     store::{StoreOptions, Torn},
-    watch::News,
+    watch::PendingEvents,
 };
 
 /// The read size when searching for valid frames after an invalid one.
@@ -60,7 +60,7 @@ pub(crate) struct Opened {
 }
 
 /// A version of a key, and its location.
-type Collected = (Key, Version, Place);
+type Collected = (Key, Version, Location);
 
 /// Rebuilds the state from the files.
 pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, OpenError> {
@@ -72,7 +72,7 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
         load(&files, path, threads, &|seq, generation, end| chain.number(seq, generation, end))
     });
     // The records that a checkpoint refers to were durable, even if `STATE` does not cover them.
-    let mark = loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.rests_on()));
+    let mark = loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.durable_mark()));
     let with_checkpoint = match loaded {
         Some(mut loaded) => {
             let entries = mem::take(&mut loaded.entries);
@@ -155,12 +155,12 @@ impl Chain {
     fn push(&mut self, segment: Segment, epoch: u64, seq: u64) -> Result<(), OpenError> {
         let header = segment.header;
         let before = self.segments.last().map_or(0, |before| before.header.last_seq);
-        let refuse = |what: &str| Err(OpenError::damaged(&segment.path, 0, what));
+        let reject = |what: &str| Err(OpenError::damaged(&segment.path, 0, what));
         if header.epoch != epoch || header.seq != seq {
-            return refuse("segment header does not match the file name");
+            return reject("segment header does not match the file name");
         }
         if header.seq != before + 1 {
-            return refuse("the previous segment is missing");
+            return reject("the previous segment is missing");
         }
         self.segments.push(Arc::new(segment));
         Ok(())
@@ -173,8 +173,8 @@ impl Chain {
         let Ok(at) = found else { return 0 };
         let segment = &self.segments[at];
         let is_long_enough = segment.file.len().is_ok_and(|len| end <= len);
-        let is_it = segment.header.generation == generation && is_long_enough;
-        if is_it { number_of(at) } else { 0 }
+        let is_match = segment.header.generation == generation && is_long_enough;
+        if is_match { number_of(at) } else { 0 }
     }
 
     /// Reads all frames that the checkpoint does not cover.
@@ -216,7 +216,7 @@ impl Chain {
             return Err(OpenError::damaged(&path, 0, "durable frames are missing"));
         }
         if let Some(unfinished) = &self.unfinished {
-            unfinished.judge(files, read.frame_seq)?;
+            unfinished.check_not_durable(files, read.frame_seq)?;
         }
         Ok(read)
     }
@@ -283,9 +283,9 @@ fn scan_all(jobs: &[Job<'_>], threads: usize) -> Vec<Result<Scanned, Fatal>> {
     thread::scope(|scope| {
         let running: Vec<_> = jobs
             .chunks(share)
-            .map(|jobs| beside(scope, || jobs.iter().map(Job::scan).collect::<Vec<_>>()))
+            .map(|jobs| spawn_or_run(scope, || jobs.iter().map(Job::scan).collect::<Vec<_>>()))
             .collect();
-        running.into_iter().flat_map(Beside::join).collect()
+        running.into_iter().flat_map(Task::join).collect()
     })
 }
 
@@ -328,10 +328,10 @@ impl Scanned {
         let mut at = offset + FRAME_HEADER_BYTES as u64;
         for item in header.records(frame) {
             let (event, record) = item.map_err(|what| segment.damaged(at, what))?;
-            let place = place_of(number, at, record.len());
-            let place =
-                place.ok_or_else(|| segment.damaged(at, "record offset is out of range"))?;
-            self.versions.push((event.key.into(), event.version, place));
+            let location = location_of(number, at, record.len());
+            let location =
+                location.ok_or_else(|| segment.damaged(at, "record offset is out of range"))?;
+            self.versions.push((event.key.into(), event.version, location));
             at += record.len() as u64;
         }
         self.trailers.extend_from_slice(header.trailer(frame));
@@ -367,8 +367,8 @@ impl Read {
     ) -> Result<(), OpenError> {
         let fatal = |fatal| OpenError::from_fatal(&segment.path, fatal);
         let Scanned { versions, trailers, last, len, broken } = scanned;
-        let unsound = |what| fatal(segment.damaged(0, what));
-        self.tables.replay(&trailers).map_err(unsound)?;
+        let invalid_frame = |what| fatal(segment.damaged(0, what));
+        self.tables.replay(&trailers).map_err(invalid_frame)?;
         if let Some((seq, position)) = last.filter(|(seq, _)| self.frame_seq < *seq) {
             (self.frame_seq, self.position) = (seq, position);
         }
@@ -383,14 +383,14 @@ impl Read {
             if !is_last || offset < durable_end {
                 return Err(fatal(segment.damaged(offset, what)));
             }
-            self.judge(segment, offset, len, what)?;
+            self.check_not_durable(segment, offset, len, what)?;
         } else if header.generation == 0 && header.last_seq == mark.segment_seq && len < mark.offset
         {
             // A checkpoint may cover the missing frames, but a snapshot still needs them.
             return Err(fatal(segment.damaged(len, "segment ends before its durable offset")));
         }
         if is_last && (end < len || durable_end < end) {
-            settle(segment, durable_end.min(end), end, files).map_err(fatal)?;
+            truncate_and_sync(segment, durable_end.min(end), end, files).map_err(fatal)?;
             let bytes = len - end;
             self.torn =
                 (0 < bytes).then(|| Torn { path: segment.path.clone(), offset: end, bytes });
@@ -401,10 +401,17 @@ impl Read {
     }
 
     /// Fails if a later frame proves that the invalid frame at `offset` was durable.
-    fn judge(&self, segment: &Segment, offset: u64, len: u64, what: &str) -> Result<(), OpenError> {
+    fn check_not_durable(
+        &self,
+        segment: &Segment,
+        offset: u64,
+        len: u64,
+        what: &str,
+    ) -> Result<(), OpenError> {
         let salt = segment.header.salt;
         let is_unreadable = what == UNREADABLE;
-        let proof = later_proof(&*segment.file, salt, (offset, len), self.frame_seq, is_unreadable);
+        let proof =
+            find_later_proof(&*segment.file, salt, (offset, len), self.frame_seq, is_unreadable);
         let proof = proof.map_err(|at| OpenError::damaged(&segment.path, at, UNREADABLE))?;
         proof.map_or(Ok(()), |later| {
             let what = format!("{what}, but frame {} shows that it was durable", later.seq);
@@ -426,8 +433,8 @@ impl Read {
         let mut index = match entries {
             Some(entries) => {
                 let mut index = KeyIndex::from_sorted(entries.into_iter().flatten(), cache);
-                for (key, version, place) in versions.iter().flatten() {
-                    index.replay(key, version, *place);
+                for (key, version, location) in versions.iter().flatten() {
+                    index.replay(key, version, *location);
                 }
                 index
             }
@@ -436,12 +443,12 @@ impl Read {
         index.compact_all(position.compact_revision);
         let mut segments = Segments::default();
         for (at, (segment, end)) in read.iter().enumerate() {
-            segments.insert(number_of(at), Held::on_disk(Arc::clone(segment), *end));
+            segments.insert(number_of(at), SegmentUsage::on_disk(Arc::clone(segment), *end));
         }
         let mut is_complete = true;
-        index.places(&mut |place| match place.segment {
+        index.locations(&mut |location| match location.segment {
             0 => is_complete = false,
-            _ => segments.revive(place),
+            _ => segments.add_live(location),
         });
         if !is_complete {
             return None;
@@ -454,18 +461,18 @@ impl Read {
             segments,
             position,
             durable_frame: frame_seq,
-            answer_bytes_max: crate::mvcc::response_limit::ANSWER_BYTES_MAX,
+            response_bytes_max: crate::mvcc::response_limit::RESPONSE_BYTES_MAX,
             limits: WriteLimits::default(),
             leases,
             tables,
-            news: News::default(),
-            late: Vec::new(),
+            watch_events: PendingEvents::default(),
+            deferred_reads: Vec::new(),
         };
         let flushed = Flushed {
             position,
             mark,
-            told: DurableMark::default(),
-            told_compact_revision: Position::default().compact_revision,
+            persisted_mark: DurableMark::default(),
+            persisted_compact_revision: Position::default().compact_revision,
             since_checkpoint: scanned_bytes,
             is_replaced: false,
             has_metadata: false,
@@ -476,7 +483,7 @@ impl Read {
 
 impl Unfinished {
     /// Fails if one of its frames proves that a frame after `frame_seq` was durable.
-    fn judge(&self, files: &Files, frame_seq: u64) -> Result<(), OpenError> {
+    fn check_not_durable(&self, files: &Files, frame_seq: u64) -> Result<(), OpenError> {
         let io = |error| OpenError::Io { path: self.path.clone(), source: Arc::new(error) };
         let file = files.disk.open(&self.path).map_err(io)?;
         let len = file.len().map_err(io)?;
@@ -485,7 +492,7 @@ impl Unfinished {
         if len < from {
             return Ok(());
         }
-        let proof = later_proof(&*file, self.salt, (from, len), frame_seq, false);
+        let proof = find_later_proof(&*file, self.salt, (from, len), frame_seq, false);
         let proof = proof.map_err(|at| OpenError::damaged(&self.path, at, UNREADABLE))?;
         proof.map_or(Ok(()), |later| {
             let what = "segment header is invalid, but frame";
@@ -504,7 +511,7 @@ impl Unfinished {
 /// An unreadable range could hide such a frame, so it causes an error with its offset. The
 /// exception is a power failure, indicated by a start that `is_unreadable` or was never written.
 /// One unreadable range is then tolerated as the sector that was being written.
-fn later_proof(
+fn find_later_proof(
     file: &dyn DiskFile,
     salt: u32,
     (from, end): (u64, u64),
@@ -574,13 +581,13 @@ fn tail_after(
 }
 
 /// Returns the location of a record, or `None` if its offset or length is out of range.
-pub(crate) fn place_of(segment: u32, offset: u64, len: usize) -> Option<Place> {
-    Some(Place { segment, offset: u32::try_from(offset).ok()?, len: u32::try_from(len).ok()? })
+pub(crate) fn location_of(segment: u32, offset: u64, len: usize) -> Option<Location> {
+    Some(Location { segment, offset: u32::try_from(offset).ok()?, len: u32::try_from(len).ok()? })
 }
 
 /// Truncates the segment at `end`, and rewrites and syncs the range from `from`. After a failed
 /// sync in an earlier process, that range may exist only in the page cache.
-fn settle(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), Fatal> {
+fn truncate_and_sync(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), Fatal> {
     let io = |error| Fatal::io("repair the tail of", error);
     segment.file.set_len(end).map_err(io)?;
     let (mut at, mut buf) = (from, Vec::new());
@@ -606,7 +613,7 @@ fn sorted(
     let (first, second) = if may_use_threads {
         let first = Mutex::new(first);
         thread::scope(|scope| {
-            let first = beside(scope, || sort(mem::take(&mut *first.lock())));
+            let first = spawn_or_run(scope, || sort(mem::take(&mut *first.lock())));
             (sort(second), first.join())
         })
     } else {
@@ -646,12 +653,12 @@ impl Iterator for Entries {
     type Item = (Key, KeyEntry);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (key, mut newest, mut place) = self.next_version(None)?;
+        let (key, mut newest, mut location) = self.next_version(None)?;
         let mut older = Vec::new();
         while let Some((_, version, at)) = self.next_version(Some(&key)) {
-            older.push(Older::new(newest.at, place, newest.is_tombstone()));
-            (newest, place) = (version, at);
+            older.push(Older::new(newest.at, location, newest.is_tombstone()));
+            (newest, location) = (version, at);
         }
-        Some((key, KeyEntry::restored(&newest, place, older)))
+        Some((key, KeyEntry::restored(&newest, location, older)))
     }
 }

@@ -41,7 +41,7 @@ const WINDOW_BYTES: usize = 1 << 20;
 
 /// The location of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     /// The segment's in-process number.
     pub(crate) segment: u32,
     /// The record's offset in the file.
@@ -50,7 +50,7 @@ pub(crate) struct Place {
     pub(crate) len: u32,
 }
 
-impl Place {
+impl Location {
     /// Returns the record's length as a `usize`.
     pub(crate) fn record_len(self) -> usize {
         usize::try_from(self.len).unwrap_or(usize::MAX)
@@ -195,9 +195,13 @@ impl Segment {
     }
 
     /// Reads and verifies one record into `buf`.
-    pub(crate) fn read<'b>(&self, place: Place, buf: &'b mut Vec<u8>) -> Result<Event<'b>, Fatal> {
-        buf.resize(place.record_len(), 0);
-        let offset = u64::from(place.offset);
+    pub(crate) fn read<'b>(
+        &self,
+        location: Location,
+        buf: &'b mut Vec<u8>,
+    ) -> Result<Event<'b>, Fatal> {
+        buf.resize(location.record_len(), 0);
+        let offset = u64::from(location.offset);
         self.file.read_at(offset, buf).map_err(|error| self.unreadable(offset, &error))?;
         decode(buf).map_err(|what| self.damaged(offset, what))
     }

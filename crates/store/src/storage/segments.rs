@@ -5,19 +5,19 @@ use std::{
     sync::Arc,
 };
 
-use crate::storage::segment::{Place, Segment, SegmentHeader};
+use crate::storage::segment::{Location, Segment, SegmentHeader};
 
 /// All segments, by their process-local numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Segments {
-    held: BTreeMap<u32, Held>,
+    usage: BTreeMap<u32, SegmentUsage>,
     /// The total over all segments.
     live_bytes: u64,
 }
 
 /// A segment and its usage.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct SegmentUsage {
     pub(crate) header: SegmentHeader,
     /// `None` until the segment is first flushed.
     pub(crate) segment: Option<Arc<Segment>>,
@@ -27,12 +27,12 @@ pub(crate) struct Held {
     pub(crate) live_bytes: u64,
     /// The segment is the result of a rewrite that has not replaced its sources yet.
     pub(crate) is_copy: bool,
-    pub(crate) graves: Graves,
+    pub(crate) tombstones: RetainedTombstones,
 }
 
 /// The obsolete records that remain in a rewritten segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Graves {
+pub(crate) struct RetainedTombstones {
     /// The size of the tombstones that are retained because of puts in older segments. See
     /// [`rewrite`](crate::maintenance::rewrite).
     pub(crate) bytes: u64,
@@ -42,17 +42,17 @@ pub(crate) struct Graves {
     pub(crate) clean_at: i64,
 }
 
-impl Default for Graves {
+impl Default for RetainedTombstones {
     fn default() -> Self {
         Self { bytes: 0, upto: 0, clean_at: -1 }
     }
 }
 
-impl Held {
+impl SegmentUsage {
     /// A segment that has not been flushed yet.
     pub(crate) fn unwritten(header: SegmentHeader) -> Self {
-        let graves = Graves::default();
-        Self { header, segment: None, end: 0, live_bytes: 0, is_copy: false, graves }
+        let tombstones = RetainedTombstones::default();
+        Self { header, segment: None, end: 0, live_bytes: 0, is_copy: false, tombstones }
     }
 
     /// A segment whose file ends at `end`.
@@ -63,28 +63,28 @@ impl Held {
 
     /// The size of the records that a rewrite would copy.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        self.live_bytes + self.graves.bytes
+        self.live_bytes + self.tombstones.bytes
     }
 }
 
 impl Segments {
-    pub(crate) fn get(&self, number: u32) -> Option<&Held> {
-        self.held.get(&number)
+    pub(crate) fn get(&self, number: u32) -> Option<&SegmentUsage> {
+        self.usage.get(&number)
     }
 
     /// The sequence number of a segment, or 0 if it is unknown.
     pub(crate) fn seq(&self, number: u32) -> u64 {
-        self.get(number).map_or(0, |held| held.header.seq)
+        self.get(number).map_or(0, |usage| usage.header.seq)
     }
 
     /// The file that contains a flushed record.
-    pub(crate) fn file(&self, place: Place) -> Option<&Arc<Segment>> {
-        self.get(place.segment)?.segment.as_ref()
+    pub(crate) fn file(&self, location: Location) -> Option<&Arc<Segment>> {
+        self.get(location.segment)?.segment.as_ref()
     }
 
-    pub(crate) fn insert(&mut self, number: u32, held: Held) {
-        self.live_bytes += held.live_bytes;
-        let former = self.held.insert(number, held);
+    pub(crate) fn insert(&mut self, number: u32, usage: SegmentUsage) {
+        self.live_bytes += usage.live_bytes;
+        let former = self.usage.insert(number, usage);
         assert!(former.is_none(), "segment {number} already exists");
     }
 
@@ -92,38 +92,39 @@ impl Segments {
     /// them.
     pub(crate) fn replace(&mut self, sources: impl IntoIterator<Item = u32>, number: u32) {
         for source in sources {
-            let held = self.held.remove(&source).expect("the source segment exists");
-            assert_eq!(held.live_bytes, 0, "the index points to a segment that was rewritten");
+            let usage = self.usage.remove(&source).expect("the source segment exists");
+            assert_eq!(usage.live_bytes, 0, "the index points to a segment that was rewritten");
         }
-        self.held.get_mut(&number).expect("the copy exists").is_copy = false;
+        self.usage.get_mut(&number).expect("the copy exists").is_copy = false;
     }
 
     /// Records the durable length of a segment.
     pub(crate) fn written(&mut self, number: u32, segment: &Arc<Segment>, end: u64) {
-        let held = self.held.entry(number).or_insert_with(|| Held::unwritten(segment.header));
-        held.segment.get_or_insert_with(|| Arc::clone(segment));
-        held.end = end;
+        let usage =
+            self.usage.entry(number).or_insert_with(|| SegmentUsage::unwritten(segment.header));
+        usage.segment.get_or_insert_with(|| Arc::clone(segment));
+        usage.end = end;
     }
 
     /// Counts newly appended records as live.
     pub(crate) fn grow(&mut self, number: u32, header: SegmentHeader, bytes: u64) {
-        let held = self.held.entry(number).or_insert_with(|| Held::unwritten(header));
-        held.live_bytes += bytes;
+        let usage = self.usage.entry(number).or_insert_with(|| SegmentUsage::unwritten(header));
+        usage.live_bytes += bytes;
         self.live_bytes += bytes;
     }
 
     /// Counts a record in an existing segment as live.
-    pub(crate) fn revive(&mut self, place: Place) {
-        let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
-        held.live_bytes += u64::from(place.len);
-        self.live_bytes += u64::from(place.len);
+    pub(crate) fn add_live(&mut self, location: Location) {
+        let usage = self.usage.get_mut(&location.segment).expect("indexed segments exist");
+        usage.live_bytes += u64::from(location.len);
+        self.live_bytes += u64::from(location.len);
     }
 
     /// Counts a record as obsolete.
-    pub(crate) fn bury(&mut self, place: Place) {
-        let held = self.held.get_mut(&place.segment).expect("indexed segments exist");
-        held.live_bytes -= u64::from(place.len);
-        self.live_bytes -= u64::from(place.len);
+    pub(crate) fn subtract_live(&mut self, location: Location) {
+        let usage = self.usage.get_mut(&location.segment).expect("indexed segments exist");
+        usage.live_bytes -= u64::from(location.len);
+        self.live_bytes -= u64::from(location.len);
     }
 
     /// Bytes of records that the index points to.
@@ -133,18 +134,18 @@ impl Segments {
 
     /// The total durable length of the segment files.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        self.held.values().map(|held| held.end).sum()
+        self.usage.values().map(|usage| usage.end).sum()
     }
 
-    pub(crate) fn iter(&self) -> Range<'_, u32, Held> {
-        self.held.range(..)
+    pub(crate) fn iter(&self) -> Range<'_, u32, SegmentUsage> {
+        self.usage.range(..)
     }
 
     /// The flushed segments in sequence order, excluding incomplete rewrites.
-    pub(crate) fn in_order(&self) -> Vec<(u32, Held)> {
-        let on_disk = self.iter().filter(|(_, held)| held.segment.is_some() && !held.is_copy);
-        let mut held: Vec<_> = on_disk.map(|(number, held)| (*number, held.clone())).collect();
-        held.sort_unstable_by_key(|(_, held)| held.header.seq);
-        held
+    pub(crate) fn in_order(&self) -> Vec<(u32, SegmentUsage)> {
+        let on_disk = self.iter().filter(|(_, usage)| usage.segment.is_some() && !usage.is_copy);
+        let mut usage: Vec<_> = on_disk.map(|(number, usage)| (*number, usage.clone())).collect();
+        usage.sort_unstable_by_key(|(_, usage)| usage.header.seq);
+        usage
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     mvcc::hash::{lease_hash, metadata_hash},
     storage::{
         frame::{FRAME_ALIGN, FRAME_HEADER_BYTES},
-        record::Flaw,
+        record::ParseError,
     },
 };
 
@@ -173,9 +173,9 @@ impl Tables {
     }
 
     /// Applies the entries of one or more trailers.
-    pub(crate) fn replay(&mut self, entries: &[u8]) -> Result<(), Flaw> {
-        const TRUNCATED: Flaw = "a lease or metadata entry is truncated";
-        const INVALID: Flaw = "a lease or metadata entry is invalid";
+    pub(crate) fn replay(&mut self, entries: &[u8]) -> Result<(), ParseError> {
+        const TRUNCATED: ParseError = "a lease or metadata entry is truncated";
+        const INVALID: ParseError = "a lease or metadata entry is invalid";
         let mut reader = ByteReader::new(entries);
         while !reader.rest().is_empty() {
             let [kind, ..] = reader.array::<8>().ok_or(TRUNCATED)?;

@@ -18,7 +18,7 @@ use crate::{
         files::Files,
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
         record::{Event, decode},
-        segment::{Place, SEGMENT_HEADER_BYTES, SegmentHeader},
+        segment::{Location, SEGMENT_HEADER_BYTES, SegmentHeader},
     },
 };
 
@@ -151,14 +151,14 @@ impl Tail {
     }
 
     /// Appends an event to the open frame. Returns the location that its record will have.
-    pub(crate) fn push(&mut self, event: &Event<'_>) -> Place {
+    pub(crate) fn push(&mut self, event: &Event<'_>) -> Location {
         let (before, len) = (self.open.bytes.len(), event.encoded_len());
         event.encode(&mut self.open.bytes);
         let record = self.open.bytes.get(before..).unwrap_or_default();
         self.changes = self.changes.wrapping_add(record_hash(record));
         self.frame_count += 1;
         let offset = u32::try_from(before).ok().and_then(|at| self.open.start.checked_add(at));
-        Place {
+        Location {
             segment: self.open.segment,
             offset: offset.expect("space in the segment was reserved"),
             len: u32::try_from(len).expect("a record is far below 4 GiB"),
@@ -244,7 +244,7 @@ impl Tail {
         self.open.start = u32::try_from(SEGMENT_HEADER_BYTES).expect("the header size fits in u32");
     }
 
-    /// Seals and returns all chunks. They stay buffered until [`forget`](Self::forget).
+    /// Seals and returns all chunks. They stay buffered until [`release`](Self::release).
     pub(crate) fn seal(&mut self) -> Vec<Arc<Chunk>> {
         self.seal_chunk();
         self.sealed.iter().cloned().collect()
@@ -252,31 +252,32 @@ impl Tail {
 
     /// Removes the oldest `chunks`, which are durable. Returns them, so that the caller can free
     /// them after releasing the lock.
-    pub(crate) fn forget(&mut self, chunks: usize) -> Vec<Arc<Chunk>> {
+    pub(crate) fn release(&mut self, chunks: usize) -> Vec<Arc<Chunk>> {
         let forgotten: Vec<_> = self.sealed.drain(..chunks).collect();
         self.bytes -= forgotten.iter().map(|chunk| chunk.bytes.len()).sum::<usize>();
         forgotten
     }
 
-    /// Returns the event at `place` if it is buffered, or `None` if it is in a file.
-    pub(crate) fn find(&self, place: Place) -> Result<Option<Event<'_>>, Fatal> {
-        let at = (place.segment, place.offset);
-        let is_open = self.open.segment == place.segment && self.open.start <= place.offset;
+    /// Returns the event at `location` if it is buffered, or `None` if it is in a file.
+    pub(crate) fn find(&self, location: Location) -> Result<Option<Event<'_>>, Fatal> {
+        let at = (location.segment, location.offset);
+        let is_open = self.open.segment == location.segment && self.open.start <= location.offset;
         let chunk = if is_open {
             &self.open
         } else {
             let after = self.sealed.partition_point(|chunk| (chunk.segment, chunk.start) <= at);
             match after.checked_sub(1).and_then(|before| self.sealed.get(before)) {
-                Some(chunk) if chunk.segment == place.segment => chunk,
+                Some(chunk) if chunk.segment == location.segment => chunk,
                 _ => return Ok(None),
             }
         };
-        let from = usize::try_from(place.offset - chunk.start).expect("the offset fits in usize");
-        let record = chunk.bytes.get(from..from + place.record_len());
+        let from =
+            usize::try_from(location.offset - chunk.start).expect("the offset fits in usize");
+        let record = chunk.bytes.get(from..from + location.record_len());
         let event = record.map(decode).unwrap_or(Err("record offset is past the end"));
         event.map(Some).map_err(|what| Fatal::Corrupt {
             file: self.files.segment_path(&chunk.header),
-            offset: u64::from(place.offset),
+            offset: u64::from(location.offset),
             what: format!("{what} in the write buffer"),
         })
     }

@@ -6,7 +6,7 @@ use parking_lot::RwLockWriteGuard;
 
 #[cfg(doc)]
 use super::StoreOptions;
-use super::{Outcome, ROOM_INTERVAL, ReadBounds, Shared, Store, StoreCommand};
+use super::{BACKPRESSURE_INTERVAL, Outcome, ReadBounds, Shared, Store, StoreCommand};
 use crate::{
     api::{request::Request, response::Response},
     error::{Fatal, StoreError},
@@ -48,7 +48,7 @@ impl Store {
             Ok(Outcome::Lease(_) | Outcome::Metadata { .. }) => {
                 unreachable!("a request changes neither leases nor metadata")
             }
-            Err(refusal) => Ok(Err(refusal)),
+            Err(rejection) => Ok(Err(rejection)),
         };
         outcomes.into_iter().map(read).collect()
     }
@@ -94,9 +94,9 @@ impl Store {
         let Some(shared) = self.live.try_read().map(|live| Arc::clone(&live.shared)) else {
             return false;
         };
-        let has_room = |state: &State| state.tail.bytes() <= shared.options.pending_bytes_max;
+        let has_capacity = |state: &State| state.tail.bytes() <= shared.options.pending_bytes_max;
         let state = shared.state.try_write();
-        state.is_some_and(|state| has_room(&state) && state.is_brief(request))
+        state.is_some_and(|state| has_capacity(&state) && state.is_brief(request))
     }
 
     fn apply_each<C>(
@@ -117,8 +117,8 @@ impl Store {
             state.assert_next(*index);
             responses.push(match apply(&mut state, *index, command) {
                 Err(StoreError::Fatal(fatal)) => return Err(shared.fail(fatal)),
-                Ok(Outcome::Response(response)) if !state.late.is_empty() => {
-                    let parts = std::mem::take(&mut state.late);
+                Ok(Outcome::Response(response)) if !state.deferred_reads.is_empty() => {
+                    let parts = std::mem::take(&mut state.deferred_reads);
                     Ok(Outcome::Unread(Unread::new(response, parts, &shared)))
                 }
                 outcome => outcome,
@@ -137,11 +137,11 @@ impl Store {
         state.end_frame();
         state.index.evict();
         let bytes = state.tail.bytes();
-        let (revision, news) = (state.position.revision, state.news.take());
-        shared.figures.note(&state);
+        let (revision, watch_events) = (state.position.revision, state.watch_events.take());
+        shared.stats.update(&state);
         let publisher = Publisher::of(&self.watchers);
         drop(state);
-        publisher.publish(revision, news);
+        publisher.publish(revision, watch_events);
         shared.wake_writer(bytes);
     }
 }
@@ -149,7 +149,7 @@ impl Store {
 impl Shared {
     /// Applies backpressure, then locks the state and opens a frame.
     fn begin_frame(&self) -> Result<RwLockWriteGuard<'_, State>, Fatal> {
-        self.make_room()?;
+        self.wait_for_capacity()?;
         let mut state = self.write_state()?;
         state.roll_unless_fits(0);
         state.tail.begin();
@@ -157,7 +157,7 @@ impl Shared {
     }
 
     /// Waits until the unflushed bytes are within the limit.
-    fn make_room(&self) -> Result<(), Fatal> {
+    fn wait_for_capacity(&self) -> Result<(), Fatal> {
         let max = self.options.pending_bytes_max;
         self.check()?;
         if self.state.read().tail.bytes() <= max {
@@ -167,9 +167,11 @@ impl Shared {
             return self.flush();
         }
         // Compaction takes `signal` while it holds the state, so never hold it while reading that.
-        while self.is_patient.load(Ordering::Acquire) && max < self.state.read().tail.bytes() {
+        while self.has_backpressure.load(Ordering::Acquire) && max < self.state.read().tail.bytes()
+        {
             self.check()?;
-            let _timed_out = self.room.wait_for(&mut self.signal.lock(), ROOM_INTERVAL);
+            let _timed_out =
+                self.flush_done.wait_for(&mut self.signal.lock(), BACKPRESSURE_INTERVAL);
         }
         self.check()
     }

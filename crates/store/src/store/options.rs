@@ -40,14 +40,14 @@ impl Default for StoreOptions {
             pending_bytes_max: 64 << 20,
             segment_bytes: 64 << 20,
             checkpoint_bytes: 256 << 20,
-            secret: chance(),
+            secret: random_u64(),
             background: true,
         }
     }
 }
 
 /// Returns an unpredictable number.
-pub(crate) fn chance() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(())
 }

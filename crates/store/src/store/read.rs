@@ -7,7 +7,7 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 
-use super::{GET_PATIENCE, Shared, Store};
+use super::{Shared, Store, TRY_LOCK_TIMEOUT};
 use crate::{
     api::{
         request::{RangeRequest, RequestOp, TxnRequest},
@@ -127,14 +127,14 @@ impl Store {
             return None;
         }
         let shared = Arc::clone(&self.live.try_read()?.shared);
-        let state = shared.state.try_read_for(GET_PATIENCE)?;
+        let state = shared.state.try_read_for(TRY_LOCK_TIMEOUT)?;
         if let Err(fatal) = shared.check() {
             return Some(Err(fatal.into()));
         }
         let position = state.position;
         let at = match readable(request.revision, &position) {
             Ok(at) => at,
-            Err(refusal) => return Some(Err(refusal)),
+            Err(rejection) => return Some(Err(rejection)),
         };
         let selection = Selection::new(request, at, position.revision);
         let mut selection =
@@ -143,8 +143,8 @@ impl Store {
             return Some(Err(shared.fail(fatal).into()));
         }
         drop(state);
-        let is_at_hand = selection.needed() <= GET_BYTES_MAX && !selection.reads_files();
-        is_at_hand.then(|| shared.finish(selection))
+        let is_in_memory = selection.needed() <= GET_BYTES_MAX && !selection.reads_files();
+        is_in_memory.then(|| shared.finish(selection))
     }
 
     /// Executes a [read-only](TxnRequest::is_read_only) transaction at a single revision.
@@ -178,7 +178,7 @@ impl Store {
         self.attempt(|shared, is_last| {
             let steps = Steps::begin(shared, is_last, bounds)?;
             let position = steps.state.position;
-            let plan = shared.note(steps.state.plan(txn))?;
+            let plan = shared.fail_if_fatal(steps.state.plan(txn))?;
             let mut selections = Vec::new();
             for op in plan.branch(txn) {
                 let RequestOp::Range(range) = op else {
@@ -260,7 +260,7 @@ impl<'a> Steps<'a> {
                 return Ok(false);
             }
             let advanced = selection.advance(&self.state, step).map_err(StoreError::from);
-            let is_done = self.shared.note(advanced)?;
+            let is_done = self.shared.fail_if_fatal(advanced)?;
             if !(self.bounds.is_wanted)() {
                 return Err(StoreError::Unwanted);
             }
@@ -306,10 +306,10 @@ impl<'a> Steps<'a> {
 
 impl Shared {
     /// Fails the store if a read has encountered a fatal error.
-    fn note<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    fn fail_if_fatal<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         result.map_err(|error| match error {
             StoreError::Fatal(fatal) => self.fail(fatal).into(),
-            refusal => refusal,
+            rejection => rejection,
         })
     }
 
@@ -327,7 +327,7 @@ impl Shared {
     /// Completes a range, reading uncached values from disk.
     fn finish(&self, selection: Selection<'_>) -> Result<RangeResponse, StoreError> {
         let mut fetched = Vec::new();
-        let response = self.note(selection.finish(&mut fetched))?;
+        let response = self.fail_if_fatal(selection.finish(&mut fetched))?;
         self.keep_fetched(fetched);
         Ok(response)
     }
@@ -337,9 +337,9 @@ impl Shared {
             return;
         }
         let mut fetched = self.fetched.lock();
-        let room = FETCHED_MAX - fetched.len();
+        let free = FETCHED_MAX - fetched.len();
         let mut bytes: usize = fetched.iter().map(|fetched| fetched.value.len()).sum();
-        fetched.extend(values.into_iter().take(room).take_while(|fetched| {
+        fetched.extend(values.into_iter().take(free).take_while(|fetched| {
             bytes += fetched.value.len();
             bytes <= FETCHED_BYTES_MAX
         }));

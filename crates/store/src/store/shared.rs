@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::{StoreOptions, Torn, stats::Figures};
+use super::{StoreOptions, Torn, stats::Stats};
 use crate::{
     error::Fatal,
     maintenance::{
@@ -26,7 +26,7 @@ use crate::{
 /// The state that readers, the apply thread and the writer thread share.
 pub(crate) struct Shared {
     pub(crate) state: RwLock<State>,
-    pub(super) figures: Figures,
+    pub(super) stats: Stats,
     pub(crate) write_timer: WriteTimer,
     pub(crate) files: Files,
     pub(crate) options: StoreOptions,
@@ -37,7 +37,7 @@ pub(crate) struct Shared {
     /// The last flush failed because the disk was full.
     pub(crate) is_full: AtomicBool,
     /// Whether backpressure is enabled.
-    pub(super) is_patient: AtomicBool,
+    pub(super) has_backpressure: AtomicBool,
     pub(super) torn: Option<Torn>,
     pub(crate) checkpointing: Mutex<Checkpointing>,
     pub(crate) compaction: Mutex<Compaction>,
@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     pub(crate) signal: Mutex<Signal>,
     pub(crate) wake: Condvar,
     /// Notified after each flush.
-    pub(crate) room: Condvar,
+    pub(crate) flush_done: Condvar,
     /// Values that were read from disk and wait to be cached.
     pub(crate) fetched: Mutex<Vec<Fetched>>,
     /// The error that closed the store.
@@ -68,7 +68,7 @@ impl Shared {
             durable_applied: AtomicU64::new(flushed.position.applied_index),
             flushed: Mutex::new(flushed),
             is_full: AtomicBool::new(false),
-            is_patient: AtomicBool::new(true),
+            has_backpressure: AtomicBool::new(true),
             torn,
             pins: Pins::default(),
             checkpointing: Mutex::new(Checkpointing::default()),
@@ -76,10 +76,10 @@ impl Shared {
             compacted: Condvar::new(),
             signal: Mutex::new(Signal::default()),
             wake: Condvar::new(),
-            room: Condvar::new(),
+            flush_done: Condvar::new(),
             fetched: Mutex::new(Vec::new()),
             fatal: OnceLock::new(),
-            figures: Figures::of(&state),
+            stats: Stats::of(&state),
             write_timer: WriteTimer::default(),
             state: RwLock::new(state),
         }

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 #[cfg(doc)]
 use super::StoreOptions;
-use super::{GET_PATIENCE, Shared, Store};
+use super::{Shared, Store, TRY_LOCK_TIMEOUT};
 use crate::{
     maintenance::write_times::WriteTimes, mvcc::state::State, storage::files::STATE_BYTES,
 };
 
 /// Statistics that can be read without waiting for the state lock.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct Stats {
     revision: AtomicI64,
     compact_revision: AtomicI64,
     keys: AtomicUsize,
@@ -21,29 +21,29 @@ pub(super) struct Figures {
     footprint_bytes: AtomicU64,
 }
 
-impl Figures {
+impl Stats {
     pub(super) fn of(state: &State) -> Self {
-        let figures = Self::default();
-        figures.note(state);
-        figures.note_sizes(state);
-        figures
+        let stats = Self::default();
+        stats.update(state);
+        stats.update_sizes(state);
+        stats
     }
 
     /// The caller must hold the state lock.
-    pub(super) fn note(&self, state: &State) {
+    pub(super) fn update(&self, state: &State) {
         self.revision.store(state.position.revision, Ordering::Release);
         self.compact_revision.store(state.position.compact_revision, Ordering::Release);
         self.keys.store(state.index.live_len(), Ordering::Relaxed);
-        self.note_footprint(state);
+        self.update_footprint(state);
     }
 
-    fn note_sizes(&self, state: &State) {
+    fn update_sizes(&self, state: &State) {
         self.disk_bytes.store(state.segments.disk_bytes(), Ordering::Relaxed);
         self.live_bytes.store(state.segments.live_bytes(), Ordering::Relaxed);
-        self.note_footprint(state);
+        self.update_footprint(state);
     }
 
-    fn note_footprint(&self, state: &State) {
+    fn update_footprint(&self, state: &State) {
         let files = STATE_BYTES + self.disk_bytes.load(Ordering::Relaxed);
         self.footprint_bytes.store(files + state.unallocated_bytes(), Ordering::Relaxed);
         self.unflushed_bytes.store(state.tail.bytes(), Ordering::Relaxed);
@@ -54,7 +54,7 @@ impl Store {
     /// Returns the number of live keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
-        self.shared().figures.keys.load(Ordering::Relaxed)
+        self.shared().stats.keys.load(Ordering::Relaxed)
     }
 
     /// Returns a histogram of flush latencies.
@@ -80,56 +80,56 @@ impl Store {
     /// Returns the current revision. As in etcd, an empty store is at revision 1.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        self.shared().figures.revision.load(Ordering::Acquire)
+        self.shared().stats.revision.load(Ordering::Acquire)
     }
 
     /// Returns the oldest readable revision. As in etcd, this is -1 if the store was never
     /// compacted.
     #[must_use]
     pub fn compact_revision(&self) -> i64 {
-        self.shared().figures.compact_revision.load(Ordering::Acquire)
+        self.shared().stats.compact_revision.load(Ordering::Acquire)
     }
 
     /// Returns the size of the store's files in bytes, excluding index checkpoints.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         let shared = self.shared();
-        shared.look_at_sizes();
-        STATE_BYTES + shared.figures.disk_bytes.load(Ordering::Relaxed)
+        shared.refresh_sizes();
+        STATE_BYTES + shared.stats.disk_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the retained events in bytes, including unflushed events.
     #[must_use]
     pub fn size_in_use_bytes(&self) -> u64 {
         let shared = self.shared();
-        shared.look_at_sizes();
-        shared.figures.live_bytes.load(Ordering::Relaxed)
+        shared.refresh_sizes();
+        shared.stats.live_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the applied frames that are not durable yet. [`apply`](Self::apply)
     /// blocks while this exceeds [`StoreOptions::pending_bytes_max`].
     #[must_use]
     pub fn unflushed_bytes(&self) -> usize {
-        self.shared().figures.unflushed_bytes.load(Ordering::Relaxed)
+        self.shared().stats.unflushed_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the largest [`size_bytes`](Self::size_bytes) that flushing and then deleting all
     /// keys and leases can result in. Compaction temporarily needs one more segment. Does not block.
     #[must_use]
     pub fn footprint_bytes(&self) -> u64 {
-        self.shared().figures.footprint_bytes.load(Ordering::Relaxed)
+        self.shared().stats.footprint_bytes.load(Ordering::Relaxed)
     }
 }
 
 impl Shared {
-    pub(crate) fn note_sizes(&self, state: &State) {
-        self.figures.note_sizes(state);
+    pub(crate) fn update_sizes(&self, state: &State) {
+        self.stats.update_sizes(state);
     }
 
     /// Refreshes the size statistics, unless the lock is contended.
-    fn look_at_sizes(&self) {
-        if let Some(state) = self.state.try_read_for(GET_PATIENCE) {
-            self.figures.note_sizes(&state);
+    fn refresh_sizes(&self) {
+        if let Some(state) = self.state.try_read_for(TRY_LOCK_TIMEOUT) {
+            self.stats.update_sizes(&state);
         }
     }
 }

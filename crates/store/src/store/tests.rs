@@ -23,7 +23,7 @@ use crate::{
     },
     error::StoreError,
     leases::LeaseCommand,
-    mvcc::deferred::AT_ONCE_BYTES,
+    mvcc::deferred::IMMEDIATE_READ_BYTES,
 };
 
 /// A disk that checks on each read whether the write lock is available.
@@ -156,7 +156,7 @@ fn store_with(value_cache_bytes: usize) -> Probe {
     let options = StoreOptions { background: false, value_cache_bytes, ..StoreOptions::default() };
     let store = Store::open_on(Arc::new(disk), Path::new("/kv"), options).unwrap();
     watch.shared.set(Arc::downgrade(&store.shared())).unwrap();
-    store.shared().state.write().answer_bytes_max = 400;
+    store.shared().state.write().response_bytes_max = 400;
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
     store.flush().unwrap();
@@ -203,9 +203,9 @@ fn deferred_responses_are_read_without_the_lock() {
         range(0),
     ];
     let txn = Request::Txn(TxnRequest { success, ..TxnRequest::default() });
-    let answers = |len: usize, cache: usize| {
+    let apply_all = |len: usize, cache: usize| {
         let Probe { store, watch } = store_with(cache);
-        store.shared().state.write().answer_bytes_max = usize::MAX;
+        store.shared().state.write().response_bytes_max = usize::MAX;
         store.apply(&[(2, 1, Request::Put(put("m", len)))], (2, 1)).unwrap();
         store.flush().unwrap();
         let compact = Request::Compact(CompactRequest { revision: 4, physical: false });
@@ -213,14 +213,14 @@ fn deferred_responses_are_read_without_the_lock() {
             .into_iter()
             .chain([Request::DeleteRange(delete("a", "z"))]);
         let batch: Vec<_> = (3..).zip(requests).map(|(index, it)| (index, 1, it)).collect();
-        let answers = store.apply(&batch, (9, 1)).unwrap();
+        let results = store.apply(&batch, (9, 1)).unwrap();
         assert_eq!((store.applied(), store.compact_revision()), ((9, 1), 4));
         assert_eq!(watch.locked.load(Ordering::Relaxed), 0, "{len} {cache}");
         assert!(0 < cache || 0 < watch.reads.load(Ordering::Relaxed));
-        answers.into_iter().map(Result::unwrap).collect::<Vec<_>>()
+        results.into_iter().map(Result::unwrap).collect::<Vec<_>>()
     };
-    for len in [1, AT_ONCE_BYTES] {
-        let (hot, cold) = (answers(len, usize::MAX), answers(len, 0));
+    for len in [1, IMMEDIATE_READ_BYTES] {
+        let (hot, cold) = (apply_all(len, usize::MAX), apply_all(len, 0));
         assert!(hot == cold, "responses must not depend on the cache");
         let Response::Txn(txn) = &hot[0] else { panic!("{hot:?}") };
         let keys = |response: &ResponseOp| match response {
@@ -258,17 +258,17 @@ fn compaction_retains_the_versions_of_a_deferred_response() {
     let outcomes = store.apply_commands(&batch, (3, 1)).unwrap();
     let compact = CompactRequest { revision: 4, physical: false };
     store.apply_commands(&[command(4, Request::Compact(compact))], (4, 1)).unwrap();
-    let settle = || {
+    let truncate_and_sync = || {
         store.flush().unwrap();
         while store.compact_step().unwrap() {}
     };
-    settle();
+    truncate_and_sync();
     assert!(!store.wait_compacted(4, Duration::ZERO), "a deferred read is pending");
     let Ok(Outcome::Unread(unread)) = outcomes.into_iter().next().unwrap() else { panic!() };
     let Ok(Response::Put(put)) = unread.read(ReadBounds::NONE) else { panic!("{unread:?}") };
     assert_eq!(put.prev_kv.unwrap().value, "v");
     drop(unread);
-    settle();
+    truncate_and_sync();
     assert!(store.wait_compacted(4, Duration::ZERO));
 }
 
@@ -295,8 +295,8 @@ fn a_read_fails_if_its_revision_is_compacted_between_steps() {
     };
     assert_eq!(probe.store.range(&request).unwrap().count, 306);
     probe.watch.is_overtaken.store(true, Ordering::Relaxed);
-    let refused = probe.store.range(&request);
-    assert!(matches!(refused, Err(StoreError::Compacted)), "{refused:?}");
+    let rejected = probe.store.range(&request);
+    assert!(matches!(rejected, Err(StoreError::Compacted)), "{rejected:?}");
 }
 
 /// A command that a disk error interrupts is not applied, and its partial changes are never
@@ -330,7 +330,7 @@ fn a_flush_that_waits_while_the_store_fails_writes_nothing() {
         while shared.flushed.try_lock().is_some() {
             std::thread::yield_now();
         }
-        shared.fail(Fatal::unsound(1, "injected by a test"));
+        shared.fail(Fatal::invalid_frame(1, "injected by a test"));
         drop(state);
         assert!(flushing.join().unwrap().is_err());
     });
@@ -419,7 +419,7 @@ fn a_replaced_state_does_not_overwrite_the_state_file() {
     let old = store.shared();
     store.restore((9, 2), &mut &bytes[..]).unwrap();
     old.flush().unwrap();
-    old.tell(&mut old.flushed.lock()).unwrap();
+    old.persist_mark(&mut old.flushed.lock()).unwrap();
     drop((old, store));
     assert_eq!(open().applied(), (9, 2));
 }
@@ -500,7 +500,7 @@ fn waiting_for_room_does_not_deadlock_with_compaction() {
         scope.spawn(|| put(2));
         // Wakes the second batch while the state is locked.
         let states = std::iter::repeat_with(|| shared.state.write());
-        let _state = states.into_iter().find(|_| shared.room.notify_one());
+        let _state = states.into_iter().find(|_| shared.flush_done.notify_one());
         for _ in 0..10_000 {
             assert!(shared.signal.try_lock_for(Duration::from_secs(5)).is_some(), "deadlock");
             std::thread::yield_now();

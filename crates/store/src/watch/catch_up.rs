@@ -70,7 +70,7 @@ impl Store {
         watcher: WatcherId,
         bounds: ReadBounds<'_>,
     ) -> Result<MissedEvents, StoreError> {
-        let (missed, upto) = self.hold_still(|state| {
+        let (missed, upto) = self.with_state(|state| {
             let revision = state.position.revision;
             (self.watchers().hub.lock().begin_history(watcher.0, revision), revision)
         })?;
@@ -81,7 +81,7 @@ impl Store {
         let span = Span::new(&key, &range_end);
         let mut batch = Batch { span, upto, bounds, found, bytes: 0, last: 0 };
         let key_count = match span.bounds() {
-            Some(keys) => self.hold_still(|state| state.index.count(keys))?,
+            Some(keys) => self.with_state(|state| state.index.count(keys))?,
             None => 0,
         };
         if batch.scan(self, from, key_count)?
@@ -244,19 +244,19 @@ struct Selected {
 impl Selected {
     /// Adds the versions of a key, and returns their number.
     fn add(&mut self, key: &Key, entry: &KeyEntry) -> usize {
-        let (newest, place) = entry.newest();
+        let (newest, location) = entry.newest();
         if newest.at.main < self.from {
             return 0;
         }
         let older = entry.older();
         let first = older.partition_point(|version| version.at().main < self.from);
-        let older = older[first..].iter().map(|version| (version.at(), version.place()));
+        let older = older[first..].iter().map(|version| (version.at(), version.location()));
         let mut count = 0;
-        for (at, place) in older.chain(iter::once((newest.at, place))) {
+        for (at, location) in older.chain(iter::once((newest.at, location))) {
             if self.upto < at.main {
                 break;
             }
-            let cost = EVENT_BYTES + 2 * place.record_len().saturating_sub(HEADER_BYTES);
+            let cost = EVENT_BYTES + 2 * location.record_len().saturating_sub(HEADER_BYTES);
             self.versions.insert(at, (key.clone(), cost));
             self.bytes += cost;
             count += 1;
@@ -292,18 +292,18 @@ fn read_version(
         Some(key_value(event.key, &event.version, Bytes::copy_from_slice(event.value)))
     };
     let state = shared.read_state()?;
-    let Some(place) = state.index.get(key).and_then(|entry| entry.place_of(at)) else {
+    let Some(location) = state.index.get(key).and_then(|entry| entry.location_of(at)) else {
         return Ok(None);
     };
-    if let Some(event) = state.tail.find(place)? {
+    if let Some(event) = state.tail.find(location)? {
         return Ok(owned(event));
     }
-    let segment = Arc::clone(file_of(&state.segments, place)?);
+    let segment = Arc::clone(file_of(&state.segments, location)?);
     drop(state);
-    let event = segment.read(place, buf)?;
+    let event = segment.read(location, buf)?;
     if event.key != key || event.version.at != at {
         let what = "record key or revision does not match the index";
-        return Err(segment.damaged(place.offset.into(), what));
+        return Err(segment.damaged(location.offset.into(), what));
     }
     Ok(owned(event))
 }

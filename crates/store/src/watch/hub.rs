@@ -214,7 +214,7 @@ impl Hub {
         while self.bytes_max < self.bytes
             && let Some((group, number)) = self.order.pop_front()
         {
-            self.forget(group, number + 1);
+            self.remove_before(group, number + 1);
         }
         if 2 * self.event_count + 1_024 < self.order.len() {
             let groups = &self.groups;
@@ -252,11 +252,11 @@ impl Hub {
         }
         self.order.clear();
         (self.event_count, self.bytes) = (0, 0);
-        let told = self.revision;
+        let published = self.revision;
         let idle = |(id, cursor): (&u64, &mut Cursor)| {
             let is_idle = cursor.state == CursorState::Idle;
             if is_idle {
-                cursor.from = cursor.from.max(told + 1);
+                cursor.from = cursor.from.max(published + 1);
             }
             is_idle.then_some(*id)
         };
@@ -267,7 +267,7 @@ impl Hub {
     }
 
     /// Removes the events before sequence number `upto` from a log.
-    fn forget(&mut self, group: u64, upto: u64) {
+    fn remove_before(&mut self, group: u64, upto: u64) {
         let Some(group) = self.groups.get_mut(&group) else { return };
         while group.first < upto
             && let Some(logged) = group.log.pop_front()
@@ -384,7 +384,7 @@ impl Hub {
         cursor.next = Some(next);
         cursor.from = cursor.from.max(last + 1);
         let has_more = next < group.first + group.log.len() as u64;
-        self.forget_taken(group_id);
+        self.remove_taken(group_id);
         if has_more {
             self.enqueue(id); // other cursors go first
             self.wake();
@@ -400,15 +400,15 @@ impl Hub {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         cursor.state = CursorState::Idle;
         let (group_id, from) = (cursor.group, cursor.from);
-        let is_like_others = |from: i64| from <= self.revision + 1;
+        let is_up_to_date = |from: i64| from <= self.revision + 1;
         let Some(stream) = self.streams.get_mut(&cursor.stream) else { return };
-        if is_like_others(from) {
+        if is_up_to_date(from) {
             let shared = stream.shared.insert(group_id, id).filter(|shared| *shared != id);
-            let is_there = |cursor: &&mut Cursor| {
-                cursor.state == CursorState::Idle && is_like_others(cursor.from)
+            let exists = |cursor: &&mut Cursor| {
+                cursor.state == CursorState::Idle && is_up_to_date(cursor.from)
             };
             if let Some(shared) = shared
-                && self.cursors.get_mut(&shared).filter(is_there).is_some()
+                && self.cursors.get_mut(&shared).filter(exists).is_some()
             {
                 stream.shared.insert(group_id, shared);
                 return self.join(id, shared);
@@ -428,8 +428,8 @@ impl Hub {
         let Some(joining) = self.cursors.remove(&id) else { return };
         let Some(cursor) = self.cursors.get_mut(&shared) else { return };
         for watcher in joining.watchers {
-            let place = cursor.watchers.partition_point(|other| *other < watcher);
-            cursor.watchers.insert(place, watcher);
+            let location = cursor.watchers.partition_point(|other| *other < watcher);
+            cursor.watchers.insert(location, watcher);
             if let Some(watcher) = self.watchers.get_mut(&watcher) {
                 watcher.cursor = shared;
             }
@@ -438,11 +438,11 @@ impl Hub {
     }
 
     /// Removes the events that all cursors have taken from the front of a log.
-    fn forget_taken(&mut self, id: u64) {
+    fn remove_taken(&mut self, id: u64) {
         let Some(group) = self.groups.get(&id) else { return };
         let taken = group.log.iter().take_while(|logged| logged.left == 0).count() as u64;
         let upto = group.first + taken;
-        self.forget(id, upto);
+        self.remove_before(id, upto);
     }
 
     /// Returns the revision up to which all watchers of a stream have received their events, or
@@ -503,8 +503,8 @@ impl Hub {
         let Some(watcher) = self.watchers.remove(&id) else { return };
         let Some(cursor) = self.cursors.get_mut(&watcher.cursor) else { return };
         let (stream_id, group_id) = (cursor.stream, cursor.group);
-        if let Ok(place) = cursor.watchers.binary_search(&id) {
-            cursor.watchers.remove(place);
+        if let Ok(location) = cursor.watchers.binary_search(&id) {
+            cursor.watchers.remove(location);
         }
         let is_last = cursor.watchers.is_empty();
         if is_last {
@@ -546,7 +546,7 @@ impl Hub {
         group.followers -= 1;
         group.log_from(next).for_each(|logged| logged.left -= 1);
         let group = cursor.group;
-        self.forget_taken(group);
+        self.remove_taken(group);
     }
 
     fn set_reading(&mut self, id: u64, is_reading: bool) {

@@ -82,14 +82,14 @@ impl Spans {
             self.single.remove(key);
             return;
         }
-        let is_it = |interval: &Interval| interval.group == Some(group);
-        if let Some(at) = self.recent.iter().position(is_it) {
+        let is_match = |interval: &Interval| interval.group == Some(group);
+        if let Some(at) = self.recent.iter().position(is_match) {
             self.recent.swap_remove(at);
             return;
         }
         let from = self.sorted.partition_point(|node| node.interval.first < key);
         let mut rest = self.sorted.iter_mut().skip(from);
-        if let Some(node) = rest.find(|node| is_it(&node.interval)) {
+        if let Some(node) = rest.find(|node| is_match(&node.interval)) {
             node.interval.group = None;
             self.removed += 1;
         }

@@ -35,15 +35,15 @@ impl Random {
 }
 
 /// A store and the reference history of its writes.
-struct World {
+struct Harness {
     store: Store,
     index: u64,
     content: BTreeMap<Bytes, Bytes>,
-    truth: Vec<Seen>,
+    reference: Vec<Seen>,
     random: Random,
 }
 
-impl World {
+impl Harness {
     fn new(seed: u64) -> Self {
         let options = StoreOptions {
             background: false,
@@ -53,8 +53,8 @@ impl World {
         };
         let store = Store::in_memory(options).unwrap();
         store.watchers().hub.lock().bytes_max = 4_000;
-        let (content, truth) = (BTreeMap::new(), Vec::new());
-        Self { store, index: 0, content, truth, random: Random(seed) }
+        let (content, reference) = (BTreeMap::new(), Vec::new());
+        Self { store, index: 0, content, reference, random: Random(seed) }
     }
 
     fn apply(&mut self, request: Request) {
@@ -69,7 +69,7 @@ impl World {
         let mut success = Vec::new();
         let deleted = self.random.key();
         if let Some(old) = self.content.remove(&deleted) {
-            self.truth.push((revision, deleted.clone(), Bytes::new(), Some(old)));
+            self.reference.push((revision, deleted.clone(), Bytes::new(), Some(old)));
         }
         let delete = DeleteRangeRequest { key: deleted.clone(), ..DeleteRangeRequest::default() };
         success.push(RequestOp::DeleteRange(delete));
@@ -80,7 +80,7 @@ impl World {
             }
             let value = Bytes::from(format!("{revision}-{number}"));
             let old = self.content.insert(key.clone(), value.clone());
-            self.truth.push((revision, key.clone(), value.clone(), old));
+            self.reference.push((revision, key.clone(), value.clone(), old));
             success.push(RequestOp::Put(PutRequest { key, value, ..PutRequest::default() }));
         }
         self.apply(Request::Txn(TxnRequest { success, ..TxnRequest::default() }));
@@ -99,7 +99,7 @@ struct Watched {
     request: WatchRequest,
     /// The first revision that the watcher must receive.
     from: i64,
-    told: Vec<Seen>,
+    received: Vec<Seen>,
 }
 
 impl Client {
@@ -116,7 +116,7 @@ impl Client {
     fn watch(&mut self, store: &Store, request: WatchRequest) {
         let (id, revision) = store.watch(&self.stream, &request).unwrap();
         let from = if 0 < request.start_revision { request.start_revision } else { revision + 1 };
-        self.watchers.insert(id, Watched { request, from, told: Vec::new() });
+        self.watchers.insert(id, Watched { request, from, received: Vec::new() });
     }
 
     /// Processes one notification. Returns `false` if there is none.
@@ -127,41 +127,42 @@ impl Client {
             None => return false,
             Some(Told::Events(ids, events)) => {
                 assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
-                ids.into_iter().for_each(|id| self.hear(id, &events));
+                ids.into_iter().for_each(|id| self.receive(id, &events));
             }
             Some(Told::Behind(id)) => {
                 let missed = store.read_missed(id, 300).unwrap();
                 self.stream.go_on(id, &missed);
-                self.hear(id, &missed.events);
+                self.receive(id, &missed.events);
             }
         }
         true
     }
 
-    fn hear(&mut self, id: WatcherId, events: &[Arc<WatchEvent>]) {
+    fn receive(&mut self, id: WatcherId, events: &[Arc<WatchEvent>]) {
         let watched = self.watchers.get_mut(&id).unwrap();
-        let last = watched.told.last().map_or(0, |seen| seen.0);
+        let last = watched.received.last().map_or(0, |seen| seen.0);
         if let Some(first) = events.first() {
             assert!(last < first.kv.mod_revision, "a revision must not be split");
         }
         let wants_prev = watched.request.prev_kv;
         // Another watcher of the same keys may have requested previous values.
-        watched.told.extend(events.iter().map(|event| {
+        watched.received.extend(events.iter().map(|event| {
             let (at, key, value, prev) = seen(event);
             (at, key, value, prev.filter(|_| wants_prev))
         }));
     }
 
-    fn check(&self, truth: &[Seen]) {
-        for Watched { request, from, told } in self.watchers.values() {
+    fn check(&self, reference: &[Seen]) {
+        for Watched { request, from, received } in self.watchers.values() {
             let span = Span::new(&request.key, &request.range_end);
-            let expected = truth.iter().filter(|seen| *from <= seen.0 && span.contains(&seen.1));
+            let expected =
+                reference.iter().filter(|seen| *from <= seen.0 && span.contains(&seen.1));
             let expected: Vec<Seen> = expected
                 .map(|(at, key, value, prev)| {
                     (*at, key.clone(), value.clone(), prev.clone().filter(|_| request.prev_kv))
                 })
                 .collect();
-            assert_eq!(*told, expected, "{request:?} from {from}");
+            assert_eq!(*received, expected, "{request:?} from {from}");
         }
     }
 }
@@ -172,21 +173,21 @@ impl Client {
 fn every_watcher_receives_each_event_exactly_once() {
     let (mut behind, mut idle) = (0, 0);
     for seed in 0..40 {
-        let mut world = World::new(seed);
-        let mut clients: Vec<Client> = (0..3).map(|_| Client::new(&world.store)).collect();
+        let mut harness = Harness::new(seed);
+        let mut clients: Vec<Client> = (0..3).map(|_| Client::new(&harness.store)).collect();
         for _ in 0..400 {
-            let client = usize::try_from(world.random.below(3)).unwrap();
-            match world.random.below(20) {
+            let client = usize::try_from(harness.random.below(3)).unwrap();
+            match harness.random.below(20) {
                 0 => {
                     let range_end = [Bytes::new(), "k5".into(), Bytes::from_static(b"\0")];
                     let range_end =
-                        range_end[usize::try_from(world.random.below(3)).unwrap()].clone();
-                    let key = if range_end.is_empty() { world.random.key() } else { "k1".into() };
-                    let revision = u64::try_from(world.store.revision()).unwrap();
-                    let start_revision = i64::try_from(world.random.below(revision + 4)).unwrap();
-                    let prev_kv = world.random.below(2) == 0;
+                        range_end[usize::try_from(harness.random.below(3)).unwrap()].clone();
+                    let key = if range_end.is_empty() { harness.random.key() } else { "k1".into() };
+                    let revision = u64::try_from(harness.store.revision()).unwrap();
+                    let start_revision = i64::try_from(harness.random.below(revision + 4)).unwrap();
+                    let prev_kv = harness.random.below(2) == 0;
                     let request = WatchRequest { key, range_end, start_revision, prev_kv };
-                    clients[client].watch(&world.store, request);
+                    clients[client].watch(&harness.store, request);
                 }
                 1 => {
                     if let Some((&id, _)) = clients[client].watchers.first_key_value() {
@@ -194,25 +195,25 @@ fn every_watcher_receives_each_event_exactly_once() {
                         clients[client].watchers.remove(&id);
                     }
                 }
-                2 => world.store.flush().unwrap(),
-                3..=11 => world.write(),
+                2 => harness.store.flush().unwrap(),
+                3..=11 => harness.write(),
                 // The first client is slower than the others.
-                _ if client != 0 || world.random.below(6) == 0 => {
-                    while clients[client].take(&world.store) && world.random.below(4) != 0 {}
+                _ if client != 0 || harness.random.below(6) == 0 => {
+                    while clients[client].take(&harness.store) && harness.random.below(4) != 0 {}
                 }
                 _ => {}
             }
         }
         for client in &mut clients {
-            while client.take(&world.store) {}
-            client.check(&world.truth);
-            assert_eq!(client.stream.synced(), Some(world.store.revision()));
+            while client.take(&harness.store) {}
+            client.check(&harness.reference);
+            assert_eq!(client.stream.synced(), Some(harness.store.revision()));
             idle += usize::from(client.stream.take(300).is_none());
             behind += client.woken.load(Ordering::Relaxed);
         }
         drop(clients);
-        assert_eq!(world.store.watcher_count(), 0);
-        let hub = format!("{:?}", world.store.watchers().hub.lock());
+        assert_eq!(harness.store.watcher_count(), 0);
+        let hub = format!("{:?}", harness.store.watchers().hub.lock());
         assert!(hub.contains("watchers: 0"), "{hub}");
     }
     assert!(0 < behind && 0 < idle);
@@ -221,31 +222,31 @@ fn every_watcher_receives_each_event_exactly_once() {
 /// Watchers also receive the writes that a snapshot contains and this store never applied.
 #[test]
 fn watchers_receive_the_events_of_a_restored_snapshot() {
-    let (mut world, mut ahead) = (World::new(1), World::new(1));
+    let (mut harness, mut ahead) = (Harness::new(1), Harness::new(1));
     for _ in 0..5 {
-        world.write();
+        harness.write();
         ahead.write();
     }
-    let mut client = Client::new(&world.store);
+    let mut client = Client::new(&harness.store);
     let all = || WatchRequest { key: "k".into(), range_end: "l".into(), ..WatchRequest::default() };
-    client.watch(&world.store, all());
-    client.watch(&world.store, WatchRequest { start_revision: 3, prev_kv: true, ..all() });
-    world.write();
-    while client.take(&world.store) {}
+    client.watch(&harness.store, all());
+    client.watch(&harness.store, WatchRequest { start_revision: 3, prev_kv: true, ..all() });
+    harness.write();
+    while client.take(&harness.store) {}
     (0..30).for_each(|_| ahead.write());
     let mut snapshot = Vec::new();
     ahead.store.snapshot().unwrap().write_to(&mut snapshot).unwrap();
     let before = client.woken.load(Ordering::Relaxed);
-    world.store.restore((ahead.index, 1), &mut &snapshot[..]).unwrap();
+    harness.store.restore((ahead.index, 1), &mut &snapshot[..]).unwrap();
     assert!(before < client.woken.load(Ordering::Relaxed));
-    while client.take(&world.store) {}
-    client.check(&ahead.truth);
+    while client.take(&harness.store) {}
+    client.check(&ahead.reference);
 
-    world.index = ahead.index;
-    (world.content, world.truth) = (ahead.content, ahead.truth);
-    world.write();
-    while client.take(&world.store) {}
-    client.check(&world.truth);
+    harness.index = ahead.index;
+    (harness.content, harness.reference) = (ahead.content, ahead.reference);
+    harness.write();
+    while client.take(&harness.store) {}
+    client.check(&harness.reference);
 }
 
 /// A client resumes from a member that was ahead of this one. This member then catches up, either
@@ -253,27 +254,27 @@ fn watchers_receive_the_events_of_a_restored_snapshot() {
 #[test]
 fn a_watcher_at_a_future_revision_receives_no_earlier_events() {
     for by_snapshot in [false, true] {
-        let (mut world, mut ahead) = (World::new(1), World::new(1));
-        (0..5).for_each(|_| world.write());
-        let mut client = Client::new(&world.store);
-        let later = world.store.revision() + 100;
+        let (mut harness, mut ahead) = (Harness::new(1), Harness::new(1));
+        (0..5).for_each(|_| harness.write());
+        let mut client = Client::new(&harness.store);
+        let later = harness.store.revision() + 100;
         let all =
             WatchRequest { key: "k".into(), range_end: "l".into(), ..WatchRequest::default() };
-        client.watch(&world.store, WatchRequest { start_revision: later, ..all });
+        client.watch(&harness.store, WatchRequest { start_revision: later, ..all });
         if by_snapshot {
             (0..90).for_each(|_| ahead.write());
             let mut snapshot = Vec::new();
             ahead.store.snapshot().unwrap().write_to(&mut snapshot).unwrap();
-            world.store.restore((ahead.index, 1), &mut &snapshot[..]).unwrap();
-            world.index = ahead.index;
-            (world.content, world.truth) = (ahead.content, ahead.truth);
+            harness.store.restore((ahead.index, 1), &mut &snapshot[..]).unwrap();
+            harness.index = ahead.index;
+            (harness.content, harness.reference) = (ahead.content, ahead.reference);
         } else {
-            (0..90).for_each(|_| world.write());
+            (0..90).for_each(|_| harness.write());
         }
-        while client.take(&world.store) {}
-        (0..20).for_each(|_| world.write());
-        while client.take(&world.store) {}
-        client.check(&world.truth);
+        while client.take(&harness.store) {}
+        (0..20).for_each(|_| harness.write());
+        while client.take(&harness.store) {}
+        client.check(&harness.reference);
     }
 }
 
@@ -281,68 +282,68 @@ fn a_watcher_at_a_future_revision_receives_no_earlier_events() {
 /// limit.
 #[test]
 fn watchers_of_a_stream_share_notifications() {
-    let mut world = World::new(4);
-    let mut client = Client::new(&world.store);
+    let mut harness = Harness::new(4);
+    let mut client = Client::new(&harness.store);
     let all = || WatchRequest { key: "k".into(), range_end: "l".into(), ..WatchRequest::default() };
-    (0..3).for_each(|_| client.watch(&world.store, all()));
-    client.watch(&world.store, WatchRequest { key: "k".into(), ..WatchRequest::default() });
-    client.watch(&world.store, WatchRequest { start_revision: 100, ..all() });
-    while client.take(&world.store) {}
-    let mut told = |bytes_max| {
+    (0..3).for_each(|_| client.watch(&harness.store, all()));
+    client.watch(&harness.store, WatchRequest { key: "k".into(), ..WatchRequest::default() });
+    client.watch(&harness.store, WatchRequest { start_revision: 100, ..all() });
+    while client.take(&harness.store) {}
+    let mut received = |bytes_max| {
         let put = PutRequest { key: "k1".into(), ..PutRequest::default() };
-        world.apply(Request::Put(put));
-        let mut told = Vec::new();
+        harness.apply(Request::Put(put));
+        let mut received = Vec::new();
         while let Some(Told::Events(ids, events)) = client.stream.take(bytes_max) {
             assert!(!events.is_empty());
-            told.push(ids.len());
+            received.push(ids.len());
         }
-        told
+        received
     };
-    assert_eq!(told(1 << 20), [3]);
-    assert_eq!(told(600), [1, 1, 1]);
-    assert_eq!(told(1 << 20), [3], "the cursors must merge again");
+    assert_eq!(received(1 << 20), [3]);
+    assert_eq!(received(600), [1, 1, 1]);
+    assert_eq!(received(1 << 20), [3], "the cursors must merge again");
 }
 
 #[test]
 fn watch_counts_include_lagging_watchers_and_pending_events() {
-    let mut world = World::new(3);
-    (0..5).for_each(|_| world.write());
-    let mut client = Client::new(&world.store);
+    let mut harness = Harness::new(3);
+    (0..5).for_each(|_| harness.write());
+    let mut client = Client::new(&harness.store);
     let all = || WatchRequest { key: "k".into(), range_end: "l".into(), ..WatchRequest::default() };
-    client.watch(&world.store, all());
-    client.watch(&world.store, WatchRequest { start_revision: 2, ..all() });
-    let counts = world.store.watch_counts();
+    client.watch(&harness.store, all());
+    client.watch(&harness.store, WatchRequest { start_revision: 2, ..all() });
+    let counts = harness.store.watch_counts();
     assert_eq!(
         (counts.streams, counts.watchers, counts.behind),
         (1, 2, 1),
         "one watcher is behind"
     );
-    world.write();
-    assert!(0 < world.store.watch_counts().pending_events);
-    while client.take(&world.store) {}
-    let counts = world.store.watch_counts();
+    harness.write();
+    assert!(0 < harness.store.watch_counts().pending_events);
+    while client.take(&harness.store) {}
+    let counts = harness.store.watch_counts();
     assert_eq!((counts.behind, counts.pending_events), (0, 0));
 }
 
 /// A deletion is small in the history, and large with the value that it has deleted.
 #[test]
 fn previous_values_count_towards_the_size_of_a_history_read() {
-    let mut world = World::new(1);
+    let mut harness = Harness::new(1);
     for number in 10..50 {
         let (key, value) = (format!("k{number}").into(), vec![0; 1_000].into());
-        world.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+        harness.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
     }
-    let start_revision = world.store.revision() + 1;
+    let start_revision = harness.store.revision() + 1;
     for tens in 1..5 {
         let (key, range_end) = (format!("k{tens}").into(), format!("k{}", tens + 1).into());
-        world.apply(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
+        harness.apply(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
     }
-    let mut client = Client::new(&world.store);
+    let mut client = Client::new(&harness.store);
     let (key, range_end) = ("k".into(), "l".into());
-    client.watch(&world.store, WatchRequest { key, range_end, start_revision, prev_kv: true });
+    client.watch(&harness.store, WatchRequest { key, range_end, start_revision, prev_kv: true });
     let mut counts = Vec::new();
     while let Some(Told::Behind(id)) = client.stream.take(15_000) {
-        let missed = world.store.read_missed(id, 15_000).unwrap();
+        let missed = harness.store.read_missed(id, 15_000).unwrap();
         counts.push(missed.events.len());
         client.stream.go_on(id, &missed);
     }
@@ -351,85 +352,86 @@ fn previous_values_count_towards_the_size_of_a_history_read() {
 
 #[test]
 fn compacted_events_are_not_delivered() {
-    let mut world = World::new(2);
-    (0..10).for_each(|_| world.write());
-    let revision = world.store.revision();
-    world.apply(Request::Compact(CompactRequest { revision: revision - 2, physical: false }));
-    let mut client = Client::new(&world.store);
+    let mut harness = Harness::new(2);
+    (0..10).for_each(|_| harness.write());
+    let revision = harness.store.revision();
+    harness.apply(Request::Compact(CompactRequest { revision: revision - 2, physical: false }));
+    let mut client = Client::new(&harness.store);
     let from = |start_revision| WatchRequest {
         key: "k".into(),
         range_end: "l".into(),
         start_revision,
         prev_kv: false,
     };
-    let refused = world.store.watch(&client.stream, &from(revision - 3));
-    assert!(matches!(refused, Err(StoreError::Compacted)), "{refused:?}");
-    client.watch(&world.store, from(revision - 1));
-    while client.take(&world.store) {}
-    client.check(&world.truth);
+    let rejected = harness.store.watch(&client.stream, &from(revision - 3));
+    assert!(matches!(rejected, Err(StoreError::Compacted)), "{rejected:?}");
+    client.watch(&harness.store, from(revision - 1));
+    while client.take(&harness.store) {}
+    client.check(&harness.reference);
 
     // The history is compacted before the watcher reads it.
-    client.watch(&world.store, from(revision - 1));
+    client.watch(&harness.store, from(revision - 1));
     let Some(Told::Behind(id)) = client.stream.take(300) else {
         panic!("the watcher must be behind")
     };
-    world.write();
-    let revision = world.store.revision();
-    world.apply(Request::Compact(CompactRequest { revision, physical: false }));
-    let refused = world.store.read_missed(id, 300);
-    assert!(matches!(refused, Err(StoreError::Compacted)), "{refused:?}");
+    harness.write();
+    let revision = harness.store.revision();
+    harness.apply(Request::Compact(CompactRequest { revision, physical: false }));
+    let rejected = harness.store.read_missed(id, 300);
+    assert!(matches!(rejected, Err(StoreError::Compacted)), "{rejected:?}");
 }
 
 /// Unwatched writes make each batch switch from the scan to the index lookup.
 #[test]
 fn sparse_history_is_delivered_exactly_once_despite_cancellations() {
     for seed in 0..20 {
-        let mut world = World::new(seed);
+        let mut harness = Harness::new(seed);
         for _ in 0..150 {
-            match world.random.below(10) {
-                0 => world.store.flush().unwrap(),
+            match harness.random.below(10) {
+                0 => harness.store.flush().unwrap(),
                 1..=3 => {
                     let (key, value) = ("other".into(), vec![0; 40_000].into());
-                    world.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+                    harness.apply(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
                 }
-                _ => world.write(),
+                _ => harness.write(),
             }
         }
-        let start_revision = i64::try_from(2 + world.random.below(40)).unwrap();
+        let start_revision = i64::try_from(2 + harness.random.below(40)).unwrap();
         let revision = start_revision - 1;
-        world.apply(Request::Compact(CompactRequest { revision, physical: false }));
-        world.store.flush().unwrap();
-        while seed % 2 == 0 && world.store.compact_step().unwrap() {}
-        let mut client = Client::new(&world.store);
+        harness.apply(Request::Compact(CompactRequest { revision, physical: false }));
+        harness.store.flush().unwrap();
+        while seed % 2 == 0 && harness.store.compact_step().unwrap() {}
+        let mut client = Client::new(&harness.store);
         for (key, range_end) in [("k1", ""), ("k", "l"), ("k2", "k5"), ("k5", "k2")] {
             let (key, range_end, prev_kv) = (key.into(), range_end.into(), seed % 3 == 0);
-            client.watch(&world.store, WatchRequest { key, range_end, start_revision, prev_kv });
+            client.watch(&harness.store, WatchRequest { key, range_end, start_revision, prev_kv });
         }
         while let Some(Told::Behind(id)) = client.stream.take(300) {
-            let steps = Cell::new(world.random.below(200));
+            let steps = Cell::new(harness.random.below(200));
             let is_wanted = || 0 < steps.replace(steps.get().saturating_sub(1));
-            let bytes_max = 1 << (8 + world.random.below(9));
+            let bytes_max = 1 << (8 + harness.random.below(9));
             let bounds = ReadBounds { bytes_max, is_wanted: &is_wanted };
-            let missed = world.store.read_missed_within(id, bounds).unwrap();
+            let missed = harness.store.read_missed_within(id, bounds).unwrap();
             client.stream.go_on(id, &missed);
-            client.hear(id, &missed.events);
+            client.receive(id, &missed.events);
         }
-        client.check(&world.truth);
+        client.check(&harness.reference);
     }
 }
 
 #[test]
 fn a_canceled_history_read_stops_at_once() {
-    let mut world = World::new(1);
-    (0..10).for_each(|_| world.write());
-    let mut client = Client::new(&world.store);
+    let mut harness = Harness::new(1);
+    (0..10).for_each(|_| harness.write());
+    let mut client = Client::new(&harness.store);
     let (key, range_end) = ("k".into(), "l".into());
-    client.watch(&world.store, WatchRequest { key, range_end, start_revision: 2, prev_kv: false });
+    client
+        .watch(&harness.store, WatchRequest { key, range_end, start_revision: 2, prev_kv: false });
     let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("the watcher is behind") };
     let canceled = ReadBounds { is_wanted: &|| false, ..ReadBounds::NONE };
-    let missed = world.store.read_missed_within(id, canceled).unwrap();
+    let missed = harness.store.read_missed_within(id, canceled).unwrap();
     assert!(missed.events.is_empty() && !missed.is_complete());
     client.stream.go_on(id, &missed);
-    while client.take(&world.store) {}
-    client.check(&world.truth);
+    while client.take(&harness.store) {}
+    client.check(&harness.reference);
 }

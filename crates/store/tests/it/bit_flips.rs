@@ -8,7 +8,7 @@ use kontiki_store::{Fatal, LeaseCommand, OpenError, Store, StoreCommand, StoreOp
 
 use crate::support::{
     apply_compact, apply_put, compact_fully,
-    observed::{Question, Truth},
+    observed::{ObservedState, Query},
     quiet,
     small::{DIR, End, Frame, Small, durable_mark, files, frames, number, open},
 };
@@ -106,30 +106,30 @@ fn check_outcome(
     outcome: Outcome,
     turn: usize,
 ) {
-    let place = || format!("{} byte {byte}: {outcome:?}", path.display());
+    let context = || format!("{} byte {byte}: {outcome:?}", path.display());
     let store = match (open(disk), outcome) {
         (Err(OpenError::Damaged { path: reported, offset, .. }), Outcome::Rejected) => {
-            assert_eq!(reported, path, "{}", place());
-            assert!(offset <= byte as u64, "{}, reported at {offset}", place());
+            assert_eq!(reported, path, "{}", context());
+            assert!(offset <= byte as u64, "{}, reported at {offset}", context());
             return;
         }
         (Ok(store), Outcome::Truncated(_) | Outcome::Found | Outcome::Harmless) => store,
-        (Ok(store), Outcome::Rejected) => panic!("{}, opened at {:?}", place(), store.applied()),
-        (Err(error), _) => panic!("{}, refused: {error}", place()),
+        (Ok(store), Outcome::Rejected) => panic!("{}, opened at {:?}", context(), store.applied()),
+        (Err(error), _) => panic!("{}, refused: {error}", context()),
     };
     if let Outcome::Truncated(applied) = outcome {
-        assert!(Truth::of(&store).unwrap() == small.truths[&applied], "{}", place());
+        assert!(ObservedState::of(&store).unwrap() == small.references[&applied], "{}", context());
         check_writable(store, disk);
         return;
     }
-    let question = Question::ALL[turn % Question::ALL.len()];
-    match small.truth().check(&store, question) {
+    let query = Query::ALL[turn % Query::ALL.len()];
+    match small.reference().check(&store, query) {
         Ok(()) => {}
         Err(Fatal::Corrupt { file, offset, .. }) if outcome == Outcome::Found => {
-            assert_eq!(file, path, "{}", place());
-            assert!(offset <= byte as u64, "{}, reported at {offset}", place());
+            assert_eq!(file, path, "{}", context());
+            assert!(offset <= byte as u64, "{}, reported at {offset}", context());
         }
-        Err(error) => panic!("{}, asked for {question:?}: {error}", place()),
+        Err(error) => panic!("{}, asked for {query:?}: {error}", context()),
     }
 }
 
@@ -137,10 +137,10 @@ fn check_outcome(
 fn check_writable(store: Store, disk: &SimDisk) {
     apply_put(&store, "b", "after all");
     store.flush().unwrap();
-    let truth = Truth::of(&store).unwrap();
+    let reference = ObservedState::of(&store).unwrap();
     drop(store);
     disk.crash(1);
-    assert!(Truth::of(&open(disk).unwrap()).unwrap() == truth);
+    assert!(ObservedState::of(&open(disk).unwrap()).unwrap() == reference);
 }
 
 /// Corrupts every byte of every file, and returns the count of each outcome.
@@ -168,8 +168,8 @@ fn sweep(small: &Small, disk: &SimDisk) -> BTreeMap<&'static str, u32> {
 }
 
 fn assert_seen(outcomes: &BTreeMap<&'static str, u32>, expected: &[&str]) {
-    let often = outcomes.iter().filter(|(_, count)| 100 < **count).map(|(name, _)| *name);
-    assert_eq!(often.collect::<Vec<_>>(), expected, "{outcomes:?}");
+    let repeated_ranges = outcomes.iter().filter(|(_, count)| 100 < **count).map(|(name, _)| *name);
+    assert_eq!(repeated_ranges.collect::<Vec<_>>(), expected, "{outcomes:?}");
 }
 
 /// After a kill, only data that was not known to be durable may be truncated.
@@ -219,30 +219,30 @@ fn truncate_everywhere(small: &Small, disk: &SimDisk) {
         for len in 0..disk.content(path).len() {
             let disk = disk.fork();
             disk.cut(path, len as u64);
-            let place = || format!("{} cut at {len}", path.display());
+            let context = || format!("{} cut at {len}", path.display());
             let torn = (*path == map.last && map.durable_end <= len)
                 .then(|| frames.iter().find(|frame| len < frame.end).unwrap());
             match (open(&disk), torn) {
                 (Err(OpenError::Damaged { .. }), None) => {}
                 (Ok(store), Some(torn)) => {
                     let applied = map.before(torn.seq);
-                    let truth = Truth::of(&store).unwrap();
-                    assert!(truth == small.truths[&applied], "{}", place());
+                    let reference = ObservedState::of(&store).unwrap();
+                    assert!(reference == small.references[&applied], "{}", context());
                     check_writable(store, &disk);
                 }
                 // The checkpoint covers the truncated part. A read either does not need it, or
                 // reports the corruption.
                 (Ok(store), None) if map.checkpoint.is_some() && *path != map.last => {
-                    let question = Question::ALL[len % Question::ALL.len()];
-                    if let Err(error) = small.truth().check(&store, question) {
+                    let query = Query::ALL[len % Query::ALL.len()];
+                    if let Err(error) = small.reference().check(&store, query) {
                         let is_named =
                             matches!(&error, Fatal::Corrupt { file, .. } if file == path);
-                        assert!(is_named, "{}: {error}", place());
+                        assert!(is_named, "{}: {error}", context());
                     }
                 }
                 (opened, torn) => {
                     let opened = opened.map(|store| store.applied());
-                    panic!("{}: {opened:?}, where {torn:?} is torn", place());
+                    panic!("{}: {opened:?}, where {torn:?} is torn", context());
                 }
             }
         }
@@ -316,7 +316,7 @@ fn the_lease_listing_is_not_treated_as_a_torn_tail() {
         let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
         let grant = StoreCommand::Lease(LeaseCommand::Grant { id: 7, ttl: 10 });
         store.apply_commands(&[(1, 1, grant)], (1, 1)).unwrap();
-        let mut refused = 0;
+        let mut rejected = 0;
         for n in 0..30 {
             apply_put(&store, ["a", "b"][n % 2], &"v".repeat(150));
             if n % 5 == 0 {
@@ -334,12 +334,12 @@ fn the_lease_listing_is_not_treated_as_a_torn_tail() {
                         let has_lease = !store.leases().is_empty();
                         assert_eq!(has_lease, 0 < store.applied().0, "{:?}", store.applied());
                     }
-                    Err(OpenError::Damaged { .. }) => refused += 1,
+                    Err(OpenError::Damaged { .. }) => rejected += 1,
                     Err(error) => panic!("{error}"),
                 }
             }
         }
-        assert!(0 < refused);
+        assert!(0 < rejected);
     }
 }
 
@@ -399,9 +399,9 @@ fn a_broken_frame_before_an_unreadable_one_is_corruption() {
             disk.make_unreadable(path, proof.start as u64..proof.end as u64);
         }
         let opened = open(&disk).map(|store| store.applied());
-        let is_refused =
+        let is_rejected =
             matches!(&opened, Err(OpenError::Damaged { path: reported, .. }) if reported == path);
-        assert!(is_refused, "readable: {is_readable}, {opened:?}");
+        assert!(is_rejected, "readable: {is_readable}, {opened:?}");
     }
 }
 

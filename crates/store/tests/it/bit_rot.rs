@@ -11,7 +11,7 @@ use kontiki_store::{Fatal, OpenError, ScrubCursor, Store};
 
 use crate::support::{
     apply_compact, apply_put,
-    observed::{Question, Truth},
+    observed::{ObservedState, Query},
     small::{End, Small, files, open},
 };
 
@@ -27,16 +27,16 @@ fn maintain(store: Store) -> Result<(), Fatal> {
 }
 
 /// Returns the resulting state of an intact store.
-fn state_after_maintenance(small: &Small) -> Truth {
+fn state_after_maintenance(small: &Small) -> ObservedState {
     let disk = small.disk.fork();
     maintain(open(&disk).unwrap()).unwrap();
     disk.kill();
-    Truth::of(&open(&disk).unwrap()).unwrap()
+    ObservedState::of(&open(&disk).unwrap()).unwrap()
 }
 
 /// Runs maintenance on a corrupt store and reopens it. Any step may detect the corruption, but must
 /// report the right file, and must neither copy nor hide it.
-fn check_maintenance(store: Store, disk: &SimDisk, path: &Path, expected: &Truth) {
+fn check_maintenance(store: Store, disk: &SimDisk, path: &Path, expected: &ObservedState) {
     match maintain(store) {
         Ok(()) => {}
         Err(Fatal::Corrupt { file, .. }) => {
@@ -47,8 +47,8 @@ fn check_maintenance(store: Store, disk: &SimDisk, path: &Path, expected: &Truth
     }
     disk.kill();
     match open(disk) {
-        Ok(store) => match Truth::of(&store) {
-            Ok(truth) => assert!(truth == *expected, "{}", path.display()),
+        Ok(store) => match ObservedState::of(&store) {
+            Ok(reference) => assert!(reference == *expected, "{}", path.display()),
             Err(Fatal::Corrupt { file, .. }) => assert_eq!(file, path),
             Err(error) => panic!("{}: {error}", path.display()),
         },
@@ -66,15 +66,15 @@ fn bit_rot_in_an_open_store_is_neither_served_nor_copied() {
     for path in small.disk.files() {
         let is_read = path.extension().is_some_and(|extension| extension == "seg");
         for at in 0..small.disk.content(&path).len() {
-            for turn in 0..=Question::ALL.len() {
+            for turn in 0..=Query::ALL.len() {
                 let disk = small.disk.fork();
                 let store = open(&disk).unwrap();
                 disk.flip_bit(&path, (at * 8 + (at + turn) % 8) as u64);
-                let Some(question) = Question::ALL.get(turn) else {
+                let Some(query) = Query::ALL.get(turn) else {
                     check_maintenance(store, &disk, &path, &after);
                     continue;
                 };
-                match small.truth().check(&store, *question) {
+                match small.reference().check(&store, *query) {
                     Ok(()) => harmless += 1,
                     Err(Fatal::Corrupt { file, offset, .. }) if is_read => {
                         assert_eq!(file, path);
@@ -161,18 +161,18 @@ fn corruption_found_by_a_history_scan_closes_the_store() {
 fn unreadable_data_is_reported_and_never_skipped() {
     let small = Small::new(End::KilledLater);
     let after = state_after_maintenance(&small);
-    let (mut found, mut refused, mut cut) = (0, 0, 0);
+    let (mut found, mut rejected, mut cut) = (0, 0, 0);
     let last = files(&small.disk, "seg").pop().unwrap();
     for path in small.disk.files() {
         let len = small.disk.content(&path).len() as u64;
         for start in (0..len).step_by(24) {
-            for turn in 0..=Question::ALL.len() {
+            for turn in 0..=Query::ALL.len() {
                 let disk = small.disk.fork();
                 let store = open(&disk).unwrap();
                 disk.make_unreadable(&path, start..start + 8);
-                match Question::ALL.get(turn) {
+                match Query::ALL.get(turn) {
                     None => check_maintenance(store, &disk, &path, &after),
-                    Some(question) => match small.truth().check(&store, *question) {
+                    Some(query) => match small.reference().check(&store, *query) {
                         Ok(()) => {}
                         Err(Fatal::Corrupt { file, .. }) => {
                             assert_eq!(file, path);
@@ -184,20 +184,23 @@ fn unreadable_data_is_reported_and_never_skipped() {
             }
             let disk = small.disk.fork();
             disk.make_unreadable(&path, start..start + 8);
-            match open(&disk).map(|store| Truth::of(&store)) {
-                Ok(Ok(truth)) if truth == *small.truth() => {}
-                Ok(Ok(truth)) => {
-                    assert!(path == last && small.truths[&truth.applied.0] == truth);
+            match open(&disk).map(|store| ObservedState::of(&store)) {
+                Ok(Ok(reference)) if reference == *small.reference() => {}
+                Ok(Ok(reference)) => {
+                    assert!(path == last && small.references[&reference.applied.0] == reference);
                     cut += 1;
                 }
                 Ok(Err(Fatal::Corrupt { file, .. })) => assert_eq!(file, path),
                 Err(OpenError::Damaged { path: reported, .. }) => {
                     assert_eq!(reported, path);
-                    refused += 1;
+                    rejected += 1;
                 }
                 other => panic!("{} at {start}: {other:?}", path.display()),
             }
         }
     }
-    assert!(100 < found && 10 < refused && 0 < cut, "{found} found, {refused} refused, {cut} cut");
+    assert!(
+        100 < found && 10 < rejected && 0 < cut,
+        "{found} found, {rejected} refused, {cut} cut"
+    );
 }

@@ -25,7 +25,7 @@ fn all() -> RangeRequest {
 }
 
 /// Returns a transaction that reads all keys `times` times.
-fn often(times: usize) -> TxnRequest {
+fn repeated_ranges(times: usize) -> TxnRequest {
     TxnRequest { success: vec![RequestOp::Range(all()); times], ..TxnRequest::default() }
 }
 
@@ -43,8 +43,8 @@ fn a_step_is_measured_in_bytes() {
     assert_eq!(store.range_within(&all(), bounds).unwrap(), read(&store, &all()));
     assert!(20 <= steps.get(), "{} steps", steps.get());
     steps.set(0);
-    let answer = store.txn_read_within(&often(3), bounds).unwrap();
-    assert_eq!(answer, store.txn_read(&often(3)).unwrap());
+    let response = store.txn_read_within(&repeated_ranges(3), bounds).unwrap();
+    assert_eq!(response, store.txn_read(&repeated_ranges(3)).unwrap());
     assert!(60 <= steps.get(), "{} steps", steps.get());
 }
 
@@ -55,13 +55,13 @@ fn an_oversized_response_reports_the_memory_it_needs() {
         let bounds = ReadBounds { bytes_max: 3 * LARGE, ..ReadBounds::NONE };
         for (error, copies) in [
             (store.range_within(&all(), bounds).unwrap_err(), 1),
-            (store.txn_read_within(&often(4), bounds).unwrap_err(), 4),
+            (store.txn_read_within(&repeated_ranges(4), bounds).unwrap_err(), 4),
         ] {
             let StoreError::NeedsRoom { bytes } = error else { panic!("{error}") };
             let values = copies * 10 * LARGE;
             assert!((values..values + values / 10).contains(&bytes), "{bytes} for {values}");
             let bounds = ReadBounds { bytes_max: bytes, ..bounds };
-            assert!(store.txn_read_within(&often(copies), bounds).is_ok());
+            assert!(store.txn_read_within(&repeated_ranges(copies), bounds).is_ok());
         }
         let limited = RangeRequest { limit: 2, ..all() };
         assert_eq!(store.range_within(&limited, bounds).unwrap().kvs.len(), 2);
@@ -74,15 +74,15 @@ fn a_canceled_read_stops_after_the_current_step() {
     for value_cache_bytes in [0, usize::MAX] {
         let store = large_values(10, value_cache_bytes);
         for last in 1..8 {
-            let asked = Cell::new(0);
+            let polls = Cell::new(0);
             let is_wanted = || {
-                asked.set(asked.get() + 1);
-                asked.get() < last
+                polls.set(polls.get() + 1);
+                polls.get() < last
             };
             let bounds = ReadBounds { is_wanted: &is_wanted, ..ReadBounds::NONE };
             let error = store.range_within(&all(), bounds).unwrap_err();
             assert!(matches!(error, StoreError::Unwanted), "{error}");
-            assert_eq!(asked.get(), last);
+            assert_eq!(polls.get(), last);
         }
     }
 }
@@ -92,10 +92,10 @@ fn try_get_serves_only_short_cached_values() {
     let store = store();
     apply_put(&store, "short", "v");
     apply_put(&store, "long", &"v".repeat(LARGE));
-    let at_hand = |key: &str| store.try_get(&range(key, "")).map(Result::unwrap);
-    assert_eq!(at_hand("short").unwrap(), read(&store, &range("short", "")));
-    assert_eq!(at_hand("none").unwrap().count, 0);
-    assert!(at_hand("long").is_none());
+    let in_memory = |key: &str| store.try_get(&range(key, "")).map(Result::unwrap);
+    assert_eq!(in_memory("short").unwrap(), read(&store, &range("short", "")));
+    assert_eq!(in_memory("none").unwrap().count, 0);
+    assert!(in_memory("long").is_none());
     assert!(store.try_get(&all()).is_none());
     assert!(large_values(1, 0).try_get(&range("000", "")).is_none());
 }

@@ -5,15 +5,15 @@ use std::{ops::ControlFlow, path::Path, sync::Arc};
 use kontiki_store::{RangeRequest, RequestOp, Store, StoreOptions};
 
 use crate::support::{
-    PATIENCE, apply_compact, apply_delete, apply_put, apply_txn, compact_fully, delete,
-    disk::MemoryDisk, keys, put, quiet, range, read, read_refusal, store, txn,
+    TIMEOUT, apply_compact, apply_delete, apply_put, apply_txn, compact_fully, delete,
+    disk::MemoryDisk, keys, put, quiet, range, read, read_rejection, store, txn,
 };
 
 #[test]
 fn compact_revisions_must_increase_and_exist() {
     let store = store();
     apply_put(&store, "k", "1");
-    for (revision, answer) in [
+    for (revision, response) in [
         (-2, Err("Compacted")),
         (-1, Err("Compacted")),
         (3, Err("FutureRevision")),
@@ -23,7 +23,7 @@ fn compact_revisions_must_increase_and_exist() {
         (2, Err("Compacted")),
         (1, Err("Compacted")),
     ] {
-        assert_eq!(apply_compact(&store, revision), answer, "{revision}");
+        assert_eq!(apply_compact(&store, revision), response, "{revision}");
     }
     assert_eq!((store.compact_revision(), store.revision()), (2, 2));
 }
@@ -43,7 +43,10 @@ fn compaction_keeps_live_versions_and_removes_the_rest() {
     // Of the five events, a@3, the tombstone b@5 and a@6 remain.
     assert_eq!(before - store.size_in_use_bytes(), 2 * (52 + 2));
     assert_eq!(read(&store, &RangeRequest { revision: 5, ..range("a", "z") }).kvs[0].value, "2");
-    assert_eq!(read_refusal(&store, &RangeRequest { revision: 4, ..range("a", "") }), "Compacted");
+    assert_eq!(
+        read_rejection(&store, &RangeRequest { revision: 4, ..range("a", "") }),
+        "Compacted"
+    );
     apply_compact(&store, 6).unwrap();
     compact_fully(&store);
     assert_eq!(store.size_in_use_bytes(), 52 + 2, "only a@6");
@@ -199,7 +202,7 @@ fn waiting_for_compaction_ends_when_it_is_done() {
         apply_put(&store, &format!("k{}", n % 100), "v");
     }
     apply_compact(&store, store.revision()).unwrap();
-    assert!(store.wait_compacted(store.revision(), PATIENCE));
+    assert!(store.wait_compacted(store.revision(), TIMEOUT));
     assert_eq!(
         store.size_in_use_bytes(),
         (0..100).map(|n| 53 + format!("k{n}").len() as u64).sum::<u64>()

@@ -133,9 +133,9 @@ fn a_flipped_bit_in_an_event_is_never_served() {
     let needle = b"key-of-the-record";
     let places: Vec<usize> =
         (0..file.len() - needle.len()).filter(|at| file[*at..].starts_with(needle)).collect();
-    let is_refused_with = |byte: usize, bit: usize| {
+    let is_rejected_with = |byte: usize, bit: usize| {
         disk.flip(Path::new(FILE), byte, bit);
-        let is_refused = match open(&disk) {
+        let is_rejected = match open(&disk) {
             Err(OpenError::Damaged { .. }) => true,
             Err(other) => panic!("{other:?}"),
             // Startup skips data that the checkpoint covers, so the read detects it.
@@ -149,17 +149,17 @@ fn a_flipped_bit_in_an_event_is_never_served() {
             },
         };
         disk.flip(Path::new(FILE), byte, bit);
-        is_refused
+        is_rejected
     };
     let len = 52 + needle.len() + "value-of-the-record".len();
     let mut in_use = 0;
     for place in places {
         let start = place - 52;
         // The file may contain stale copies of the record.
-        if is_refused_with(place, 0) {
+        if is_rejected_with(place, 0) {
             in_use += 1;
             for bit in 0..len * 8 {
-                assert!(is_refused_with(start + bit / 8, bit % 8), "bit {bit} of the record");
+                assert!(is_rejected_with(start + bit / 8, bit % 8), "bit {bit} of the record");
             }
         }
     }
@@ -185,16 +185,16 @@ fn lost_files_are_noticed() {
         names.iter().filter(|path| path.extension().is_some_and(|e| e == "seg")).collect();
     assert!(3 < segments.len(), "{names:?}");
     for path in segments {
-        let aside = path.with_extension("aside");
-        std::fs::rename(path, &aside).unwrap();
+        let moved = path.with_extension("aside");
+        std::fs::rename(path, &moved).unwrap();
         let opened = Store::open(dir.path(), options.clone());
         assert!(matches!(opened, Err(OpenError::Damaged { .. })), "{path:?}");
-        std::fs::copy(&aside, path).unwrap();
+        std::fs::copy(&moved, path).unwrap();
         let file = RealDisk.open(path).unwrap();
         file.set_len(file.len().unwrap() - 8).unwrap();
         let opened = Store::open(dir.path(), options.clone());
         assert!(matches!(opened, Err(OpenError::Damaged { .. })), "{path:?} cut");
-        std::fs::rename(&aside, path).unwrap();
+        std::fs::rename(&moved, path).unwrap();
     }
     Store::open(dir.path(), options).unwrap();
 }

@@ -12,7 +12,7 @@ use crate::support::{
     generate,
     model::{Model, Past},
     oracle::Oracle,
-    quiet, refusal,
+    quiet, rejection,
     rng::Rng,
 };
 use kontiki_store::{RangeRequest, Request, Response, Store, StoreOptions};
@@ -26,7 +26,7 @@ fn the_store_matches_the_naive_model_and_redb() {
     let first = env("KONTIKI_STORE_SEED", 1);
     let steps = env("KONTIKI_STORE_STEPS", 400);
     for seed in first..first + env("KONTIKI_STORE_SEEDS", 12) {
-        let outcome = std::panic::catch_unwind(|| World::new(seed).run(steps));
+        let outcome = std::panic::catch_unwind(|| Harness::new(seed).run(steps));
         assert!(
             outcome.is_ok(),
             "replay with KONTIKI_STORE_SEED={seed} KONTIKI_STORE_SEEDS=1 KONTIKI_STORE_STEPS={steps}"
@@ -34,7 +34,7 @@ fn the_store_matches_the_naive_model_and_redb() {
     }
 }
 
-struct World {
+struct Harness {
     rng: Rng,
     disk: MemoryDisk,
     store: Option<Store>,
@@ -45,7 +45,7 @@ struct World {
     log: Vec<(Request, Result<Response, &'static str>)>,
 }
 
-impl World {
+impl Harness {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let options = StoreOptions {
@@ -57,9 +57,9 @@ impl World {
         };
         let disk = MemoryDisk::default();
         let (model, oracle) = (Model::new(), Oracle::new());
-        let mut world = Self { rng, disk, store: None, options, model, oracle, log: Vec::new() };
-        world.open();
-        world
+        let mut harness = Self { rng, disk, store: None, options, model, oracle, log: Vec::new() };
+        harness.open();
+        harness
     }
 
     fn open(&mut self) {
@@ -115,7 +115,7 @@ impl World {
         for (((_, _, request), response), expected) in
             batch.into_iter().zip(responses).zip(expected)
         {
-            let response = response.map_err(|error| refusal(&error));
+            let response = response.map_err(|error| rejection(&error));
             assert_eq!(response, expected, "{request:?}");
             self.log.push((request, expected));
         }
@@ -124,11 +124,11 @@ impl World {
     fn read(&mut self) {
         if self.rng.one_in(3) {
             let txn = generate::read_only_txn(&mut self.rng, self.model.revision);
-            let response = self.store().txn_read(&txn).map_err(|error| refusal(&error));
+            let response = self.store().txn_read(&txn).map_err(|error| rejection(&error));
             assert_eq!(response, self.model.txn_read(&txn), "{txn:?}");
         } else {
             let range = generate::range(&mut self.rng, self.model.revision);
-            let response = self.store().range(&range).map_err(|error| refusal(&error));
+            let response = self.store().range(&range).map_err(|error| rejection(&error));
             assert_eq!(response, self.model.range(&range), "{range:?}");
             assert_eq!(response, self.oracle.range(&range), "{range:?}");
         }
@@ -198,8 +198,8 @@ impl World {
         let at = self.model.revision - self.model.revision % 3;
         for revision in [0, at] {
             let (ours, theirs) = (self.store().hash_kv(revision), fresh.hash_kv(revision));
-            let ours = ours.map_err(|error| refusal(&error));
-            assert_eq!(ours, theirs.map_err(|error| refusal(&error)));
+            let ours = ours.map_err(|error| rejection(&error));
+            assert_eq!(ours, theirs.map_err(|error| rejection(&error)));
         }
     }
 
@@ -232,7 +232,7 @@ impl World {
                 revision,
                 ..Default::default()
             };
-            let response = self.store().range(&everything).map_err(|error| refusal(&error));
+            let response = self.store().range(&everything).map_err(|error| rejection(&error));
             assert_eq!(response, self.model.range(&everything), "revision {revision}");
             assert_eq!(response, self.oracle.range(&everything), "revision {revision}");
         }

@@ -48,5 +48,5 @@ fn exported_keys_can_be_restored() {
         assert_eq!(was.kvs, is.kvs, "{key:?}");
     }
     let old = kontiki_store::RangeRequest { revision: revision - 1, ..range("a", "") };
-    assert_eq!(support::read_refusal(&other, &old), "Compacted", "there is no history");
+    assert_eq!(support::read_rejection(&other, &old), "Compacted", "there is no history");
 }

@@ -15,7 +15,7 @@ use kontiki_store::{
 
 use crate::support::{
     apply, apply_batch, apply_compact, compact_fully, delete,
-    observed::{Truth, copy},
+    observed::{ObservedState, copy},
     put, quiet, range,
     small::{DIR, files},
 };
@@ -91,7 +91,7 @@ const STEPS: [Step; 36] = [
 #[derive(Debug)]
 struct Script {
     commands: Vec<Request>,
-    truths: Vec<Truth>,
+    references: Vec<ObservedState>,
     /// The snapshots to restore, keyed by index.
     states: BTreeMap<u64, Vec<u8>>,
 }
@@ -101,7 +101,7 @@ impl Script {
         let store = Store::in_memory(quiet()).unwrap();
         let mut script = Self {
             commands: Vec::new(),
-            truths: vec![Truth::of(&store).unwrap()],
+            references: vec![ObservedState::of(&store).unwrap()],
             states: BTreeMap::new(),
         };
         for n in 1..=70_usize {
@@ -115,7 +115,7 @@ impl Script {
             };
             apply(&store, &command).unwrap();
             script.commands.push(command);
-            script.truths.push(Truth::of(&store).unwrap());
+            script.references.push(ObservedState::of(&store).unwrap());
             let is_restored = |step: &Step| matches!(step, Restore(at) if *at == n as u64);
             if STEPS.iter().any(is_restored) {
                 let mut bytes = Vec::new();
@@ -126,8 +126,8 @@ impl Script {
         script
     }
 
-    fn truth(&self, applied: u64) -> &Truth {
-        &self.truths[usize::try_from(applied).unwrap()]
+    fn reference(&self, applied: u64) -> &ObservedState {
+        &self.references[usize::try_from(applied).unwrap()]
     }
 }
 
@@ -136,7 +136,7 @@ impl Script {
 struct Failed;
 
 /// A store that is running the workload.
-struct World<'a> {
+struct Harness<'a> {
     script: &'a Script,
     disk: SimDisk,
     store: Option<Store>,
@@ -145,7 +145,7 @@ struct World<'a> {
     last: u64,
 }
 
-impl<'a> World<'a> {
+impl<'a> Harness<'a> {
     fn new(script: &'a Script, disk: SimDisk) -> Self {
         Self { script, disk, store: None, durable: 0, last: 0 }
     }
@@ -224,14 +224,17 @@ impl<'a> World<'a> {
 
     fn maintain(&self) -> Result<(), Fatal> {
         while self.store().compact_step()? {}
-        let is_left = |path: &PathBuf| !path.ends_with("STATE.tmp"); // its write is retried
-        let left: Vec<_> = files(&self.disk, "tmp").into_iter().filter(is_left).collect();
+        let remains = |path: &PathBuf| !path.ends_with("STATE.tmp"); // its write is retried
+        let left: Vec<_> = files(&self.disk, "tmp").into_iter().filter(remains).collect();
         assert!(left.is_empty(), "{left:?}");
         Ok(())
     }
 
     fn read(&self) -> Result<(), Failed> {
-        assert!(Truth::of(self.store()).unwrap() == *self.script.truth(self.store().applied().0));
+        assert!(
+            ObservedState::of(self.store()).unwrap()
+                == *self.script.reference(self.store().applied().0)
+        );
         Ok(())
     }
 
@@ -255,7 +258,7 @@ impl<'a> World<'a> {
         let applied = store.applied().0;
         assert!(self.durable <= applied && store.durable_applied() <= applied);
         let all = range("\0", "\0");
-        assert_eq!(store.range(&all).unwrap(), *self.script.truth(applied).newest());
+        assert_eq!(store.range(&all).unwrap(), *self.script.reference(applied).newest());
     }
 
     /// Checks that a failed store rejects all reads and writes.
@@ -273,21 +276,27 @@ impl<'a> World<'a> {
         let applied = store.applied().0;
         let is_right = self.durable <= applied && applied <= self.last;
         assert!(is_right, "{what}: {} <= {applied} <= {}", self.durable, self.last);
-        assert!(Truth::of(&store).unwrap() == *self.script.truth(applied), "{what} at {applied}");
-        let mut world = World {
+        assert!(
+            ObservedState::of(&store).unwrap() == *self.script.reference(applied),
+            "{what} at {applied}"
+        );
+        let mut harness = Harness {
             store: Some(store),
             disk: disk.clone(),
-            ..World::new(self.script, disk.clone())
+            ..Harness::new(self.script, disk.clone())
         };
-        world.durable = world.store().durable_applied();
+        harness.durable = harness.store().durable_applied();
         for step in [Apply(2), Flush, Maintain, Apply(2), Flush] {
-            world.step(step).expect("nothing fails any more");
+            harness.step(step).expect("nothing fails any more");
         }
-        world.store = None;
+        harness.store = None;
         disk.crash(7);
         let store = open(disk).unwrap_or_else(|error| panic!("{what}, again: {error}"));
         assert_eq!(store.applied().0, applied + 4, "{what}");
-        assert!(Truth::of(&store).unwrap() == *self.script.truth(applied + 4), "{what}");
+        assert!(
+            ObservedState::of(&store).unwrap() == *self.script.reference(applied + 4),
+            "{what}"
+        );
     }
 }
 
@@ -295,28 +304,28 @@ impl<'a> World<'a> {
 fn sweep(fault: Fault) -> (u64, u64) {
     let script = Script::new();
     let disk = SimDisk::new();
-    let mut world = World::new(&script, disk.clone());
-    world.run().unwrap();
-    assert_eq!(world.store().applied().0, 63, "the workload is done");
+    let mut harness = Harness::new(&script, disk.clone());
+    harness.run().unwrap();
+    assert_eq!(harness.store().applied().0, 63, "the workload is done");
     let ops = disk.ops();
     let (mut over, mut on) = (0, 0);
     for op in 1..=ops {
         let disk = SimDisk::with_seed(op);
         disk.fail_at(op, fault);
-        let mut world = World::new(&script, disk.clone());
-        match world.run() {
+        let mut harness = Harness::new(&script, disk.clone());
+        match harness.run() {
             Ok(()) => on += 1,
             Err(Failed) => over += 1,
         }
-        world.store = None;
+        harness.store = None;
         for seed in 0..2 {
             let disk = disk.fork();
             disk.crash(seed);
-            world.recovers(&disk, &format!("{fault:?} at operation {op}, then crash {seed}"));
+            harness.recovers(&disk, &format!("{fault:?} at operation {op}, then crash {seed}"));
         }
         // After a process restart, the page cache may show data that is not on disk.
         disk.kill();
-        world.recovers(&disk, &format!("{fault:?} at operation {op}, then a restart"));
+        harness.recovers(&disk, &format!("{fault:?} at operation {op}, then a restart"));
     }
     assert_eq!(over + on, ops);
     (over, on)
@@ -363,21 +372,21 @@ fn a_rewrite_interrupted_by_a_full_disk_does_not_block_later_ones() {
         let (disk, store) = prepare();
         assert_eq!(disk.ops(), before);
         disk.fail_at(op + 1, Fault::NoSpace);
-        let is_over = (0..1000).any(|_| store.compact_step().is_err());
-        if is_over {
+        let is_over_limit = (0..1000).any(|_| store.compact_step().is_err());
+        if is_over_limit {
             continue;
         }
         apply_batch(&store, &kill, &[keys("d", 4), keys("e", 4)].concat());
         apply_compact(&store, store.revision()).unwrap();
         store.flush().unwrap();
-        let truth = Truth::of(&store).unwrap();
+        let reference = ObservedState::of(&store).unwrap();
         while store.compact_step().unwrap() {
             let disk = disk.fork();
             disk.kill();
             let store = open(&disk).unwrap_or_else(|error| {
                 panic!("operation {op}: {error}, of {:?}", files(&disk, "seg"));
             });
-            assert!(Truth::of(&store).unwrap() == truth, "operation {op}");
+            assert!(ObservedState::of(&store).unwrap() == reference, "operation {op}");
         }
     }
 }

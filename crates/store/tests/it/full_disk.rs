@@ -18,7 +18,7 @@ use kontiki_store::{Request, Store, StoreCommand, StoreOptions};
 use parking_lot::Mutex;
 
 use crate::support::{
-    PATIENCE, apply_batch, apply_compact, apply_delete, apply_put, compact_fully, delete,
+    TIMEOUT, apply_batch, apply_compact, apply_delete, apply_put, compact_fully, delete,
     disk::MemoryDisk, put, quiet, range, read,
 };
 
@@ -26,17 +26,17 @@ const DIR: &str = "/kv";
 
 /// A disk on which files cannot be created or written while it is full.
 #[derive(Clone, Debug, Default)]
-struct Filling {
+struct FullDisk {
     disk: MemoryDisk,
     is_full: Arc<AtomicBool>,
     /// The sequence of file removals and directory syncs.
-    of_names: Arc<Mutex<Vec<&'static str>>>,
+    dir_operations: Arc<Mutex<Vec<&'static str>>>,
     /// Notified of each such operation.
     listener: Arc<Mutex<Option<mpsc::Sender<()>>>>,
 }
 
 #[derive(Debug)]
-struct FillingFile {
+struct FullDiskFile {
     file: Arc<dyn DiskFile>,
     is_full: Arc<AtomicBool>,
 }
@@ -45,17 +45,17 @@ fn check(is_full: &AtomicBool) -> io::Result<()> {
     if is_full.load(Ordering::Relaxed) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
-impl Filling {
+impl FullDisk {
     fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(FillingFile { file, is_full: Arc::clone(&self.is_full) })
+        Arc::new(FullDiskFile { file, is_full: Arc::clone(&self.is_full) })
     }
 
     fn record(&self, operation: &'static str) {
-        self.of_names.lock().push(operation);
+        self.dir_operations.lock().push(operation);
         self.listener.lock().take_if(|listener| listener.send(()).is_err());
     }
 
@@ -64,7 +64,7 @@ impl Filling {
         let (listener, operations) = mpsc::channel();
         *self.listener.lock() = Some(listener);
         for _ in 0..10_000 {
-            if condition() || operations.recv_timeout(PATIENCE).is_err() {
+            if condition() || operations.recv_timeout(TIMEOUT).is_err() {
                 break;
             }
         }
@@ -82,7 +82,7 @@ impl Filling {
     }
 }
 
-impl Disk for Filling {
+impl Disk for FullDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.disk.create_dir_all(dir)
     }
@@ -119,7 +119,7 @@ impl Disk for Filling {
     }
 }
 
-impl DiskFile for FillingFile {
+impl DiskFile for FullDiskFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         self.file.read_at(offset, buf)
     }
@@ -155,7 +155,7 @@ fn put_some(store: &Store, from: usize) {
 /// While the disk is full, commands are applied and retained, but not reported as durable.
 #[test]
 fn buffered_frames_are_flushed_when_space_returns() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     let store = disk.store();
     put_some(&store, 0);
     store.flush().unwrap();
@@ -185,7 +185,7 @@ fn buffered_frames_are_flushed_when_space_returns() {
 /// Compaction and checkpoints back off, and leave no temporary files.
 #[test]
 fn maintenance_waits_for_space() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     let store = disk.store();
     for _ in 0..4 {
         put_some(&store, 0);
@@ -200,8 +200,8 @@ fn maintenance_waits_for_space() {
     }
     assert_eq!(store.hash_kv(0).unwrap(), hash);
     let names = disk.list(Path::new(DIR)).unwrap();
-    let is_left = |name: &PathBuf| name.extension().is_some_and(|kind| kind == "tmp");
-    assert!(!names.iter().any(is_left), "{names:?}");
+    let remains = |name: &PathBuf| name.extension().is_some_and(|kind| kind == "tmp");
+    assert!(!names.iter().any(remains), "{names:?}");
 
     disk.set_full(false);
     put_some(&store, 0);
@@ -214,7 +214,7 @@ fn maintenance_waits_for_space() {
 /// before that.
 #[test]
 fn compaction_resumes_after_successful_writes() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     let store = disk.store_with(u64::MAX);
     for _ in 0..4 {
         put_some(&store, 0);
@@ -240,7 +240,7 @@ fn compaction_resumes_after_successful_writes() {
 /// Shutdown releases an apply that is blocked by backpressure.
 #[test]
 fn shutdown_does_not_wait_for_space() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     let options = StoreOptions { pending_bytes_max: 1000, ..StoreOptions::default() };
     let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
     disk.set_full(true);
@@ -261,14 +261,14 @@ fn shutdown_does_not_wait_for_space() {
 /// must remain until the directory is synced.
 #[test]
 fn the_directory_is_synced_before_obsolete_files_are_removed() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     drop(disk.store());
     let left = Path::new(DIR).join("00000000-0000000000000001-00000000.seg");
     disk.create(&left).unwrap();
-    disk.of_names.lock().clear();
+    disk.dir_operations.lock().clear();
     drop(disk.store());
     assert!(disk.open(&left).is_err(), "a file of an old epoch is removed");
-    assert_eq!(disk.of_names.lock()[..2], ["sync", "remove"]);
+    assert_eq!(disk.dir_operations.lock()[..2], ["sync", "remove"]);
 }
 
 /// A full cluster accepts no writes, so compaction must not depend on them to resume.
@@ -276,7 +276,7 @@ fn the_directory_is_synced_before_obsolete_files_are_removed() {
 fn compaction_resumes_without_writes_when_space_returns() {
     // The disk is full either when `STATE` is updated, or when the first segment is rewritten.
     for steps_with_space in [0, 1] {
-        let disk = Filling::default();
+        let disk = FullDisk::default();
         let store = disk.store_with(u64::MAX);
         (0..4).for_each(|_| put_some(&store, 0));
         let revision = store.revision();
@@ -297,7 +297,7 @@ fn compaction_resumes_without_writes_when_space_returns() {
 
 #[test]
 fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
-    let disk = Filling::default();
+    let disk = FullDisk::default();
     let store = disk.store_with(u64::MAX);
     (0..4).for_each(|_| put_some(&store, 0));
     let revision = store.revision();
@@ -310,8 +310,11 @@ fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
     let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
     let size = store.size_bytes();
     // Each attempt to replace `STATE` begins by removing its temporary file.
-    disk.of_names.lock().clear();
-    assert!(disk.eventually(|| 3 <= disk.of_names.lock().len()), "the compaction is not retried");
+    disk.dir_operations.lock().clear();
+    assert!(
+        disk.eventually(|| 3 <= disk.dir_operations.lock().len()),
+        "the compaction is not retried"
+    );
     disk.set_full(false);
     assert!(disk.eventually(|| store.size_bytes() < size), "no space was reclaimed");
 }

@@ -3,7 +3,7 @@
 use kontiki_store::{DeleteRangeRequest, PutRequest, Request, Response, Store};
 
 use crate::support::{
-    apply, apply_delete, apply_put, delete, keys, put, range, read, refusal, store,
+    apply, apply_delete, apply_put, delete, keys, put, range, read, rejection, store,
 };
 
 fn request(put: PutRequest) -> Request {
@@ -62,7 +62,7 @@ fn a_rejected_command_does_not_affect_the_rest_of_its_batch() {
     ];
     let responses = store.apply(&batch, (6, 2)).unwrap();
     assert!(responses[0].is_ok() && responses[2].is_ok());
-    assert_eq!(refusal(responses[1].as_ref().unwrap_err()), "LeaseNotFound");
+    assert_eq!(rejection(responses[1].as_ref().unwrap_err()), "LeaseNotFound");
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["a", "c"]);
     assert_eq!((store.applied(), store.revision()), ((6, 2), 3), "no-op entries count too");
 }

@@ -6,7 +6,7 @@ use kontiki_store::{RangeRequest, SortOrder, SortTarget, Store, StoreOptions};
 
 use crate::support::{
     apply_compact, apply_delete, apply_put, delete, disk::MemoryDisk, keys, quiet, range, read,
-    read_refusal, store,
+    read_rejection, store,
 };
 
 /// Keys a to d, put in the order d, c, b, a, then b again: revisions 2 to 6.
@@ -59,8 +59,8 @@ fn the_limit_does_not_affect_the_count() {
     let store = four_keys();
     for (limit, expected, more) in [(2, 2, true), (4, 4, false), (0, 4, false), (-3, 4, false)] {
         let response = read(&store, &RangeRequest { limit, ..all() });
-        let answer = (response.kvs.len(), response.more, response.count);
-        assert_eq!(answer, (expected, more, 4), "limit {limit}");
+        let summary = (response.kvs.len(), response.more, response.count);
+        assert_eq!(summary, (expected, more, 4), "limit {limit}");
     }
 }
 
@@ -133,14 +133,14 @@ fn an_old_revision_is_read_under_the_current_header() {
     for current in [0, -1, -7, 6] {
         assert_eq!(read(&store, &RangeRequest { revision: current, ..all() }).count, 4);
     }
-    assert_eq!(read_refusal(&store, &RangeRequest { revision: 7, ..all() }), "FutureRevision");
+    assert_eq!(read_rejection(&store, &RangeRequest { revision: 7, ..all() }), "FutureRevision");
 }
 
 #[test]
 fn the_compacted_revision_itself_is_readable() {
     let store = four_keys();
     assert_eq!(apply_compact(&store, 5), Ok(6));
-    assert_eq!(read_refusal(&store, &RangeRequest { revision: 4, ..all() }), "Compacted");
+    assert_eq!(read_rejection(&store, &RangeRequest { revision: 4, ..all() }), "Compacted");
     let response = read(&store, &RangeRequest { revision: 5, ..range("b", "") });
     assert_eq!(response.kvs[0].value, "vb");
 }

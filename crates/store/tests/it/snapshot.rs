@@ -13,7 +13,7 @@ use std::{
 use kontiki_store::{Request, RestoreError, Store, StoreOptions};
 
 use crate::support::{
-    self, Ends, apply_compact, apply_put, compact_fully, delete,
+    self, StopOnDrop, apply_compact, apply_put, compact_fully, delete,
     disk::{DiskExt, MemoryDisk},
     generate,
     model::Model,
@@ -86,16 +86,16 @@ fn snapshots_are_consistent_during_concurrent_writes() {
     };
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), options).unwrap();
-    let is_over = AtomicBool::new(false);
+    let is_over_limit = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _ends = Ends(&is_over);
+        let _stop = StopOnDrop(&is_over_limit);
         scope.spawn(|| {
             for n in 1.. {
                 apply_put(&store, &format!("key-{}", n % 97), &format!("value-{n}"));
                 if n % 500 == 0 {
                     apply_compact(&store, store.revision() - 100).unwrap();
                 }
-                if is_over.load(Ordering::Relaxed) {
+                if is_over_limit.load(Ordering::Relaxed) {
                     break;
                 }
             }
@@ -169,8 +169,8 @@ fn a_truncated_or_corrupt_snapshot_is_rejected() {
     apply_put(&store, "old", "state");
     let old = store.hash_kv(0).unwrap();
     for end in 0..bytes.len() {
-        let refused = store.restore(at, &mut &bytes[..end]);
-        assert!(matches!(refused, Err(RestoreError::Truncated)), "{end}: {refused:?}");
+        let rejected = store.restore(at, &mut &bytes[..end]);
+        assert!(matches!(rejected, Err(RestoreError::Truncated)), "{end}: {rejected:?}");
     }
     for place in 0..bytes.len() {
         let mut damaged = bytes.clone();
@@ -193,12 +193,12 @@ fn an_unsupported_snapshot_format_is_reported() {
     apply_put(&store, "k", "v");
     let mut later = written(&store);
     later[8] = 3;
-    let refused = store.restore((9, 9), &mut &later[..]);
-    assert!(matches!(refused, Err(RestoreError::Version { found: 3 })), "{refused:?}");
+    let rejected = store.restore((9, 9), &mut &later[..]);
+    assert!(matches!(rejected, Err(RestoreError::Version { found: 3 })), "{rejected:?}");
     let mut unknown = written(&store);
     unknown[52] = 7;
-    let refused = store.restore((9, 9), &mut &unknown[..]).unwrap_err();
-    assert_eq!(refused.to_string(), "the snapshot is corrupt: unknown section kind");
+    let rejected = store.restore((9, 9), &mut &unknown[..]).unwrap_err();
+    assert_eq!(rejected.to_string(), "the snapshot is corrupt: unknown section kind");
 }
 
 /// Numbers that would overflow when incremented are rejected, even with a valid checksum.
@@ -214,9 +214,9 @@ fn out_of_range_segment_numbers_are_rejected() {
         header[offset..offset + len].fill(0xff);
         let crc = crc32c::crc32c(&header[..60]);
         header[60..].copy_from_slice(&crc.to_le_bytes());
-        let refused = store.restore(source.applied(), &mut &bytes[..]).unwrap_err();
+        let rejected = store.restore(source.applied(), &mut &bytes[..]).unwrap_err();
         let what = "the snapshot is corrupt: segment number or generation is out of range";
-        assert_eq!(refused.to_string(), what, "at {offset}");
+        assert_eq!(rejected.to_string(), what, "at {offset}");
     }
 }
 
@@ -235,8 +235,8 @@ fn a_snapshot_write_error_is_returned_unchanged() {
     }
     let store = filled(&MemoryDisk::default(), 6, 100);
     let len = written(&store).len();
-    for room in [0, 60, len - 10] {
-        let failed = store.snapshot().unwrap().write_to(&mut Full(room)).unwrap_err();
+    for capacity in [0, 60, len - 10] {
+        let failed = store.snapshot().unwrap().write_to(&mut Full(capacity)).unwrap_err();
         assert_eq!(failed.kind(), io::ErrorKind::StorageFull);
     }
     store.snapshot().unwrap().write_to(&mut Full(len)).unwrap();
@@ -256,16 +256,16 @@ fn reads_are_consistent_during_a_restore() {
         apply_put(&store, &format!("key-{n:03}"), "old");
     }
     store.flush().unwrap();
-    let is_over = AtomicBool::new(false);
+    let is_over_limit = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _ends = Ends(&is_over);
+        let _stop = StopOnDrop(&is_over_limit);
         for _ in 0..2 {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Relaxed) {
-                    let answer = read(&store, &range("\0", "\0"));
-                    let expected = if answer.count == 200 { "old" } else { "new" };
-                    assert!(answer.count == 200 || answer.count == 300, "{}", answer.count);
-                    assert!(answer.kvs.iter().all(|kv| kv.value == expected));
+                while !is_over_limit.load(Ordering::Relaxed) {
+                    let response = read(&store, &range("\0", "\0"));
+                    let expected = if response.count == 200 { "old" } else { "new" };
+                    assert!(response.count == 200 || response.count == 300, "{}", response.count);
+                    assert!(response.kvs.iter().all(|kv| kv.value == expected));
                     store.hash_kv(0).unwrap();
                 }
             });

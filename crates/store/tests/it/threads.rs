@@ -10,7 +10,7 @@ use kontiki_store::{
     StoreError, StoreOptions, TxnRequest,
 };
 
-use crate::support::{Ends, PATIENCE, bytes, delete, put, range, read};
+use crate::support::{StopOnDrop, TIMEOUT, bytes, delete, put, range, read};
 
 /// Uses small memory limits, so that reads hit the cache, pending writes and the disk.
 fn busy() -> StoreOptions {
@@ -40,7 +40,7 @@ fn concurrent_reads_see_transactions_atomically() {
     let store = Store::open(dir.path(), busy()).unwrap();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _ends = Ends(&is_done);
+        let _stop = StopOnDrop(&is_done);
         for reader in 0..3 {
             let (store, is_done) = (&store, &is_done);
             scope.spawn(move || {
@@ -70,7 +70,7 @@ fn concurrent_reads_see_transactions_atomically() {
     store.close().unwrap();
     let store = Store::open(dir.path(), busy()).unwrap();
     assert_eq!((store.applied(), store.hash_kv(0).unwrap()), (applied, hash));
-    assert!(store.wait_compacted(store.compact_revision(), PATIENCE));
+    assert!(store.wait_compacted(store.compact_revision(), TIMEOUT));
     assert_eq!(store.hash_kv(0).unwrap(), hash);
 }
 
@@ -120,7 +120,7 @@ fn a_read_overtaken_by_compaction_restarts_or_fails() {
         store.apply(&[(index, 1, request)], (index, 1)).unwrap().remove(0).unwrap()
     };
     std::thread::scope(|scope| {
-        let _ends = Ends(&is_done);
+        let _stop = StopOnDrop(&is_done);
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
                 let revision = readable.load(Ordering::Relaxed);
@@ -137,7 +137,7 @@ fn a_read_overtaken_by_compaction_restarts_or_fails() {
             apply(Request::DeleteRange(delete("k", "l")));
             let revision = store.revision();
             apply(Request::Compact(CompactRequest { revision, physical: false }));
-            assert!(store.wait_compacted(revision, PATIENCE));
+            assert!(store.wait_compacted(revision, TIMEOUT));
         }
     });
 }
@@ -150,7 +150,7 @@ fn the_hash_at_a_revision_is_stable_during_writes() {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let _ends = Ends(&is_done);
+            let _stop = StopOnDrop(&is_done);
             for index in 1..20_000 {
                 let put = put(&format!("k{}", index % 300), &"v".repeat(200));
                 store.apply(&[(index, 1, Request::Put(put))], (index, 1)).unwrap();

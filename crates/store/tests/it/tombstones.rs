@@ -9,7 +9,7 @@ use kontiki_store::{RangeRequest, Request, RequestOp, Store};
 
 use crate::support::{
     apply_batch, apply_compact, apply_txn, compact_fully, delete, keys,
-    observed::{Truth, copy},
+    observed::{ObservedState, copy},
     put, quiet, range, read,
     small::{files, open},
     txn,
@@ -54,7 +54,7 @@ fn is_copied(disk: &SimDisk) -> bool {
 fn deleted_keys_stay_deleted_after_a_restart() {
     let disk = SimDisk::new();
     let store = compacted(&disk);
-    let truth = Truth::of(&store).unwrap();
+    let reference = ObservedState::of(&store).unwrap();
     drop(store);
     assert!(is_copied(&disk), "{:?}", disk.files());
     let store = open(&disk).unwrap();
@@ -62,7 +62,7 @@ fn deleted_keys_stay_deleted_after_a_restart() {
     // The key is also absent between its deletion and the later put.
     let before = RangeRequest { revision: store.revision() - 1, ..range("a0", "a2") };
     assert_eq!(read(&store, &before).count, 0);
-    assert!(Truth::of(&store).unwrap() == truth);
+    assert!(ObservedState::of(&store).unwrap() == reference);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn deleted_keys_stay_deleted_in_a_snapshot() {
     let store = compacted(&disk);
     let other = Store::in_memory(quiet()).unwrap();
     copy(&store, &other).unwrap();
-    assert!(Truth::of(&other).unwrap() == Truth::of(&store).unwrap());
+    assert!(ObservedState::of(&other).unwrap() == ObservedState::of(&store).unwrap());
 }
 
 /// An older checkpoint still contains the key, so the segments must retain its tombstone.
@@ -87,10 +87,10 @@ fn deleted_keys_stay_deleted_with_an_older_checkpoint() {
     apply_batch(&store, &delete_one, &some("b", 0, 5));
     apply_compact(&store, store.revision()).unwrap();
     compact_fully(&store);
-    let truth = Truth::of(&store).unwrap();
+    let reference = ObservedState::of(&store).unwrap();
     drop(store);
     assert!(is_copied(&disk) && files(&disk, "ck").len() == 1, "{:?}", disk.files());
-    assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth);
+    assert!(ObservedState::of(&open(&disk).unwrap()).unwrap() == reference);
 }
 
 /// Of the segments before the tombstone's, one has been rewritten and another has not.
@@ -106,11 +106,11 @@ fn a_tombstone_is_kept_while_an_older_segment_may_need_it() {
     apply_batch(&store, &delete_one, &[some("b", 0, 5), some("d", 0, 4)].concat());
     apply_compact(&store, store.revision()).unwrap();
     compact_fully(&store);
-    let truth = Truth::of(&store).unwrap();
+    let reference = ObservedState::of(&store).unwrap();
     drop(store);
     let copies = files(&disk, "seg").iter().filter(|path| is_copy(path)).count();
     assert_eq!(copies, 2, "the segments of b and of the tombstones: {:?}", disk.files());
-    assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth);
+    assert!(ObservedState::of(&open(&disk).unwrap()).unwrap() == reference);
 }
 
 /// A put and a deletion of the same key may share a revision. At the compact revision, watchers
@@ -152,10 +152,10 @@ fn tombstones_are_eventually_reclaimed() {
         apply_compact(&store, store.revision()).unwrap();
         compact_fully(&store);
         sizes.push(store.size_bytes());
-        let truth = Truth::of(&store).unwrap();
+        let reference = ObservedState::of(&store).unwrap();
         let disk = disk.fork();
         disk.kill();
-        assert!(Truth::of(&open(&disk).unwrap()).unwrap() == truth, "round {round}");
+        assert!(ObservedState::of(&open(&disk).unwrap()).unwrap() == reference, "round {round}");
     }
     // Eight keys of 130 bytes, and a few segments of 700.
     assert!(sizes.iter().all(|size| *size < 5000), "{sizes:?}");

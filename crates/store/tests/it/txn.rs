@@ -8,7 +8,7 @@ use kontiki_store::{
 
 use crate::support::{
     apply_compact, apply_delete, apply_put, apply_txn, bytes, delete, keys, put, range, read,
-    refusal, store, txn,
+    rejection, store, txn,
 };
 
 fn put_op(key: &str, value: &str) -> RequestOp {
@@ -233,7 +233,7 @@ fn one_failing_operation_undoes_the_whole_transaction() {
     apply_put(&store, "k", "1");
     let lease = RequestOp::Put(PutRequest { lease: 7, ..put("b", "1") });
     let keep = RequestOp::Put(PutRequest { ignore_value: true, ..put("b", "") });
-    for (failing, refusal) in [
+    for (failing, rejection) in [
         (lease, "LeaseNotFound"),
         (keep, "KeyNotFound"),
         (at("k", 99), "FutureRevision"),
@@ -241,7 +241,7 @@ fn one_failing_operation_undoes_the_whole_transaction() {
     ] {
         for op in [failing.clone(), nested(vec![failing])] {
             let request = txn(vec![put_op("a", "1"), delete_op("k", ""), op]);
-            assert_eq!(apply_txn(&store, &request), Err(refusal));
+            assert_eq!(apply_txn(&store, &request), Err(rejection));
         }
         assert_eq!(keys(&read(&store, &range("a", "z"))), ["k"]);
         assert_eq!(store.revision(), 2);
@@ -272,7 +272,7 @@ fn a_negative_revision_below_the_compact_revision_is_compacted() {
     assert_eq!(apply_txn(&store, &txn(vec![at("k", -2)])), Err("Compacted"));
     apply_compact(&store, 0).unwrap();
     assert_eq!(apply_txn(&store, &txn(vec![at("k", -1)])), Err("Compacted"));
-    assert_eq!(refusal(&store.txn_read(&txn(vec![at("k", -1)])).unwrap_err()), "Compacted");
+    assert_eq!(rejection(&store.txn_read(&txn(vec![at("k", -1)])).unwrap_err()), "Compacted");
 }
 
 #[test]

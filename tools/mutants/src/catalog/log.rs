@@ -53,8 +53,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "disk",
         patches: &[(
             "become_segment",
-            "disk.sync_dir(dir).map_err(DiskError::io(\"sync\", dir))?; Ok(self.blank.file)",
-            "let _ = dir; Ok(self.blank.file)",
+            "disk.sync_dir(dir).map_err(DiskError::io(\"sync\", dir))?; Ok(self.spare.file)",
+            "let _ = dir; Ok(self.spare.file)",
         )],
     },
     Mutant {

@@ -191,15 +191,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "disk",
         patches: &[(
             "sync_dir",
-            "Err(error) if is_no_such_call(&error) => Ok(()),",
-            "Err(error) if is_no_such_call(&error) => Err(error),",
+            "Err(error) if is_unsupported(&error) => Ok(()),",
+            "Err(error) if is_unsupported(&error) => Err(error),",
         )],
     },
     Mutant {
         name: "make only the last name of a path durable (regression)",
         krate: "disk",
         patches: &[(
-            "names_on_the_way",
+            "ancestors_with_parents",
             "for dir in dir.ancestors() {",
             "for dir in dir.ancestors().take(1) {",
         )],

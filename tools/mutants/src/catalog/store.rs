@@ -77,8 +77,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "read",
-            "unfinished.judge(files, read.frame_seq)?;",
-            "unfinished.judge(files, u64::MAX)?;",
+            "unfinished.check_not_durable(files, read.frame_seq)?;",
+            "unfinished.check_not_durable(files, u64::MAX)?;",
         )],
     },
     Mutant {
@@ -103,7 +103,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "skip what cannot be read where damage is judged",
         krate: "store",
         patches: &[(
-            "later_proof",
+            "find_later_proof",
             "if !is_torn || torn_end.is_some_and(|end| end < bad.start) {",
             "if bad.start == u64::MAX {",
         )],
@@ -111,13 +111,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "trust what the kernel shows after a restart (pitfall D4)",
         krate: "store",
-        patches: &[("settle", "segment.file.write_at(at, &buf).map_err(io)?;", "drop(&buf);")],
+        patches: &[(
+            "truncate_and_sync",
+            "segment.file.write_at(at, &buf).map_err(io)?;",
+            "drop(&buf);",
+        )],
     },
     Mutant {
         name: "leave behind the end what a crash has torn",
         krate: "store",
         patches: &[(
-            "settle",
+            "truncate_and_sync",
             "segment.file.set_len(end).map_err(io)?;",
             "segment.file.set_len(end.max(segment.file.len().map_err(io)?)).map_err(io)?;",
         )],
@@ -128,8 +132,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "number",
-                "let is_it = segment.header.generation == generation && is_long_enough;",
-                "let is_it = is_long_enough;",
+                "let is_match = segment.header.generation == generation && is_long_enough;",
+                "let is_match = is_long_enough;",
             ),
             (
                 "job",
@@ -143,8 +147,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "recover",
-            "loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.rests_on()));",
-            "loaded.as_ref().map_or(mark, |loaded| mark.min(loaded.rests_on()).max(mark));",
+            "loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.durable_mark()));",
+            "loaded.as_ref().map_or(mark, |loaded| mark.min(loaded.durable_mark()).max(mark));",
         )],
     },
     Mutant {
@@ -187,15 +191,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "do not write down that a segment is complete",
         krate: "store",
-        patches: &[("write", "self.tell(flushed)?; let path", "let path")],
+        patches: &[("write", "self.persist_mark(flushed)?; let path", "let path")],
     },
     Mutant {
         name: "let the old state say that it counts",
         krate: "store",
         patches: &[(
-            "tell",
-            "let is_due = !flushed.is_replaced && flushed.told != flushed.mark;",
-            "let is_due = flushed.told != flushed.mark;",
+            "persist_mark",
+            "let is_due = !flushed.is_replaced && flushed.persisted_mark != flushed.mark;",
+            "let is_due = flushed.persisted_mark != flushed.mark;",
         )],
     },
     Mutant {
@@ -211,7 +215,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "mix the files of two epochs",
         krate: "store",
         patches: &[(
-            "sort_in",
+            "classify",
             "(SEGMENT, Some(&[epoch, seq, generation])) if epoch == self.files.epoch => {",
             "(SEGMENT, Some(&[epoch, seq, generation])) if epoch <= self.files.epoch => {",
         )],
@@ -247,7 +251,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "durable_limits",
-            "(flushed.told_compact_revision, flushed.mark,",
+            "(flushed.persisted_compact_revision, flushed.mark,",
             "(self.state.read().position.compact_revision, flushed.mark,",
         )],
     },
@@ -257,12 +261,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "durable_limits",
-                "if is_begun || flushed.told_compact_revision < flushed.position.compact_revision {",
+                "if is_begun || flushed.persisted_compact_revision < flushed.position.compact_revision {",
                 "if is_begun {",
             ),
             (
                 "durable_limits",
-                "(flushed.told_compact_revision, flushed.mark,",
+                "(flushed.persisted_compact_revision, flushed.mark,",
                 "(flushed.position.compact_revision, flushed.mark,",
             ),
         ],
@@ -285,7 +289,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "drop a deletion before what it deleted",
         krate: "store",
         patches: &[(
-            "is_grave",
+            "is_needed_tombstone",
             "&& self.floor < at.main",
             "&& self.floor < at.main && self.floor == i64::MIN",
         )],
@@ -295,14 +299,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "plan_rewrite",
-            "held.graves.clean_at).min().unwrap_or(i64::MAX);",
-            "held.graves.clean_at).max().unwrap_or(i64::MAX);",
+            "usage.tombstones.clean_at).min().unwrap_or(i64::MAX);",
+            "usage.tombstones.clean_at).max().unwrap_or(i64::MAX);",
         )],
     },
     Mutant {
         name: "keep deletions for ever",
         krate: "store",
-        patches: &[("buried", "if graves <= segment_bytes.max(", "if graves <= u64::MAX.max(")],
+        patches: &[(
+            "choose_for_tombstones",
+            "if tombstones <= segment_bytes.max(",
+            "if tombstones <= u64::MAX.max(",
+        )],
     },
     Mutant {
         name: "let a version that is too new cover a deletion",
@@ -422,8 +430,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "check_revision",
-            "if asked < state.compact_revision {",
-            "if asked < state.compact_revision - 1 {",
+            "if requested < state.compact_revision {",
+            "if requested < state.compact_revision - 1 {",
         )],
     },
     Mutant {
@@ -561,7 +569,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "take for torn what a checkpoint points to (pitfall D7)",
         krate: "store",
-        patches: &[("rests_on", "|last| last.max(self.mark))", "|last| last.min(self.mark))")],
+        patches: &[("durable_mark", "|last| last.max(self.mark))", "|last| last.min(self.mark))")],
     },
     Mutant {
         name: "skip in silence what compaction has taken from a scan",
@@ -577,7 +585,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "compact_step",
-            "if *done < *walked && left_seq.is_none() && stall.is_none() {",
+            "if *done < *walked && sealed_seq.is_none() && stall.is_none() {",
             "if *done < *walked {",
         )],
     },

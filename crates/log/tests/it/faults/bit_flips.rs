@@ -39,42 +39,48 @@ pub(crate) fn small_log() -> (SimDisk, Model) {
     drop(log);
     let (log, opened) = open(&disk).expect("it was closed cleanly");
     assert_eq!(opened.report.segments, 2, "one was purged, one is sealed, one is in use");
-    let truth = Model::observe(&log, &opened);
+    let reference = Model::observe(&log, &opened);
     drop(log);
-    (disk, truth)
+    (disk, reference)
 }
 
 /// The outcome of a bit flip.
 #[derive(Debug, PartialEq)]
-enum Fate {
-    Refused,
+enum Outcome {
+    Rejected,
     Harmless,
 }
 
 /// Flips a bit, opens the log, and restores the disk.
-fn flip(disk: &mut SimDisk, pristine: &SimDisk, truth: &Model, path: &Path, bit: u64) -> Fate {
-    let place = || format!("{} byte {} bit {}", path.display(), bit / 8, bit % 8);
+fn flip(
+    disk: &mut SimDisk,
+    pristine: &SimDisk,
+    reference: &Model,
+    path: &Path,
+    bit: u64,
+) -> Outcome {
+    let context = || format!("{} byte {} bit {}", path.display(), bit / 8, bit % 8);
     disk.flip_bit(path, bit);
     match open(disk) {
         Err(
             LogError::Damaged { .. } | LogError::Version { .. } | LogError::WrongIdentity { .. },
         ) => {
             disk.flip_bit(path, bit); // what is refused is not changed
-            Fate::Refused
+            Outcome::Rejected
         }
-        Err(error) => panic!("{}: {error}", place()),
+        Err(error) => panic!("{}: {error}", context()),
         Ok((log, opened)) => {
             let found = Model::observe(&log, &opened);
-            assert!(found == *truth, "{}: {found} instead of {truth}", place());
-            goes_on(log, disk, &found);
+            assert!(found == *reference, "{}: {found} instead of {reference}", context());
+            check_writable(log, disk, &found);
             *disk = pristine.fork();
-            Fate::Harmless
+            Outcome::Harmless
         }
     }
 }
 
 /// Checks that an unaffected log accepts a write and recovers it.
-fn goes_on(mut log: Log, disk: &SimDisk, found: &Model) {
+fn check_writable(mut log: Log, disk: &SimDisk, found: &Model) {
     let next = vec![batch([command(found.last().index.get() + 1, 9, 700)])];
     let mut expected = found.clone();
     expected.write(&next);
@@ -94,9 +100,9 @@ pub(crate) fn used(content: &[u8]) -> u64 {
 /// No bit flip causes a wrong entry or silently loses one.
 #[test]
 fn every_flipped_bit_is_refused_or_harmless() {
-    let (pristine, truth) = small_log();
+    let (pristine, reference) = small_log();
     let mut disk = pristine.fork();
-    let mut fates = [0_u32; 2];
+    let mut outcomes = [0_u32; 2];
     for path in disk.files() {
         let content = disk.content(&path);
         let (used, all) = (used(&content) * 8, content.len() as u64 * 8);
@@ -107,19 +113,19 @@ fn every_flipped_bit_is_refused_or_harmless() {
         let behind = (header..records).step_by(97).chain(used..all.min(used + 600));
         let behind = behind.chain((used..all).step_by(397));
         for bit in (0..header).chain(records..used).chain(behind) {
-            let fate = flip(&mut disk, &pristine, &truth, &path, bit);
+            let outcome = flip(&mut disk, &pristine, &reference, &path, bit);
             let is_record = (4096 * 8..used).contains(&bit);
-            assert!(!is_record || fate == Fate::Refused, "{} bit {bit}", path.display());
-            fates[usize::from(fate == Fate::Harmless)] += 1;
+            assert!(!is_record || outcome == Outcome::Rejected, "{} bit {bit}", path.display());
+            outcomes[usize::from(outcome == Outcome::Harmless)] += 1;
         }
     }
-    assert!(fates.iter().all(|&count| 100 < count), "both happen: {fates:?}");
+    assert!(outcomes.iter().all(|&count| 100 < count), "both happen: {outcomes:?}");
 }
 
 /// Overwrites an entire sector of an acknowledged record with zeros or ones.
 #[test]
 fn every_lost_sector_before_the_last_record_is_refused() {
-    let (disk, truth) = small_log();
+    let (disk, reference) = small_log();
     let segments: Vec<PathBuf> =
         disk.files().into_iter().filter(|path| path.starts_with(format!("{DIR}/wal"))).collect();
     for path in segments.iter().filter(|path| path.extension().is_some_and(|e| e == "wal")) {
@@ -139,7 +145,7 @@ fn every_lost_sector_before_the_last_record_is_refused() {
                         // fails in that case if the state machine is ahead of the log.
                         let lost_last = value == 0 && used - 512 < sector + 512;
                         assert!(
-                            is_same || found == truth || lost_last,
+                            is_same || found == reference || lost_last,
                             "{} at {sector} set to {value}: {found}",
                             path.display()
                         );

@@ -61,7 +61,7 @@ fn reopen(disk: &SimDisk) -> Model {
 }
 
 /// Checks that opening the log fails without modifying it, and returns the error.
-fn refusal(disk: &SimDisk) -> LogError {
+fn rejection(disk: &SimDisk) -> LogError {
     let content = |disk: &SimDisk| -> Vec<_> {
         disk.files().into_iter().map(|path| (disk.content(&path), path)).collect()
     };
@@ -101,7 +101,7 @@ fn damage_in_the_last_acknowledged_record_is_refused() {
     for at in [offset, offset + 20, offset + 57, offset + 62, offset + 300, offset + len - 1] {
         let disk = disk.fork();
         disk.flip_bit(&segment(3), at * 8 + 3);
-        let error = refusal(&disk);
+        let error = rejection(&disk);
         let LogError::Damaged { path, offset: found, index, .. } = &error else {
             panic!("{error}")
         };
@@ -126,7 +126,7 @@ fn damage_in_the_middle_is_refused() {
         ] {
             let disk = disk.fork();
             disk.overwrite(&segment(number), at, &bytes);
-            let error = refusal(&disk);
+            let error = rejection(&disk);
             let LogError::Damaged { path, index, .. } = &error else { panic!("{what}: {error}") };
             assert_eq!(path, &segment(number), "{what}");
             assert!(index.is_some_and(|index| index <= Index(start_index)), "{what}: {error}");
@@ -144,7 +144,7 @@ fn a_torn_record_in_a_sealed_segment_is_damage() {
         let disk = disk.fork();
         let from = offset + len / 2;
         disk.overwrite(&segment(1), from, &vec![0; usize::try_from(offset + len - from).unwrap()]);
-        assert!(matches!(refusal(&disk), LogError::Damaged { path, .. } if path == segment(1)));
+        assert!(matches!(rejection(&disk), LogError::Damaged { path, .. } if path == segment(1)));
     }
 }
 
@@ -155,7 +155,7 @@ fn a_missing_segment_is_missed_wherever_it_was() {
         let disk = disk.fork();
         disk.kill();
         disk.lose(&segment(number));
-        let error = refusal(&disk);
+        let error = rejection(&disk);
         assert!(error.to_string().contains("missing"), "{error}");
         assert!(matches!(error, LogError::Damaged { path, .. } if path == named));
     }
@@ -165,7 +165,7 @@ fn a_missing_segment_is_missed_wherever_it_was() {
     drop(log);
     assert_eq!(reopen(&disk).start, start);
     disk.lose(&segment(2));
-    assert!(refusal(&disk).to_string().contains("earlier segments are missing"));
+    assert!(rejection(&disk).to_string().contains("earlier segments are missing"));
 }
 
 #[test]
@@ -176,15 +176,15 @@ fn lost_identities_and_lost_logs_are_refused() {
 
     let lost = disk.fork();
     lost.lose(&identity);
-    assert!(refusal(&lost).to_string().contains("identity file is missing"));
+    assert!(rejection(&lost).to_string().contains("identity file is missing"));
 
     let lost = disk.fork();
     (1..=3).for_each(|number| lost.lose(&segment(number)));
-    assert!(refusal(&lost).to_string().contains("all log segments are missing"));
+    assert!(rejection(&lost).to_string().contains("all log segments are missing"));
 
     let cut = disk.fork();
     cut.cut(&segment(3), 5000);
-    assert!(refusal(&cut).to_string().contains("file length is"));
+    assert!(rejection(&cut).to_string().contains("file length is"));
 
     let other = IdentityRequest { cluster: 0xC2, ..request() };
     let error = Log::open(Arc::new(disk), Path::new(DIR), &other, options()).unwrap_err();
@@ -197,14 +197,14 @@ fn a_segment_of_another_store_or_another_place_is_refused() {
     drop(log);
     let swapped = disk.fork();
     swapped.overwrite(&segment(2), 0, &disk.content(&segment(3)));
-    assert!(refusal(&swapped).to_string().contains("2 in the file name but 3 in the header"));
+    assert!(rejection(&swapped).to_string().contains("2 in the file name but 3 in the header"));
 
     let other = SimDisk::new();
     let request = IdentityRequest { new_store: StoreId(9), ..request() };
     drop(Log::open(Arc::new(other.clone()), Path::new(DIR), &request, options()).unwrap());
     let foreign = disk.fork();
     foreign.overwrite(&segment(1), 0, &other.content(&segment(1)));
-    assert!(matches!(refusal(&foreign), LogError::Foreign { .. }));
+    assert!(matches!(rejection(&foreign), LogError::Foreign { .. }));
 }
 
 /// Pitfall D4. A failed sync is not retried, because a later success would not prove durability.
@@ -373,7 +373,7 @@ fn an_unreadable_entry_is_an_error() {
     let error = reader.read(Index(1)..=Index(9), usize::MAX).unwrap_err();
     assert!(matches!(error, LogError::Io { op: "read", .. }));
     drop(log);
-    assert!(matches!(refusal(&disk), LogError::Io { op: "read", .. }));
+    assert!(matches!(rejection(&disk), LogError::Io { op: "read", .. }));
 
     let (disk, log, _) = nine_entries();
     disk.flip_bit(&segment(2), (offset + len - 200) * 8);
@@ -445,11 +445,11 @@ fn the_last_spare_of_a_full_disk_is_for_votes_and_purges() {
         (disk_is_full, log, model)
     };
     let (disk, mut log, model) = full();
-    let refused = || vec![batch([command(10, 2, 3950)])];
-    assert!(matches!(log.write(refused()), Err(LogError::NoSpace { .. })), "nothing is left");
+    let rejected = || vec![batch([command(10, 2, 3950)])];
+    assert!(matches!(log.write(rejected()), Err(LogError::NoSpace { .. })), "nothing is left");
     log.purge(model.id(Index(6))).unwrap();
     assert!(log.spares().fill().unwrap(), "there is room");
-    log.write(refused()).unwrap();
+    log.write(rejected()).unwrap();
     log.sync().unwrap();
     drop(log);
     disk.crash(4);

@@ -18,7 +18,7 @@ use super::{
 const NEW: u64 = 0xC2;
 
 /// Creates a log with six entries, four of them known to be committed, and one known peer.
-fn left_over() -> SimDisk {
+fn surviving_node() -> SimDisk {
     let disk = SimDisk::with_seed(2);
     let (mut log, _) = open(&disk, 0xC1).expect("nothing fails");
     log.write(vec![committed(3, 4, (1..=6).map(|index| command(index, 3, 100)))])
@@ -61,7 +61,7 @@ fn is_alone(opened: &Opened) -> bool {
 
 #[test]
 fn a_server_becomes_a_cluster_of_its_own() {
-    let disk = left_over();
+    let disk = surviving_node();
     let report = force(&disk, false).unwrap();
     assert_eq!((report.last, report.commit), (EntryId::new(6, 3), Index(4)));
     assert_eq!((report.declared_committed, report.damaged.clone()), (2, None));
@@ -92,12 +92,12 @@ fn a_server_becomes_a_cluster_of_its_own() {
 /// A persistent state machine that is ahead of the log takes precedence over it.
 #[test]
 fn the_log_begins_after_what_is_applied_if_it_ends_before() {
-    let disk = left_over();
+    let disk = surviving_node();
     let within = EntryId::new(5, 3);
     let report = force_after(&disk, false, Some(within)).unwrap();
     assert_eq!((report.begins_after, report.membership), (None, EntryId::new(7, 4)));
 
-    let disk = left_over();
+    let disk = surviving_node();
     let beyond = EntryId::new(20, 8);
     let report = force_after(&disk, false, Some(beyond)).unwrap();
     assert_eq!((report.last, report.begins_after), (EntryId::new(6, 3), Some(beyond)));
@@ -114,7 +114,7 @@ fn the_log_begins_after_what_is_applied_if_it_ends_before() {
 /// can be repeated.
 #[test]
 fn it_may_be_interrupted_after_every_operation_of_the_disk() {
-    let disk = left_over();
+    let disk = surviving_node();
     let first = disk.ops();
     force(&disk, false).unwrap();
     let ops = first..disk.ops();
@@ -132,14 +132,14 @@ fn it_may_be_interrupted_after_every_operation_of_the_disk() {
     };
     for op in ops {
         for seed in 0..6 {
-            let disk = left_over();
+            let disk = surviving_node();
             disk.halt_after(op);
             assert!(force(&disk, false).is_err());
             disk.crash(seed);
             check(&disk, &format!("crash {seed} after operation {op}"));
         }
         for fault in [Fault::Io, Fault::NoSpace] {
-            let disk = left_over();
+            let disk = surviving_node();
             disk.fail_at(op + 1, fault);
             drop(force(&disk, false));
             disk.kill();
@@ -152,7 +152,7 @@ fn it_may_be_interrupted_after_every_operation_of_the_disk() {
 #[test]
 fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
     let lost = || {
-        let disk = left_over();
+        let disk = surviving_node();
         disk.lose(&Path::new(DIR).join("wal/0000000000000001.wal"));
         disk
     };
@@ -179,8 +179,8 @@ fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
         disk.crash(op);
         let cluster = Identity::of_dir(&disk, Path::new(DIR)).unwrap().unwrap().cluster;
         if let Ok((_, opened)) = open(&disk, cluster) {
-            let has_forgotten = opened.recovered.damaged.is_none();
-            assert!(!has_forgotten || is_alone(&opened), "it could vote twice: operation {op}");
+            let is_marker_cleared = opened.recovered.damaged.is_none();
+            assert!(!is_marker_cleared || is_alone(&opened), "it could vote twice: operation {op}");
         }
         force_after(&disk, true, applied).unwrap();
         let (_, opened) = open(&disk, NEW).unwrap();
@@ -191,7 +191,7 @@ fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
 /// A log with gaps must not become authoritative by accident.
 #[test]
 fn a_damaged_log_is_refused_unless_the_loss_is_accepted() {
-    let disk = left_over();
+    let disk = surviving_node();
     let segment = Path::new(DIR).join("wal/0000000000000001.wal");
     let (mut log, _) = open(&disk, 0xC1).unwrap();
     log.write(vec![batch([command(7, 3, 100)])]).unwrap();

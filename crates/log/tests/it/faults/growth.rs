@@ -77,21 +77,21 @@ fn the_power_may_fail_at_every_operation_during_growth() {
 #[test]
 fn votes_and_purges_succeed_wherever_a_full_disk_stops_growth() {
     let mut purges = 0;
-    for room in (0..160 << 10).step_by(2 << 10) {
+    for capacity in (0..160 << 10).step_by(2 << 10) {
         let (disk, mut log, mut expected) = fresh();
-        disk.set_capacity(disk.used() + room);
+        disk.set_capacity(disk.used() + capacity);
         let Err(error) = work(&mut log, &mut expected) else { continue };
-        assert!(matches!(error, LogError::NoSpace { .. }), "{room}: {error}");
+        assert!(matches!(error, LogError::NoSpace { .. }), "{capacity}: {error}");
         let vote = HardState { term: Term(2), voted_for: Some(NodeId(2)), ..HardState::default() };
-        log.write_hard_state(vote).unwrap_or_else(|error| panic!("{room}: {error}"));
+        log.write_hard_state(vote).unwrap_or_else(|error| panic!("{capacity}: {error}"));
         let (last, used) = (log.last(), disk.used());
-        log.purge(last).unwrap_or_else(|error| panic!("{room}: {error}"));
+        log.purge(last).unwrap_or_else(|error| panic!("{capacity}: {error}"));
         purges += u32::from(disk.used() < used);
         drop(log);
-        disk.crash(room);
+        disk.crash(capacity);
         disk.set_capacity(u64::MAX);
         let (log, found) = open(&disk);
-        assert_eq!((found.hard_state, found.last()), (vote, last), "{room}");
+        assert_eq!((found.hard_state, found.last()), (vote, last), "{capacity}");
         assert_grows_to_the_configured_size(&disk, log, found);
     }
     assert!(0 < purges, "no purge freed space");

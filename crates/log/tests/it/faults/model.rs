@@ -23,7 +23,7 @@ pub(crate) fn options() -> LogOptions {
 }
 
 /// Opens a log that quarantines corruption.
-pub(crate) fn open_setting_aside(
+pub(crate) fn open_with_quarantine(
     disk: &SimDisk,
     options: &LogOptions,
 ) -> Result<(Log, Opened), LogError> {
@@ -113,10 +113,10 @@ impl Model {
     /// Returns this log purged up to `start`.
     pub(crate) fn purged(&self, start: EntryId) -> Self {
         let memberships = self.memberships();
-        let in_force = memberships.iter().rfind(|(id, _)| id.index <= start.index);
+        let effective = memberships.iter().rfind(|(id, _)| id.index <= start.index);
         Self {
             start,
-            base: in_force.unwrap_or(&self.base).clone(),
+            base: effective.unwrap_or(&self.base).clone(),
             entries: self.entries.iter().filter(|e| start.index < e.id.index).cloned().collect(),
             hard_state: self.hard_state,
         }

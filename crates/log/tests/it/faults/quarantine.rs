@@ -13,12 +13,12 @@ use kontiki_raft::{EntryId, Index, SnapshotMeta, WriteBatch};
 
 use super::{
     bit_flips::{small_log, used},
-    model::{DIR, Expected, Model, open_setting_aside, options},
+    model::{DIR, Expected, Model, open_with_quarantine, options},
     writes::{batch, command, committed, reset, vote},
 };
 
 fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
-    open_setting_aside(disk, &options())
+    open_with_quarantine(disk, &options())
 }
 
 fn segment(number: u64) -> PathBuf {
@@ -79,10 +79,10 @@ fn range(first: u64, last: u64) -> RangeInclusive<Index> {
     Index(first)..=Index(last)
 }
 
-type Harm = (&'static str, fn(&SimDisk), u64);
+type Corruption = (&'static str, fn(&SimDisk), u64);
 
 /// Returns ways to corrupt the twelve entries, each with the last entry that survives.
-fn harms() -> Vec<Harm> {
+fn corruptions() -> Vec<Corruption> {
     fn zero(disk: &SimDisk, number: u64, record: usize, part: RangeInclusive<usize>) {
         let (at, len) = records(disk, &segment(number))[record];
         let (from, to) = (len * part.start() / 100, len * part.end() / 100);
@@ -115,23 +115,23 @@ fn used_bit(disk: &SimDisk, number: u64) -> u64 {
 /// lost range is reported on every start until it is repaired, and the corrupt data is kept.
 #[test]
 fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
-    for (what, harm, kept) in harms() {
-        let (disk, truth) = twelve_entries();
-        harm(&disk);
+    for (what, corrupt, kept) in corruptions() {
+        let (disk, reference) = twelve_entries();
+        corrupt(&disk);
         let (found, damaged, opened) = observe(&disk, what);
-        let mut expected = truncated(&truth, Index(kept));
+        let mut expected = truncated(&reference, Index(kept));
         expected.hard_state = found.hard_state;
         assert!(found == expected, "{what}: {found} instead of {expected}");
         let lost = damaged.unwrap_or_else(|| panic!("{what}: loss not reported"));
         assert_eq!(*lost.start(), Index(kept + 1), "{what}");
         let known = if what == "the last segment is missing" { 9 } else { 11 };
         assert!(Index(known) <= *lost.end() && *lost.end() <= Index(12), "{what}: {lost:?}");
-        let is_last = |state: u64| truth.hard_state.commit.get() - state <= 3;
+        let is_last = |state: u64| reference.hard_state.commit.get() - state <= 3;
         assert!(is_last(found.hard_state.commit.get()), "{what}: {:?}", found.hard_state);
         let report = opened.report.damage.expect("it was found just now");
         assert_eq!(report.entries, lost, "{what}");
         assert!(!report.set_aside.is_empty() || kept == 8, "{what}");
-        let aside: Vec<Vec<u8>> = report.set_aside.iter().map(|p| disk.content(p)).collect();
+        let quarantined: Vec<Vec<u8>> = report.set_aside.iter().map(|p| disk.content(p)).collect();
 
         // The report persists across further writes and power failures.
         for seed in 0..3 {
@@ -141,7 +141,7 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
             assert_eq!(opened.report.damage, None, "{what}: it is known");
         }
         let (mut log, _) = open(&disk).unwrap();
-        let missing = truth.entries[usize::try_from(kept).unwrap()..].to_vec();
+        let missing = reference.entries[usize::try_from(kept).unwrap()..].to_vec();
         write(&mut log, batch(missing));
         drop(log);
         assert_eq!(observe(&disk, what).1.as_ref(), Some(&lost), "{what}");
@@ -155,8 +155,11 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
         disk.crash(1);
         let (whole, damaged, _) = observe(&disk, what);
         assert_eq!((damaged, whole.hard_state.term.get()), (None, 9), "{what}");
-        assert!(whole.entries == truth.entries, "{what}");
-        assert_eq!(aside, report.set_aside.iter().map(|p| disk.content(p)).collect::<Vec<_>>());
+        assert!(whole.entries == reference.entries, "{what}");
+        assert_eq!(
+            quarantined,
+            report.set_aside.iter().map(|p| disk.content(p)).collect::<Vec<_>>()
+        );
     }
 }
 
@@ -164,7 +167,7 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
 /// file is corrupt.
 #[test]
 fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
-    let (disk, truth) = twelve_entries();
+    let (disk, reference) = twelve_entries();
     let (mut log, opened) = open(&disk).unwrap();
     assert_eq!(opened.recovered.damaged, None);
     let lost = Index(13)..=Index(20);
@@ -173,7 +176,7 @@ fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
         disk.crash(seed);
         let (found, damaged, opened) = observe(&disk, "set back");
         assert_eq!((damaged.as_ref(), opened.report.damage), (Some(&lost), None));
-        assert!(found.entries == truth.entries);
+        assert!(found.entries == reference.entries);
     }
     let (mut log, _) = open(&disk).unwrap();
     write(&mut log, WriteBatch { is_repaired: true, ..vote(9, 2) });
@@ -186,9 +189,9 @@ fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
 /// the next start completes it with the same result.
 #[test]
 fn setting_aside_may_be_interrupted_after_every_operation_of_the_disk() {
-    for (what, harm, _) in harms() {
+    for (what, corrupt, _) in corruptions() {
         let (disk, _) = twelve_entries();
-        harm(&disk);
+        corrupt(&disk);
         let expected = {
             let disk = disk.fork();
             let (found, damaged, _) = observe(&disk, what);
@@ -263,7 +266,7 @@ fn damage_does_not_resurrect_what_was_truncated() {
 /// If a second corruption occurs before the first is repaired, both are reported.
 #[test]
 fn damage_adds_up() {
-    let (disk, truth) = twelve_entries();
+    let (disk, reference) = twelve_entries();
     disk.flip_bit(&segment(3), (4096 + 300) * 8);
     let (_, first, _) = observe(&disk, "first");
     assert_eq!(first, Some(range(7, 12)));
@@ -271,18 +274,19 @@ fn damage_adds_up() {
     let (found, second, opened) = observe(&disk, "second");
     assert_eq!(second, Some(range(1, 12)));
     assert_eq!((found.last(), opened.report.damage.unwrap().set_aside.len()), (EntryId::ZERO, 2));
-    let aside = disk.files().into_iter().filter(|p| p.display().to_string().contains(".damaged-"));
-    assert_eq!(aside.count(), 5);
-    assert_eq!(found.hard_state, truth.hard_state);
+    let quarantined =
+        disk.files().into_iter().filter(|p| p.display().to_string().contains(".damaged-"));
+    assert_eq!(quarantined.count(), 5);
+    assert_eq!(found.hard_state, reference.hard_state);
 }
 
 /// The record that stores the start of the log may be lost. The log then starts at a snapshot, or
 /// at the cluster's initial state.
 #[test]
 fn a_log_without_its_start_goes_on_from_a_snapshot() {
-    let (disk, truth) = twelve_entries();
+    let (disk, reference) = twelve_entries();
     let (mut log, _) = open(&disk).unwrap();
-    let start = log.purge(truth.id(Index(6))).unwrap();
+    let start = log.purge(reference.id(Index(6))).unwrap();
     assert!(Index(3) <= start.index);
     drop(log);
     disk.kill();
@@ -293,10 +297,10 @@ fn a_log_without_its_start_goes_on_from_a_snapshot() {
     let (found, damaged, _) = observe(&without, "without a snapshot");
     assert_eq!((found.start, found.last()), (EntryId::ZERO, EntryId::ZERO));
     assert_eq!(damaged, Some(range(1, 12)));
-    assert_eq!(found.hard_state, truth.hard_state);
+    assert_eq!(found.hard_state, reference.hard_state);
 
     let snapshots = Snapshots::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
-    let membership = truth.purged(EntryId::ZERO).memberships()[0].1.clone();
+    let membership = reference.purged(EntryId::ZERO).memberships()[0].1.clone();
     let meta = SnapshotMeta { last: EntryId::new(8, 1), membership };
     snapshots.begin(&meta).unwrap().finish().unwrap();
     let (found, damaged, _) = observe(&disk, "with a snapshot");
@@ -335,29 +339,29 @@ fn a_damaged_log_can_be_reset() {
 /// Corruption of essential data is an error, regardless of the options.
 #[test]
 fn what_must_not_be_lost_is_refused() {
-    let refused = |harm: &dyn Fn(&SimDisk)| {
+    let rejected = |corrupt: &dyn Fn(&SimDisk)| {
         let (disk, _) = twelve_entries();
         disk.flip_bit(&segment(2), (4096 + 300) * 8);
         drop(open(&disk).unwrap());
         disk.kill();
-        harm(&disk);
+        corrupt(&disk);
         open(&disk).unwrap_err()
     };
     let file = |name: &str| Path::new(DIR).join(name);
     for name in ["identity", "damaged"] {
-        let error = refused(&|disk| disk.flip_bit(&file(name), 200));
+        let error = rejected(&|disk| disk.flip_bit(&file(name), 200));
         assert!(matches!(error, LogError::Damaged { path, .. } if path == file(name)));
     }
-    let error = refused(&|disk| disk.lose(&file("identity")));
+    let error = rejected(&|disk| disk.lose(&file("identity")));
     assert!(error.to_string().contains("identity file is missing"), "{error}");
-    let error = refused(&|disk| (1..=2).for_each(|number| disk.lose(&segment(number))));
+    let error = rejected(&|disk| (1..=2).for_each(|number| disk.lose(&segment(number))));
     assert!(error.to_string().contains("all log segments are missing"), "{error}");
 }
 
 /// No bit flip produces a wrong or overwritten entry, or silently loses one.
 #[test]
 fn every_flipped_bit_is_set_aside_or_harmless() {
-    let (pristine, truth) = small_log();
+    let (pristine, reference) = small_log();
     let mut set_aside = 0;
     for path in pristine.files() {
         let content = pristine.content(&path);
@@ -377,11 +381,11 @@ fn every_flipped_bit_is_set_aside_or_harmless() {
             };
             let found = Model::observe(&log, &opened);
             let Some(lost) = opened.recovered.damaged else {
-                assert!(found == truth, "{what}: {found} instead of {truth}");
+                assert!(found == reference, "{what}: {found} instead of {reference}");
                 continue;
             };
             set_aside += 1;
-            assert!(found.entries.iter().all(|entry| truth.entries.contains(entry)), "{what}");
+            assert!(found.entries.iter().all(|entry| reference.entries.contains(entry)), "{what}");
             assert_eq!(*lost.start(), found.last().index.next(), "{what}");
             assert!(Index(6) <= *lost.end() && *lost.end() <= Index(7), "{what}: {lost:?}");
             assert!(found.hard_state.term.get() <= 3, "{what}");
@@ -394,7 +398,7 @@ fn every_flipped_bit_is_set_aside_or_harmless() {
 /// Pitfalls D6 and D8. Arbitrary file contents never cause a panic.
 #[test]
 fn arbitrary_bytes_are_set_aside_and_never_panic() {
-    let (disk, truth) = twelve_entries();
+    let (disk, reference) = twelve_entries();
     let mut z: u64 = 1;
     let mut random = || {
         z ^= z << 13;
@@ -416,13 +420,13 @@ fn arbitrary_bytes_are_set_aside_and_never_panic() {
         if let Ok((log, opened)) = open(&disk) {
             let found = Model::observe(&log, &opened);
             assert!(
-                found == truncated(&truth, found.last().index) || found.entries.is_empty() || {
-                    let mut same = truncated(&truth, found.last().index);
+                found == truncated(&reference, found.last().index) || found.entries.is_empty() || {
+                    let mut same = truncated(&reference, found.last().index);
                     same.hard_state = found.hard_state;
                     same == found
                 }
             );
-            assert!(found == truth || opened.recovered.damaged.is_some(), "{found}");
+            assert!(found == reference || opened.recovered.damaged.is_some(), "{found}");
         }
     }
 }

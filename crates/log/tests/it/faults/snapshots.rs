@@ -132,10 +132,10 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
     let first = disk.ops();
     make(&snapshots, 30).unwrap();
     let ops = first..=disk.ops();
-    let check = |disk: &SimDisk, is_made: bool, what: &str| {
+    let check = |disk: &SimDisk, is_created: bool, what: &str| {
         let snapshots = open(disk).unwrap();
         let found = observe(&snapshots, what);
-        let allowed: &[&[u64]] = match is_made {
+        let allowed: &[&[u64]] = match is_created {
             true => &[&[20, 30], &[10, 20, 30]],
             false => &[&[10, 20], &[10, 20, 30]],
         };
@@ -146,16 +146,16 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
     for op in ops.clone() {
         let (disk, snapshots) = fresh();
         disk.halt_after(op);
-        let is_made = make(&snapshots, 30).is_ok();
+        let is_created = make(&snapshots, 30).is_ok();
         for seed in 0..6 {
             let crashed = disk.fork();
             crashed.crash(seed);
-            check(&crashed, is_made, &format!("crash {seed} after operation {op}"));
+            check(&crashed, is_created, &format!("crash {seed} after operation {op}"));
         }
         for fault in [Fault::Io, Fault::NoSpace] {
             let (disk, snapshots) = fresh();
             disk.fail_at(op.max(first + 1), fault);
-            let is_made = make(&snapshots, 30).is_ok();
+            let is_created = make(&snapshots, 30).is_ok();
             let what = format!("{fault:?} at operation {op}");
             // The same process continues (row 8 of the table of disk faults).
             assert_eq!(read(&snapshots, 20).unwrap(), content(20), "{what}");
@@ -164,7 +164,7 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
             crashed.crash(1);
             let found = observe(&open(&crashed).unwrap(), &what);
             assert_eq!(found.last(), Some(&40), "{what}");
-            assert!(!is_made || found.contains(&30), "{what}: {found:?}");
+            assert!(!is_created || found.contains(&30), "{what}: {found:?}");
         }
     }
 }

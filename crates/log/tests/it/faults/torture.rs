@@ -12,7 +12,7 @@ use kontiki_raft::{
     WriteBatch,
 };
 
-use super::model::{DIR, Expected, Model, open_setting_aside, options};
+use super::model::{DIR, Expected, Model, open_with_quarantine, options};
 
 /// Opens the log with quarantine. With odd seeds, segments grow from 8 KiB to 32 KiB.
 fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
@@ -20,7 +20,7 @@ fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
     if seed % 2 == 1 {
         (options.segment_bytes, options.spares) = (32 << 10, 2);
     }
-    open_setting_aside(disk, &options)
+    open_with_quarantine(disk, &options)
 }
 
 /// Coverage counters for a run.
@@ -110,9 +110,9 @@ impl Torture {
             76..=83 => self.read(),
             84..=89 => self.crash(),
             90..=91 => self.kill(),
-            92..=95 => self.crash_in_the_middle(),
+            92..=95 => self.crash_between_operations(),
             96 => self.fail_an_operation(),
-            97 => self.rot(),
+            97 => self.inject_bit_rot(),
             _ => self.fill_the_disk(),
         }
     }
@@ -133,7 +133,7 @@ impl Torture {
 
     fn write_and_maybe_sync(&mut self) {
         if let Err(error) = self.write() {
-            panic!("{}: {error}", self.place());
+            panic!("{}: {error}", self.context());
         }
         if self.percent(70) {
             self.sync();
@@ -226,7 +226,7 @@ impl Torture {
 
     fn sync(&mut self) {
         if let Err(error) = self.log().sync() {
-            panic!("{}: {error}", self.place());
+            panic!("{}: {error}", self.context());
         }
         self.all_is_durable();
     }
@@ -244,12 +244,12 @@ impl Torture {
         let files = self.disk.files().len();
         match self.log().purge(upto) {
             Ok(start) => {
-                assert!(before.index <= start.index, "{}: {before} {start}", self.place());
-                assert!(start.index <= upto.index.max(before.index), "{}", self.place());
+                assert!(before.index <= start.index, "{}: {before} {start}", self.context());
+                assert!(start.index <= upto.index.max(before.index), "{}", self.context());
                 self.seen.purged_segments += (files - self.disk.files().len()) as u64;
                 self.expected.purged(start);
             }
-            Err(error) => panic!("{}: {error}", self.place()),
+            Err(error) => panic!("{}: {error}", self.context()),
         }
     }
 
@@ -275,9 +275,9 @@ impl Torture {
             .read(Index(first)..=Index(end), bytes_max)
             .expect("what was written can be read");
         let from = usize::try_from(first - start - 1).expect("small");
-        assert!(read == self.latest().entries[from..from + read.len()], "{}", self.place());
+        assert!(read == self.latest().entries[from..from + read.len()], "{}", self.context());
         let bytes: usize = read.iter().map(Entry::byte_len).sum();
-        assert!(read.len() == 1 || bytes <= bytes_max + 32 * 8, "{}", self.place());
+        assert!(read.len() == 1 || bytes <= bytes_max + 32 * 8, "{}", self.context());
     }
 
     fn crash(&mut self) {
@@ -293,20 +293,20 @@ impl Torture {
         let latest = self.latest().clone();
         let (log, opened) = open(&self.disk, self.seed).expect("nothing was lost");
         let found = Model::observe(&log, &opened);
-        assert!(found == latest, "{}: a killed process loses nothing", self.place());
+        assert!(found == latest, "{}: a killed process loses nothing", self.context());
         drop(log);
         self.reopen();
     }
 
     /// Simulates a power failure between two disk operations.
-    fn crash_in_the_middle(&mut self) {
+    fn crash_between_operations(&mut self) {
         self.disk.halt_after(self.disk.ops() + self.rng.u64(..8));
-        self.some_work_that_may_fail();
+        self.run_fallible_operations();
         self.crash();
     }
 
     /// Performs a few operations, and stops at the first failure.
-    fn some_work_that_may_fail(&mut self) -> Option<LogError> {
+    fn run_fallible_operations(&mut self) -> Option<LogError> {
         for _ in 0..10 {
             let result = if self.percent(20) {
                 let (_, upto) = self.purge_upto();
@@ -330,7 +330,7 @@ impl Torture {
     fn fail_an_operation(&mut self) {
         let op = self.disk.ops() + 1 + self.rng.u64(..8);
         self.disk.fail_at(op, Fault::Io);
-        let error = self.some_work_that_may_fail();
+        let error = self.run_fallible_operations();
         if error.is_some() && self.log().sync().is_err() {
             self.seen.poisoned += 1;
             let again =
@@ -360,7 +360,7 @@ impl Torture {
                     self.expected = before;
                     break;
                 }
-                Err(error) => panic!("{}: {error}", self.place()),
+                Err(error) => panic!("{}: {error}", self.context()),
             }
         }
         self.disk.set_capacity(u64::MAX);
@@ -377,10 +377,10 @@ impl Torture {
         }
         let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
-            Err(error) => panic!("{}: {error}", self.place()),
+            Err(error) => panic!("{}: {error}", self.context()),
         };
         let found = Model::observe(&log, &opened);
-        self.check_damage(&opened);
+        self.check_corruption(&opened);
         self.seen.torn_tails += u64::from(opened.report.torn_tail.is_some());
         self.seen.completed_rolls += u64::from(opened.report.completed_roll);
         self.check(&found);
@@ -392,14 +392,14 @@ impl Torture {
         }
         let (log, opened) = open(&self.disk, self.seed).expect("it was just opened");
         let again = Model::observe(&log, &opened);
-        assert!(again == found, "{}: opened twice\n{found}\n{again}", self.place());
+        assert!(again == found, "{}: opened twice\n{found}\n{again}", self.context());
         assert_eq!(
             opened.report.torn_tail,
             None,
             "{}: the tail is truncated only once",
-            self.place()
+            self.context()
         );
-        self.check_damage(&opened);
+        self.check_corruption(&opened);
         self.log = Some(log);
         self.expected = Expected::new(found);
     }
@@ -408,7 +408,7 @@ impl Torture {
         assert!(
             self.expected.allows(found),
             "{}: the recovered log does not match the model\n{}\nfound   {found}",
-            self.place(),
+            self.context(),
             self.expected,
         );
         if !self.expected.written.is_empty() {
@@ -422,7 +422,7 @@ impl Torture {
     ///
     /// The recovered log must be a prefix of the original, no overwritten entry may reappear (etcd
     /// #22442), and all missing entries must be reported.
-    fn rot(&mut self) {
+    fn inject_bit_rot(&mut self) {
         self.sync();
         self.log = None;
         self.disk.kill();
@@ -442,31 +442,36 @@ impl Torture {
         }
         let (log, opened) = match open(&self.disk, self.seed) {
             Ok(opened) => opened,
-            Err(error) => panic!("{}: {error}", self.place()),
+            Err(error) => panic!("{}: {error}", self.context()),
         };
-        let (found, truth) = (Model::observe(&log, &opened), self.latest().clone());
+        let (found, reference) = (Model::observe(&log, &opened), self.latest().clone());
         let now = opened.recovered.damaged;
         self.log = Some(log);
-        if found == truth && now == self.damaged {
+        if found == reference && now == self.damaged {
             return; // nothing stood there
         }
         let Some(range) = now.clone() else {
-            panic!("{}: {found} instead of {truth}, unreported", self.place())
+            panic!("{}: {found} instead of {reference}, unreported", self.context())
         };
         self.seen.damaged += 1;
         let is_front = found.entries.iter().all(|entry| {
             let index = entry.id.index;
-            if truth.start.index < index {
-                return truth.entries.contains(entry);
+            if reference.start.index < index {
+                return reference.entries.contains(entry);
             }
             // Committed entries return if the record that dropped them is lost from their segment.
             index <= found.hard_state.commit && self.last_held.get(&index) == Some(entry)
         });
-        assert!(is_front, "{}: {found} is not a prefix of {truth}", self.place());
+        assert!(is_front, "{}: {found} is not a prefix of {reference}", self.context());
         // The former end of the log may be recorded only in the lost header.
-        let is_told = *range.start() <= found.last().index.next() && range.start() <= range.end();
-        assert!(found.last() == truth.last() || is_told, "{}: {range:?}, {found}", self.place());
-        assert!(found.hard_state.term <= truth.hard_state.term, "{}", self.place());
+        let is_reported =
+            *range.start() <= found.last().index.next() && range.start() <= range.end();
+        assert!(
+            found.last() == reference.last() || is_reported,
+            "{}: {range:?}, {found}",
+            self.context()
+        );
+        assert!(found.hard_state.term <= reference.hard_state.term, "{}", self.context());
         self.commit = self.commit.min(found.last().index);
         self.damaged = now;
         self.expected = Expected::new(found);
@@ -490,11 +495,11 @@ impl Torture {
         self.seen.repaired += 1;
     }
 
-    fn check_damage(&self, opened: &Opened) {
-        assert_eq!(opened.recovered.damaged, self.damaged, "{}", self.place());
+    fn check_corruption(&self, opened: &Opened) {
+        assert_eq!(opened.recovered.damaged, self.damaged, "{}", self.context());
     }
 
-    fn place(&self) -> String {
+    fn context(&self) -> String {
         format!("seed {} step {}", self.seed, self.steps)
     }
 }

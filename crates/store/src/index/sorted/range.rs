@@ -67,7 +67,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         &'a self,
         bounds: Bounds<'_>,
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a V)> + use<'a, V, N> {
-        let (start, end) = self.spots(bounds).unwrap_or_default();
+        let (start, end) = self.positions(bounds).unwrap_or_default();
         let mut leaves = match &self.branches[start.branch..=end.branch] {
             [first, middle @ .., last] => Chain {
                 front: first.leaves[start.leaf..].iter(),
@@ -93,7 +93,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         &'a mut self,
         bounds: Bounds<'_>,
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a mut V)> + use<'a, V, N> {
-        let (start, end) = self.spots(bounds).unwrap_or_default();
+        let (start, end) = self.positions(bounds).unwrap_or_default();
         let mut leaves = match &mut self.branches[start.branch..=end.branch] {
             [first, middle @ .., last] => Chain {
                 front: first.leaves[start.leaf..].iter_mut(),

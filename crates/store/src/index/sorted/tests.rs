@@ -341,8 +341,8 @@ fn random_inserts_leave_little_unused_capacity() {
         map.insert(&random.next().to_be_bytes(), at);
     }
     let leaves = map.branches.iter().flat_map(|branch| &branch.leaves[..]);
-    let places: usize = leaves.map(Leaf::capacity).sum();
-    assert!(places < map.len() + map.len() / 12, "{places} slots for {} keys", map.len());
+    let slots: usize = leaves.map(Leaf::capacity).sum();
+    assert!(slots < map.len() + map.len() / 12, "{slots} slots for {} keys", map.len());
 }
 
 #[test]

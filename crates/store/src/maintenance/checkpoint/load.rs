@@ -10,9 +10,9 @@ use crate::{
     storage::{
         files::{DurableMark, Files},
         frame::Position,
-        parallel::{Beside, beside},
+        parallel::{Task, spawn_or_run},
         record::{Revision, Version},
-        segment::Place,
+        segment::Location,
         varint,
     },
 };
@@ -37,7 +37,7 @@ pub(crate) struct Loaded {
 impl Loaded {
     /// Returns the data that was durable before the checkpoint was renamed into place. This covers
     /// everything that the index refers to, which may extend beyond `mark`.
-    pub(crate) fn rests_on(&self) -> DurableMark {
+    pub(crate) fn durable_mark(&self) -> DurableMark {
         let last = self.segments.last_key_value().map(|(&segment_seq, &(_, offset))| DurableMark {
             segment_seq,
             offset,
@@ -95,9 +95,11 @@ pub(crate) fn load(
         vec![decode(&blocks)]
     } else {
         thread::scope(|scope| {
-            let running: Vec<_> =
-                blocks.chunks(share).map(|share| beside(scope, move || decode(share))).collect();
-            running.into_iter().map(Beside::join).collect()
+            let running: Vec<_> = blocks
+                .chunks(share)
+                .map(|share| spawn_or_run(scope, move || decode(share)))
+                .collect();
+            running.into_iter().map(Task::join).collect()
         })
     };
     let shares = shares.into_iter().collect::<Option<Vec<_>>>()?;
@@ -208,17 +210,17 @@ fn decode_entry(reader: &mut ByteReader<'_>, number: &dyn Fn(u64) -> u32) -> Opt
     let newest = Version { at, create_revision, version, lease };
     let segment = number(varint::take(reader)?);
     let offset = varint::take_as(reader)?;
-    let place = Place { segment, offset, len: varint::take_as(reader)? };
+    let location = Location { segment, offset, len: varint::take_as(reader)? };
     let mut older = Vec::new();
     for _ in 0..varint::take(reader)? {
         let at = take_revision(reader)?;
         let segment = number(varint::take(reader)?);
         let offset = varint::take_as(reader)?;
         let len = varint::take(reader)?;
-        let place = Place { segment, offset, len: u32::try_from(len >> 1).ok()? };
-        older.push(Older::new(at, place, len & 1 == 1));
+        let location = Location { segment, offset, len: u32::try_from(len >> 1).ok()? };
+        older.push(Older::new(at, location, len & 1 == 1));
     }
-    Some(KeyEntry::restored(&newest, place, older))
+    Some(KeyEntry::restored(&newest, location, older))
 }
 
 fn take_revision(reader: &mut ByteReader<'_>) -> Option<Revision> {

@@ -71,7 +71,7 @@ impl Store {
 
     fn put_growth(&self, put: &PutRequest) -> u64 {
         let value = if put.ignore_value {
-            let copied = self.try_hold_still(|state| state.value_len(&put.key));
+            let copied = self.try_with_state(|state| state.value_len(&put.key));
             copied.and_then(Result::ok).unwrap_or(UNKNOWN_VALUE_BYTES)
         } else {
             put.value.len() as u64

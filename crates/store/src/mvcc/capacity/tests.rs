@@ -30,8 +30,8 @@ fn apply(store: &Store, commands: &[StoreCommand]) -> Vec<bool> {
     let results = store.apply_commands(&batch, (batch.last().unwrap().0, 1)).unwrap();
     store.flush().unwrap();
     loop {
-        for (_, held) in store.shared().state.read().segments.iter() {
-            assert!(held.header.generation != 0 || held.end <= SEGMENT_BYTES_MAX, "{held:?}");
+        for (_, usage) in store.shared().state.read().segments.iter() {
+            assert!(usage.header.generation != 0 || usage.end <= SEGMENT_BYTES_MAX, "{usage:?}");
         }
         if !store.compact_step().unwrap() {
             break;

@@ -25,7 +25,7 @@ pub(crate) fn quiet() -> StoreOptions {
 }
 
 /// The name of the variant.
-pub(crate) fn refusal(error: &StoreError) -> &'static str {
+pub(crate) fn rejection(error: &StoreError) -> &'static str {
     match error {
         StoreError::Compacted => "Compacted",
         StoreError::FutureRevision => "FutureRevision",
@@ -41,7 +41,7 @@ pub(crate) fn apply(store: &Store, request: &Request) -> Result<Response, &'stat
     let batch = [(index, 1, request.clone())];
     let mut responses = store.apply(&batch, (index, 1)).unwrap();
     assert_eq!(responses.len(), 1);
-    responses.remove(0).map_err(|error| refusal(&error))
+    responses.remove(0).map_err(|error| rejection(&error))
 }
 
 /// Applies a command for each key, all in one batch, and makes it durable.
@@ -61,16 +61,16 @@ pub(crate) fn compact_fully(store: &Store) {
 
 /// Signals other threads to stop when it is dropped, including on a panic. A failing test would
 /// otherwise wait for them forever.
-pub(crate) struct Ends<'a>(pub(crate) &'a AtomicBool);
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// A generous timeout for operations that are expected to complete.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A put of `key`.
 pub(crate) fn put(key: &str, value: &str) -> PutRequest {
@@ -141,8 +141,8 @@ pub(crate) fn read(store: &Store, request: &RangeRequest) -> RangeResponse {
 }
 
 /// Returns the error name for a range, which must fail.
-pub(crate) fn read_refusal(store: &Store, request: &RangeRequest) -> &'static str {
-    refusal(&store.range(request).unwrap_err())
+pub(crate) fn read_rejection(store: &Store, request: &RangeRequest) -> &'static str {
+    rejection(&store.range(request).unwrap_err())
 }
 
 /// Returns the keys of a response as strings.

@@ -15,7 +15,7 @@ use kontiki_store::{
 pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
 
 /// An error, as the name of its `StoreError` variant.
-pub(crate) type Refusal = &'static str;
+pub(crate) type Rejection = &'static str;
 
 /// Provides the state at each revision.
 pub(crate) trait Past {
@@ -26,7 +26,7 @@ pub(crate) trait Past {
     fn keys(&self, revision: i64) -> Cow<'_, Keys>;
 
     /// Executes a range request.
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
+    fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Rejection> {
         let (revision, compact_revision) = self.revisions();
         let at = if request.revision <= 0 { revision } else { request.revision };
         if at > revision {
@@ -62,7 +62,7 @@ impl Model {
         Self { revision: 1, compact_revision: -1, history: BTreeMap::from([(1, Keys::new())]) }
     }
 
-    pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, Refusal> {
+    pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, Rejection> {
         let Applied { response, keys, changes } = apply(self, request)?;
         if let Request::Compact(compact) = request {
             self.compact_revision = compact.revision;
@@ -74,7 +74,7 @@ impl Model {
         Ok(response)
     }
 
-    pub(crate) fn txn_read(&self, txn: &TxnRequest) -> Result<TxnResponse, Refusal> {
+    pub(crate) fn txn_read(&self, txn: &TxnRequest) -> Result<TxnResponse, Rejection> {
         match apply(self, &Request::Txn(txn.clone()))?.response {
             Response::Txn(response) => Ok(response),
             other => panic!("{other:?}"),
@@ -93,7 +93,7 @@ pub(crate) struct Applied {
 }
 
 /// Computes the result of a command without modifying the model.
-pub(crate) fn apply(past: &dyn Past, request: &Request) -> Result<Applied, Refusal> {
+pub(crate) fn apply(past: &dyn Past, request: &Request) -> Result<Applied, Rejection> {
     let (revision, compact_revision) = past.revisions();
     let keys = past.keys(revision).into_owned();
     let mut run = Run { keys, begin: revision, changes: Vec::new() };
@@ -144,7 +144,7 @@ fn choose<'a>(before: &Keys, txn: &'a TxnRequest, ops: &mut Vec<&'a RequestOp>) 
     tree
 }
 
-fn check(past: &dyn Past, before: &Keys, ops: &[&RequestOp]) -> Result<(), Refusal> {
+fn check(past: &dyn Past, before: &Keys, ops: &[&RequestOp]) -> Result<(), Rejection> {
     let (revision, compact_revision) = past.revisions();
     let mut alive: Vec<Bytes> = before.keys().cloned().collect();
     for op in ops {

@@ -20,7 +20,7 @@ pub(crate) struct Seen {
 
 /// The observable state of a store.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Truth {
+pub(crate) struct ObservedState {
     pub(crate) applied: (u64, u64),
     revision: i64,
     compact_revision: i64,
@@ -30,7 +30,7 @@ pub(crate) struct Truth {
     hash: HashKv,
 }
 
-impl Truth {
+impl ObservedState {
     /// Reads the whole observable state.
     pub(crate) fn of(store: &Store) -> Result<Self, Fatal> {
         Ok(Self {
@@ -50,13 +50,13 @@ impl Truth {
 
     /// Runs one kind of query and compares the result. Returns the store's error if it detects
     /// corruption, and panics on a wrong result.
-    pub(crate) fn check(&self, store: &Store, question: Question) -> Result<(), Fatal> {
+    pub(crate) fn check(&self, store: &Store, query: Query) -> Result<(), Fatal> {
         assert_eq!(store.applied(), self.applied);
-        match question {
-            Question::States => assert_eq!(states(store)?, self.states),
-            Question::History => assert_eq!(history(store)?, self.history),
-            Question::Hash => assert_eq!(store.hash_kv(0).map_err(fatal)?, self.hash),
-            Question::Snapshot => {
+        match query {
+            Query::States => assert_eq!(states(store)?, self.states),
+            Query::History => assert_eq!(history(store)?, self.history),
+            Query::Hash => assert_eq!(store.hash_kv(0).map_err(fatal)?, self.hash),
+            Query::Snapshot => {
                 let other = Store::in_memory(quiet()).unwrap();
                 copy(store, &other)?;
                 assert!(Self::of(&other)? == *self, "the restored state differs");
@@ -68,14 +68,14 @@ impl Truth {
 
 /// A kind of query.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Question {
+pub(crate) enum Query {
     States,
     History,
     Hash,
     Snapshot,
 }
 
-impl Question {
+impl Query {
     pub(crate) const ALL: [Self; 4] = [Self::States, Self::History, Self::Hash, Self::Snapshot];
 }
 

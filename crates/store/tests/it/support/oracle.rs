@@ -14,7 +14,7 @@ use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
 
-use super::model::{Keys, Past, Refusal, apply};
+use super::model::{Keys, Past, Rejection, apply};
 
 /// Key, main and sub revision.
 type EventKey = (&'static [u8], i64, u32);
@@ -84,7 +84,7 @@ impl Oracle {
         self.database.as_ref().unwrap()
     }
 
-    pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, Refusal> {
+    pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, Rejection> {
         let applied = apply(self, request)?;
         let revision = self.revision + i64::from(!applied.changes.is_empty());
         let rows = (0..).zip(&applied.changes).map(|(sub, (key, kv))| {
@@ -99,20 +99,25 @@ impl Oracle {
                 value: kv.value,
             }
         });
-        let dead = match request {
+        let obsolete = match request {
             Request::Compact(compact) => {
                 self.compact_revision = compact.revision;
-                self.dead()
+                self.obsolete()
             }
             _ => Vec::new(),
         };
         self.revision = revision;
-        self.write(rows, &dead, Durability::None);
+        self.write(rows, &obsolete, Durability::None);
         Ok(applied.response)
     }
 
     /// Adds and removes events.
-    fn write(&self, new: impl IntoIterator<Item = Event>, dead: &[Event], durability: Durability) {
+    fn write(
+        &self,
+        new: impl IntoIterator<Item = Event>,
+        obsolete: &[Event],
+        durability: Durability,
+    ) {
         let mut write = self.database().begin_write().unwrap();
         write.set_durability(durability).unwrap();
         {
@@ -122,7 +127,7 @@ impl Oracle {
                 let former = events.insert((&key[..], main, sub), row).unwrap();
                 assert!(former.is_none(), "two events have the same revision");
             }
-            for event in dead {
+            for event in obsolete {
                 events.remove((&event.key[..], event.main, event.sub)).unwrap();
             }
             let mut revisions = write.open_table(REVISIONS).unwrap();
@@ -148,18 +153,18 @@ impl Oracle {
 
     /// Returns the events that compaction removes: all versions of a key up to the compact revision
     /// except the latest, and the latest too if it is a tombstone before that revision.
-    fn dead(&self) -> Vec<Event> {
-        let mut dead = Vec::new();
+    fn obsolete(&self) -> Vec<Event> {
+        let mut obsolete = Vec::new();
         let mut events = self.by_key();
         events.retain(|event| event.main <= self.compact_revision);
         for (at, event) in events.iter().enumerate() {
             let is_newest = events.get(at + 1).is_none_or(|next| next.key != event.key);
             let is_gone = event.version == 0 && event.main < self.compact_revision;
             if !is_newest || is_gone {
-                dead.push(event.clone());
+                obsolete.push(event.clone());
             }
         }
-        dead
+        obsolete
     }
 
     /// All events from `revision` on, in their order.

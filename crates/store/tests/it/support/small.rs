@@ -11,7 +11,7 @@ use kontiki_disk::sim::SimDisk;
 use kontiki_store::{OpenError, Store, StoreOptions};
 
 use super::{
-    apply_compact, apply_delete, apply_put, compact_fully, delete, observed::Truth, quiet,
+    apply_compact, apply_delete, apply_put, compact_fully, delete, observed::ObservedState, quiet,
 };
 
 pub(crate) const DIR: &str = "/kv";
@@ -32,7 +32,7 @@ pub(crate) fn open(disk: &SimDisk) -> Result<Store, OpenError> {
 pub(crate) struct Small {
     pub(crate) disk: SimDisk,
     /// The contents after each command of the last run, keyed by log index.
-    pub(crate) truths: BTreeMap<u64, Truth>,
+    pub(crate) references: BTreeMap<u64, ObservedState>,
 }
 
 /// How the last process ended.
@@ -63,13 +63,13 @@ impl Small {
         store.close().unwrap();
 
         let store = open(&disk).unwrap();
-        let mut truths = BTreeMap::new();
+        let mut references = BTreeMap::new();
         let mut note = |flush: bool| {
             if flush {
                 store.flush().unwrap();
             }
-            let truth = Truth::of(&store).unwrap();
-            truths.insert(truth.applied.0, truth);
+            let reference = ObservedState::of(&store).unwrap();
+            references.insert(reference.applied.0, reference);
         };
         note(false);
         let more = if matches!(end, End::Killed) { 1 } else { 10 };
@@ -88,12 +88,12 @@ impl Small {
             End::Closed => store.close().unwrap(),
         }
         disk.kill();
-        Self { disk, truths }
+        Self { disk, references }
     }
 
     /// Returns the final contents.
-    pub(crate) fn truth(&self) -> &Truth {
-        self.truths.values().next_back().unwrap()
+    pub(crate) fn reference(&self) -> &ObservedState {
+        self.references.values().next_back().unwrap()
     }
 
     /// The same disk without the checkpoint of the index.
@@ -108,8 +108,8 @@ impl Small {
 
 /// Returns the files with an extension, in order.
 pub(crate) fn files(disk: &SimDisk, extension: &str) -> Vec<PathBuf> {
-    let is_it = |path: &PathBuf| path.extension().is_some_and(|found| found == extension);
-    disk.files().into_iter().filter(is_it).collect()
+    let is_match = |path: &PathBuf| path.extension().is_some_and(|found| found == extension);
+    disk.files().into_iter().filter(is_match).collect()
 }
 
 /// A frame of a segment, as specified in `docs/store-format.md`.
