@@ -23,7 +23,7 @@ fn content(disk: &SimDisk) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_synced_survives_every_crash() {
+fn synced_data_survives_every_crash() {
     for seed in 0..64 {
         let (disk, file) = disk(0);
         file.write_at(512, &[2; 512]).unwrap();
@@ -35,7 +35,7 @@ fn what_was_synced_survives_every_crash() {
 }
 
 #[test]
-fn of_what_was_not_synced_any_subset_of_sectors_survives_and_some_are_torn() {
+fn a_crash_keeps_any_subset_of_unsynced_sectors_and_tears_some() {
     let mut kept = [0; 3];
     let mut subsets = std::collections::BTreeSet::new();
     let mut torn = 0;
@@ -60,7 +60,7 @@ fn of_what_was_not_synced_any_subset_of_sectors_survives_and_some_are_torn() {
 }
 
 #[test]
-fn a_crash_is_decided_by_its_seed_alone() {
+fn a_crash_is_deterministic_for_a_seed() {
     let after = |seed| {
         let (disk, file) = disk(3);
         file.write_at(100, &[2; 1500]).unwrap();
@@ -72,7 +72,7 @@ fn a_crash_is_decided_by_its_seed_alone() {
 }
 
 #[test]
-fn names_survive_as_a_prefix_unless_their_directory_is_synced() {
+fn a_crash_keeps_a_prefix_of_unsynced_directory_operations() {
     let names = |synced: bool, seed| {
         let (disk, _) = disk(0);
         for name in ["/d/a", "/d/b"] {
@@ -118,7 +118,7 @@ fn a_failed_sync_loses_bytes_and_the_next_one_succeeds() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits_and_no_more() {
+fn writes_beyond_the_capacity_fail() {
     let (disk, file) = disk(0);
     disk.set_capacity(disk.used() + 10);
     file.write_at(0, &[2; 100]).unwrap();
@@ -133,7 +133,7 @@ fn a_full_disk_takes_what_fits_and_no_more() {
 }
 
 #[test]
-fn the_dead_hold_no_files_and_no_locks() {
+fn a_kill_invalidates_files_and_releases_locks() {
     let (disk, file) = disk(0);
     let lock = disk.lock(Path::new("/d/LOCK")).unwrap();
     assert_eq!(disk.lock(Path::new("/d/LOCK")).unwrap_err().kind(), io::ErrorKind::WouldBlock);
@@ -147,7 +147,7 @@ fn the_dead_hold_no_files_and_no_locks() {
 }
 
 #[test]
-fn after_the_power_is_gone_nothing_is_done() {
+fn operations_fail_after_a_halt() {
     let (disk, file) = disk(0);
     disk.halt_after(disk.ops() + 1);
     file.write_at(0, &[2; 10]).unwrap();
@@ -158,7 +158,7 @@ fn after_the_power_is_gone_nothing_is_done() {
 }
 
 #[test]
-fn where_files_share_blocks_a_full_disk_refuses_to_overwrite() {
+fn a_full_copy_on_write_disk_rejects_overwrites() {
     for copies_on_write in [false, true] {
         let (disk, file) = disk(0);
         disk.set_habits(Habits { copies_on_write, ..Habits::default() });
@@ -169,7 +169,7 @@ fn where_files_share_blocks_a_full_disk_refuses_to_overwrite() {
 }
 
 #[test]
-fn a_disk_that_allocates_late_is_full_when_a_file_is_synced() {
+fn delayed_allocation_reports_a_full_disk_at_sync() {
     let (disk, file) = disk(0);
     disk.set_habits(Habits { allocates_late: true, ..Habits::default() });
     disk.set_capacity(disk.used());
@@ -183,7 +183,7 @@ fn a_disk_that_allocates_late_is_full_when_a_file_is_synced() {
 }
 
 #[test]
-fn a_torn_sector_may_be_unreadable_until_it_is_written_as_a_whole() {
+fn a_torn_sector_may_be_unreadable_until_fully_rewritten() {
     let mut torn = 0;
     for seed in 0..400 {
         let (disk, file) = disk(0);
@@ -208,7 +208,7 @@ fn a_torn_sector_may_be_unreadable_until_it_is_written_as_a_whole() {
 }
 
 #[test]
-fn a_directory_may_be_gone_with_all_that_is_in_it() {
+fn a_crash_may_lose_an_unsynced_directory_and_its_files() {
     let exists = |synced: bool, seed| {
         let disk = SimDisk::with_seed(0);
         disk.set_habits(Habits { forgets_directories: true, ..Habits::default() });

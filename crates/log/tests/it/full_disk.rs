@@ -117,7 +117,7 @@ fn an_unchanged_hard_state_is_not_rewritten() {
 /// On a full copy-on-write file system, even overwriting preallocated zeros fails. The same applies
 /// to any file that shares blocks with a reflink copy.
 #[test]
-fn an_overwrite_that_finds_the_disk_full_waits() {
+fn an_overwrite_on_a_full_disk_can_be_retried() {
     let disk = MemoryDisk::default();
     let (mut log, _) = open(&disk);
     log.write([batch(vote(1, 2, 0), [entry(1, 1, 100)])]).unwrap();
@@ -252,7 +252,7 @@ fn work(log: &mut Log, mut on_full: impl FnMut(u64)) {
 /// Fails each call in turn with a full disk, and several calls after it. Only durable writes are
 /// acknowledged, nothing is lost, and a crash at that point is not reported as corruption.
 #[test]
-fn the_disk_may_be_full_at_every_call() {
+fn a_full_disk_at_any_operation_loses_no_data() {
     let run = |from: u32, upto: u32| {
         let disk = MemoryDisk::default();
         let (mut log, _) = open(&disk);

@@ -34,7 +34,7 @@ fn held(log: &Log) -> Vec<Entry> {
 /// each leader overwrites some of its predecessor's entries, sometimes shortening the log, in one
 /// or several batches and across segments and purges. The log is recovered after every record.
 #[test]
-fn replaced_entries_never_come_back() {
+fn overwritten_entries_are_never_resurrected() {
     let (mut replaced, mut purged) = (0, 0);
     for seed in 1..=20_u64 {
         let mut state = seed;

@@ -71,7 +71,7 @@ fn lose(disk: &MemoryDisk, sectors: Range<u64>) {
 /// The power fails during a write. A single node has no peer to repair it, so it must treat the
 /// unreadable sector as a torn tail. A sector shared with an acknowledged record is corruption.
 #[test]
-fn a_sector_in_which_the_power_failed_is_a_torn_tail() {
+fn an_unreadable_sector_from_a_power_failure_is_a_torn_tail() {
     let (mut torn, mut damaged) = (0, 0);
     for before in (0..600).step_by(64) {
         for len in [3000, 450, 10] {

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_counts_in_the_bucket_that_holds_it() {
+    fn a_write_is_counted_in_its_latency_bucket() {
         let former = WriteTimer::default();
         former.record(Duration::from_micros(1_500));
         let timer = WriteTimer::default();

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_frame_proves_what_was_durable() {
+    fn a_later_frame_proves_the_durability_of_earlier_ones() {
         let mut bytes = vec![0xEE; 24];
         bytes.extend_from_slice(&frame());
         let found = find_proof(&bytes, SALT, 3).map(|(at, header)| (at, header.seq));

@@ -486,7 +486,7 @@ fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
 /// Compaction wakes the writer while it holds the state, so nobody may hold `signal` while waiting
 /// for the state.
 #[test]
-fn waiting_for_room_does_not_deadlock_with_compaction() {
+fn backpressure_does_not_deadlock_with_compaction() {
     let options = StoreOptions { pending_bytes_max: 1, ..StoreOptions::default() };
     let store = Store::open_on(Arc::new(MemoryDisk::default()), Path::new("/s"), options).unwrap();
     let shared = store.shared();

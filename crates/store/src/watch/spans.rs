@@ -174,7 +174,7 @@ mod tests {
 
     /// Compares lookups with a linear search, while ranges are added and removed.
     #[test]
-    fn a_key_finds_the_ranges_that_contain_it() {
+    fn lookup_returns_the_ranges_that_contain_the_key() {
         let mut seed = 7_u64;
         let mut random = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);

@@ -196,7 +196,7 @@ fn compaction_terminates_for_any_value_length() {
 }
 
 #[test]
-fn waiting_for_compaction_ends_when_it_is_done() {
+fn wait_compacted_returns_when_compaction_completes() {
     let store = Store::in_memory(StoreOptions::default()).unwrap();
     for n in 0..5000 {
         apply_put(&store, &format!("k{}", n % 100), "v");

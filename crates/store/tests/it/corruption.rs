@@ -97,7 +97,7 @@ fn the_last_frame_of_a_killed_process_may_be_torn() {
 
 /// After a clean shutdown, even the last frame is known to be durable.
 #[test]
-fn after_a_clean_stop_nothing_can_be_torn() {
+fn no_frame_is_treated_as_torn_after_a_clean_shutdown() {
     let disk = stopped();
     let bytes = disk.bytes(&segment(1));
     let starts = frames(&bytes);

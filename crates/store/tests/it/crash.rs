@@ -51,7 +51,7 @@ fn run(store: &Store, commands: &[Request]) -> u64 {
 /// Pitfall D9, etcd #13766: the applied index and the data are atomic. The power fails after each
 /// write and sync of a workload, and the recovered state must match its applied index exactly.
 #[test]
-fn apply_atomicity_whenever_the_power_fails() {
+fn apply_is_atomic_at_every_crash_point() {
     let mut rng = Rng::new(3);
     let mut model = Model::new();
     let commands: Vec<Request> = (0..150)
@@ -168,7 +168,7 @@ fn a_flipped_bit_in_an_event_is_never_served() {
 
 /// A whole file is lost, and the remaining files look valid.
 #[test]
-fn lost_files_are_noticed() {
+fn missing_files_are_detected() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { segment_bytes: 300, ..quiet() };
     let fill = || {

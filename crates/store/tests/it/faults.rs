@@ -332,14 +332,14 @@ fn sweep(fault: Fault) -> (u64, u64) {
 }
 
 #[test]
-fn every_operation_of_the_disk_may_fail() {
+fn durable_writes_survive_an_error_at_every_disk_operation() {
     let (over, on) = sweep(Fault::Io);
     assert!(100 < over && 10 < on, "{over} fatal, {on} continued");
 }
 
 /// A full disk is fatal only when a sync reports it.
 #[test]
-fn the_disk_may_be_full_at_every_operation() {
+fn durable_writes_survive_a_full_disk_at_every_operation() {
     let (over, on) = sweep(Fault::NoSpace);
     assert!(10 < over && 100 < on, "{over} fatal, {on} continued");
 }

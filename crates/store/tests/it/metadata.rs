@@ -91,7 +91,7 @@ fn a_table_larger_than_a_segment_is_not_rewritten_for_each_change() {
 }
 
 #[test]
-fn the_format_version_rises_with_the_first_record() {
+fn the_first_record_upgrades_the_format_version() {
     let version = |disk: &MemoryDisk| disk.bytes(Path::new("/kv/STATE"))[16];
     let disk = MemoryDisk::default();
     let store = open(&disk).unwrap();

@@ -11,7 +11,7 @@ fn request(put: PutRequest) -> Request {
 }
 
 #[test]
-fn the_same_value_again_is_a_new_revision() {
+fn putting_the_same_value_creates_a_new_revision() {
     let store = store();
     assert_eq!(apply_put(&store, "k", "v"), 2);
     assert_eq!(apply_put(&store, "k", "v"), 3);
@@ -31,7 +31,7 @@ fn prev_kv_returns_the_previous_version() {
 }
 
 #[test]
-fn ignore_value_keeps_it_and_needs_a_key() {
+fn ignore_value_keeps_the_value_and_requires_the_key() {
     let store = store();
     let keep = request(PutRequest { ignore_value: true, ignore_lease: true, ..put("k", "") });
     assert_eq!(apply(&store, &keep), Err("KeyNotFound"));

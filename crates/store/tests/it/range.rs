@@ -65,7 +65,7 @@ fn the_limit_does_not_affect_the_count() {
 }
 
 #[test]
-fn filters_come_before_the_limit_and_after_the_count() {
+fn filters_apply_before_the_limit_and_after_the_count() {
     let store = four_keys();
     let response = read(&store, &RangeRequest { min_mod_revision: 5, limit: 1, ..all() });
     assert_eq!((keys(&response), response.more, response.count), (vec!["a".into()], true, 4));
@@ -85,7 +85,7 @@ fn count_only_ignores_limit_and_filters() {
 }
 
 #[test]
-fn keys_only_leaves_out_the_value_and_nothing_else() {
+fn keys_only_omits_only_the_value() {
     let store = four_keys();
     let response = read(&store, &RangeRequest { keys_only: true, ..range("b", "") });
     let kv = &response.kvs[0];
@@ -125,7 +125,7 @@ fn the_range_is_sorted_before_the_limit_is_applied() {
 }
 
 #[test]
-fn an_old_revision_is_read_under_the_current_header() {
+fn a_historical_read_reports_the_current_revision() {
     let store = four_keys();
     let response = read(&store, &RangeRequest { revision: 4, ..all() });
     assert_eq!((keys(&response), response.revision), (vec!["b".into(), "c".into(), "d".into()], 6));

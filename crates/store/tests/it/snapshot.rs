@@ -53,7 +53,7 @@ fn written(store: &Store) -> Vec<u8> {
 
 /// Later writes, flushes and compactions do not affect a snapshot.
 #[test]
-fn a_snapshot_is_frozen_when_it_is_taken() {
+fn a_snapshot_is_unaffected_by_later_writes() {
     let store = filled(&MemoryDisk::default(), 1, 200);
     let before = written(&store);
     let snapshot = store.snapshot().unwrap();

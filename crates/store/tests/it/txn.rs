@@ -79,7 +79,7 @@ fn value_comparisons_on_a_missing_key_are_false() {
 }
 
 #[test]
-fn guards_compare_each_property() {
+fn comparisons_support_every_target() {
     let store = store();
     apply_put(&store, "k", "b");
     apply_put(&store, "k", "b");
@@ -104,7 +104,7 @@ fn undefined_comparisons_behave_as_in_etcd() {
 }
 
 #[test]
-fn all_guards_must_hold_and_an_empty_list_succeeds() {
+fn all_comparisons_must_hold_and_an_empty_list_succeeds() {
     let store = store();
     assert!(holds(&store, vec![]));
     let (yes, no) = (guard("k", Equal, Version(0)), guard("k", Equal, Version(1)));
@@ -113,7 +113,7 @@ fn all_guards_must_hold_and_an_empty_list_succeeds() {
 }
 
 #[test]
-fn a_guard_over_a_range_must_hold_for_every_key() {
+fn a_range_comparison_must_hold_for_every_key() {
     let store = store();
     let over = |result, target| Compare { range_end: bytes("z"), ..guard("a", result, target) };
     assert!(holds(&store, vec![over(Equal, Version(0))]), "an empty range acts as a missing key");
@@ -128,7 +128,7 @@ fn a_guard_over_a_range_must_hold_for_every_key() {
 }
 
 #[test]
-fn all_writes_share_one_revision_and_ranges_see_those_before() {
+fn writes_share_one_revision_and_ranges_see_earlier_writes() {
     let store = store();
     let request = txn(vec![range_op("k"), put_op("k", "1"), range_op("k"), delete_op("x", "")]);
     let response = apply_txn(&store, &request).unwrap();
@@ -142,7 +142,7 @@ fn all_writes_share_one_revision_and_ranges_see_those_before() {
 }
 
 #[test]
-fn without_a_write_the_revision_stays() {
+fn a_transaction_without_writes_keeps_the_revision() {
     let store = store();
     apply_put(&store, "k", "1");
     let response = apply_txn(&store, &txn(vec![delete_op("x", ""), range_op("k")])).unwrap();
@@ -159,7 +159,7 @@ fn a_nested_transaction_has_no_revision_of_its_own() {
 }
 
 #[test]
-fn nested_guards_see_the_state_before_the_transaction() {
+fn nested_comparisons_see_the_state_before_the_transaction() {
     let store = store();
     let inner = TxnRequest {
         compare: vec![guard("k", Equal, Version(0))],
@@ -228,7 +228,7 @@ fn a_key_that_the_transaction_has_deleted_cannot_keep_its_value() {
 }
 
 #[test]
-fn one_failing_operation_undoes_the_whole_transaction() {
+fn one_failing_operation_rejects_the_whole_transaction() {
     let store = store();
     apply_put(&store, "k", "1");
     let lease = RequestOp::Put(PutRequest { lease: 7, ..put("b", "1") });

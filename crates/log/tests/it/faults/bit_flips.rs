@@ -99,7 +99,7 @@ pub(crate) fn used(content: &[u8]) -> u64 {
 
 /// No bit flip causes a wrong entry or silently loses one.
 #[test]
-fn every_flipped_bit_is_refused_or_harmless() {
+fn every_bit_flip_is_rejected_or_harmless() {
     let (pristine, reference) = small_log();
     let mut disk = pristine.fork();
     let mut outcomes = [0_u32; 2];
@@ -124,7 +124,7 @@ fn every_flipped_bit_is_refused_or_harmless() {
 
 /// Overwrites an entire sector of an acknowledged record with zeros or ones.
 #[test]
-fn every_lost_sector_before_the_last_record_is_refused() {
+fn every_lost_sector_before_the_last_record_is_detected() {
     let (disk, reference) = small_log();
     let segments: Vec<PathBuf> =
         disk.files().into_iter().filter(|path| path.starts_with(format!("{DIR}/wal"))).collect();

@@ -72,7 +72,7 @@ fn rejection(disk: &SimDisk) -> LogError {
 }
 
 #[test]
-fn a_torn_tail_is_cut_in_silence_and_reported() {
+fn a_torn_tail_is_truncated_and_reported() {
     let (disk, log, model) = nine_entries();
     drop(log);
     let (mut log, _) = open(&disk).unwrap();
@@ -94,7 +94,7 @@ fn a_torn_tail_is_cut_in_silence_and_reported() {
 
 /// Pitfall D7. A completely written record may have been acknowledged, so it is never truncated.
 #[test]
-fn damage_in_the_last_acknowledged_record_is_refused() {
+fn corruption_in_the_last_acknowledged_record_is_rejected() {
     let (disk, log, _) = nine_entries();
     drop(log);
     let &(offset, len) = records(&disk, &segment(3)).last().unwrap();
@@ -112,7 +112,7 @@ fn damage_in_the_last_acknowledged_record_is_refused() {
 
 /// Pitfall D7. A later record proves that the corrupt one was acknowledged.
 #[test]
-fn damage_in_the_middle_is_refused() {
+fn corruption_in_the_middle_of_the_log_is_rejected() {
     let (disk, log, _) = nine_entries();
     drop(log);
     for number in [1, 3] {
@@ -135,7 +135,7 @@ fn damage_in_the_middle_is_refused() {
 }
 
 #[test]
-fn a_torn_record_in_a_sealed_segment_is_damage() {
+fn a_torn_record_in_a_sealed_segment_is_corruption() {
     let (disk, log, _) = nine_entries();
     drop(log);
     let seal = records(&disk, &segment(1)).len() - 1;
@@ -149,7 +149,7 @@ fn a_torn_record_in_a_sealed_segment_is_damage() {
 }
 
 #[test]
-fn a_missing_segment_is_missed_wherever_it_was() {
+fn a_missing_segment_is_detected_at_any_position() {
     let (disk, mut log, model) = nine_entries();
     for (number, named) in [(1, segment(2)), (2, segment(2)), (3, segment(2))] {
         let disk = disk.fork();
@@ -169,7 +169,7 @@ fn a_missing_segment_is_missed_wherever_it_was() {
 }
 
 #[test]
-fn lost_identities_and_lost_logs_are_refused() {
+fn a_missing_identity_or_log_is_rejected() {
     let (disk, log, _) = nine_entries();
     drop(log);
     let identity = Path::new(DIR).join("identity");
@@ -192,7 +192,7 @@ fn lost_identities_and_lost_logs_are_refused() {
 }
 
 #[test]
-fn a_segment_of_another_store_or_another_place_is_refused() {
+fn a_foreign_or_misnumbered_segment_is_rejected() {
     let (disk, log, _) = nine_entries();
     drop(log);
     let swapped = disk.fork();
@@ -209,7 +209,7 @@ fn a_segment_of_another_store_or_another_place_is_refused() {
 
 /// Pitfall D4. A failed sync is not retried, because a later success would not prove durability.
 #[test]
-fn a_failed_fsync_is_final() {
+fn a_failed_fsync_poisons_the_log() {
     for seed in 0..8 {
         let disk = SimDisk::with_seed(seed);
         let (mut log, _) = open(&disk).unwrap();
@@ -235,7 +235,7 @@ fn a_failed_fsync_is_final() {
 
 /// Pitfall D5. Directory entries are made durable, not only file contents.
 #[test]
-fn a_crash_takes_no_name_that_is_needed() {
+fn directory_entries_survive_a_crash() {
     for seed in 0..32 {
         let disk = SimDisk::new();
         drop(open(&disk).unwrap());
@@ -261,7 +261,7 @@ fn a_crash_takes_no_name_that_is_needed() {
 /// Pitfall D6. Arbitrary file contents never cause a panic, and garbage in place of a record is not
 /// truncated.
 #[test]
-fn arbitrary_bytes_are_refused_and_never_panic() {
+fn arbitrary_bytes_are_rejected_and_never_panic() {
     let (disk, log, model) = nine_entries();
     drop(log);
     let mut z: u64 = 1;
@@ -307,7 +307,7 @@ fn one_sync_covers_all_writes_before_it() {
 /// Pitfall B5. The term, the vote and the entries of one write are recovered together or not at
 /// all.
 #[test]
-fn hard_state_and_entries_reach_the_disk_together() {
+fn hard_state_and_entries_are_persisted_atomically() {
     for seed in 0..64 {
         let disk = SimDisk::new();
         let (mut log, _) = open(&disk).unwrap();
@@ -386,7 +386,7 @@ fn an_unreadable_entry_is_an_error() {
 
 /// A reader stays consistent with the log while the writer continues.
 #[test]
-fn readers_see_the_log_as_it_is() {
+fn readers_see_the_current_log() {
     let (_disk, mut log, model) = nine_entries();
     let reader = log.reader();
     write(&mut log, batch([command(7, 2, 10)]));
@@ -402,7 +402,7 @@ fn readers_see_the_log_as_it_is() {
 
 /// Preallocation detects a full disk long before a write needs the spare segment.
 #[test]
-fn a_full_disk_refuses_before_anything_is_written() {
+fn a_full_disk_is_reported_before_anything_is_written() {
     let (disk, mut log, model) = nine_entries();
     disk.set_capacity(disk.used() + 1000);
     assert!(matches!(log.spares().fill(), Err(LogError::NoSpace { .. })));
@@ -424,7 +424,7 @@ fn a_full_disk_refuses_before_anything_is_written() {
 /// and for the purge that frees space. Entries may not use it. A rejected batch can be written once
 /// space is available.
 #[test]
-fn the_last_spare_of_a_full_disk_is_for_votes_and_purges() {
+fn the_last_spare_is_reserved_for_votes_and_purges() {
     let full = || {
         let (disk, log, model) = nine_entries();
         while log.spares().fill().unwrap() {}

@@ -145,7 +145,7 @@ fn check(disk: &SimDisk, expected: &Expected, what: &str) {
 /// contents when reopened. This holds regardless of which unsynced data and directory entries
 /// survive, even during a reset to a snapshot.
 #[test]
-fn the_power_may_fail_after_every_operation_of_the_disk() {
+fn the_log_recovers_from_a_crash_at_every_disk_operation() {
     let ops = ops_of_workload();
     for op in ops.clone() {
         let (disk, mut log, mut expected) = fresh();
@@ -168,7 +168,7 @@ fn the_power_may_fail_after_every_operation_of_the_disk() {
 /// After a power failure during creation, the log is either created again or complete. It never has
 /// a different store ID.
 #[test]
-fn the_power_may_fail_while_the_log_is_made() {
+fn the_log_recovers_from_a_crash_during_creation() {
     let (made, ..) = fresh();
     for op in 0..=made.ops() {
         for seed in 0..8 {
@@ -189,7 +189,7 @@ fn the_power_may_fail_while_the_log_is_made() {
 /// Pitfall D4. Fails each disk operation once. A failed log accepts no more writes, and its
 /// acknowledged writes survive both a process restart and a power failure.
 #[test]
-fn every_operation_of_the_disk_may_fail() {
+fn durable_writes_survive_an_error_at_every_disk_operation() {
     for op in ops_of_workload() {
         for fault in [Fault::Io, Fault::NoSpace] {
             let (disk, mut log, mut expected) = fresh();

@@ -60,7 +60,7 @@ fn is_alone(opened: &Opened) -> bool {
 }
 
 #[test]
-fn a_server_becomes_a_cluster_of_its_own() {
+fn forcing_creates_a_single_member_cluster() {
     let disk = surviving_node();
     let report = force(&disk, false).unwrap();
     assert_eq!((report.last, report.commit), (EntryId::new(6, 3), Index(4)));
@@ -91,7 +91,7 @@ fn a_server_becomes_a_cluster_of_its_own() {
 
 /// A persistent state machine that is ahead of the log takes precedence over it.
 #[test]
-fn the_log_begins_after_what_is_applied_if_it_ends_before() {
+fn a_log_behind_the_state_machine_restarts_after_the_applied_entry() {
     let disk = surviving_node();
     let within = EntryId::new(5, 3);
     let report = force_after(&disk, false, Some(within)).unwrap();
@@ -113,7 +113,7 @@ fn the_log_begins_after_what_is_applied_if_it_ends_before() {
 /// An interruption never leaves a single-member cluster with the old cluster ID, and the operation
 /// can be repeated.
 #[test]
-fn it_may_be_interrupted_after_every_operation_of_the_disk() {
+fn forcing_can_be_retried_after_any_interruption() {
     let disk = surviving_node();
     let first = disk.ops();
     force(&disk, false).unwrap();
@@ -150,7 +150,7 @@ fn it_may_be_interrupted_after_every_operation_of_the_disk() {
 
 /// The segment directory is empty, and the state machine has applied everything.
 #[test]
-fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
+fn a_missing_log_is_replaced_if_the_state_machine_survives() {
     let lost = || {
         let disk = surviving_node();
         disk.lose(&Path::new(DIR).join("wal/0000000000000001.wal"));
@@ -190,7 +190,7 @@ fn a_log_that_is_gone_is_replaced_if_the_state_is_there() {
 
 /// A log with gaps must not become authoritative by accident.
 #[test]
-fn a_damaged_log_is_refused_unless_the_loss_is_accepted() {
+fn a_corrupt_log_is_rejected_unless_the_loss_is_accepted() {
     let disk = surviving_node();
     let segment = Path::new(DIR).join("wal/0000000000000001.wal");
     let (mut log, _) = open(&disk, 0xC1).unwrap();

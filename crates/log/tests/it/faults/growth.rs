@@ -55,7 +55,7 @@ fn assert_grows_to_the_configured_size(disk: &SimDisk, mut log: Log, model: Mode
 }
 
 #[test]
-fn the_power_may_fail_at_every_operation_during_growth() {
+fn the_log_recovers_from_a_crash_at_any_point_of_growth() {
     let (disk, mut log, mut expected) = fresh();
     let first = disk.ops();
     assert!(disk.used() < 9 << 10, "the log starts small");

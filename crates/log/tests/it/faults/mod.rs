@@ -27,7 +27,7 @@ fn open(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
 /// Random writes, truncations, syncs, purges, crashes, faults and restarts against the model.
 /// The long run: `cargo run --release -p kontiki-log --example log_torture -- --ops 1000000`.
 #[test]
-fn the_log_is_what_the_model_says_whatever_happens() {
+fn the_log_matches_the_model_under_random_faults() {
     let mut seen = torture::Seen::default();
     for seed in 0..8 {
         let mut torture = Torture::new(seed);

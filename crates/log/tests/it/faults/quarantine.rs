@@ -114,7 +114,7 @@ fn used_bit(disk: &SimDisk, number: u64) -> u64 {
 /// Pitfall D7. No acknowledged entry is dropped silently. The remaining entries are correct, the
 /// lost range is reported on every start until it is repaired, and the corrupt data is kept.
 #[test]
-fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
+fn corruption_is_quarantined_and_reported_until_repaired() {
     for (what, corrupt, kept) in corruptions() {
         let (disk, reference) = twelve_entries();
         corrupt(&disk);
@@ -166,7 +166,7 @@ fn damage_is_set_aside_and_told_of_until_it_is_repaired() {
 /// A loss that the leader detected is reported on every start until it is repaired, even though no
 /// file is corrupt.
 #[test]
-fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
+fn a_recorded_loss_is_reported_until_repaired() {
     let (disk, reference) = twelve_entries();
     let (mut log, opened) = open(&disk).unwrap();
     assert_eq!(opened.recovered.damaged, None);
@@ -188,7 +188,7 @@ fn what_is_noted_as_lost_is_told_of_until_it_is_repaired() {
 /// Pitfalls D5 and D6. If a power failure or an error interrupts the quarantine at any operation,
 /// the next start completes it with the same result.
 #[test]
-fn setting_aside_may_be_interrupted_after_every_operation_of_the_disk() {
+fn quarantine_resumes_after_any_interruption() {
     for (what, corrupt, _) in corruptions() {
         let (disk, _) = twelve_entries();
         corrupt(&disk);
@@ -232,7 +232,7 @@ fn setting_aside_may_be_interrupted_after_every_operation_of_the_disk() {
 /// etcd #22442. Overwritten entries do not reappear if their replacement is corrupt, even if none
 /// of it is readable.
 #[test]
-fn damage_does_not_resurrect_what_was_truncated() {
+fn corruption_does_not_resurrect_truncated_entries() {
     let disk = SimDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     for index in 1..=9 {
@@ -265,7 +265,7 @@ fn damage_does_not_resurrect_what_was_truncated() {
 
 /// If a second corruption occurs before the first is repaired, both are reported.
 #[test]
-fn damage_adds_up() {
+fn repeated_corruption_extends_the_lost_range() {
     let (disk, reference) = twelve_entries();
     disk.flip_bit(&segment(3), (4096 + 300) * 8);
     let (_, first, _) = observe(&disk, "first");
@@ -283,7 +283,7 @@ fn damage_adds_up() {
 /// The record that stores the start of the log may be lost. The log then starts at a snapshot, or
 /// at the cluster's initial state.
 #[test]
-fn a_log_without_its_start_goes_on_from_a_snapshot() {
+fn a_log_without_its_start_record_restarts_from_a_snapshot() {
     let (disk, reference) = twelve_entries();
     let (mut log, _) = open(&disk).unwrap();
     let start = log.purge(reference.id(Index(6))).unwrap();
@@ -324,7 +324,7 @@ fn a_log_without_its_start_goes_on_from_a_snapshot() {
 /// Pitfall M9. A reset drops the corrupt entries with all others. The corruption is still reported,
 /// because a vote may have been lost.
 #[test]
-fn a_damaged_log_can_be_reset() {
+fn a_corrupt_log_can_be_reset() {
     let (disk, _) = twelve_entries();
     disk.flip_bit(&segment(2), (4096 + 300) * 8);
     let (mut log, _) = open(&disk).unwrap();
@@ -338,7 +338,7 @@ fn a_damaged_log_can_be_reset() {
 
 /// Corruption of essential data is an error, regardless of the options.
 #[test]
-fn what_must_not_be_lost_is_refused() {
+fn loss_of_essential_files_is_an_error_despite_quarantine() {
     let rejected = |corrupt: &dyn Fn(&SimDisk)| {
         let (disk, _) = twelve_entries();
         disk.flip_bit(&segment(2), (4096 + 300) * 8);
@@ -360,7 +360,7 @@ fn what_must_not_be_lost_is_refused() {
 
 /// No bit flip produces a wrong or overwritten entry, or silently loses one.
 #[test]
-fn every_flipped_bit_is_set_aside_or_harmless() {
+fn every_bit_flip_is_quarantined_or_harmless() {
     let (pristine, reference) = small_log();
     let mut set_aside = 0;
     for path in pristine.files() {
@@ -397,7 +397,7 @@ fn every_flipped_bit_is_set_aside_or_harmless() {
 
 /// Pitfalls D6 and D8. Arbitrary file contents never cause a panic.
 #[test]
-fn arbitrary_bytes_are_set_aside_and_never_panic() {
+fn arbitrary_bytes_are_quarantined_and_never_panic() {
     let (disk, reference) = twelve_entries();
     let mut z: u64 = 1;
     let mut random = || {
@@ -433,7 +433,7 @@ fn arbitrary_bytes_are_set_aside_and_never_panic() {
 
 /// A truncation may apply to entries in an earlier segment, which may be purged later.
 #[test]
-fn a_cut_below_its_segment_survives_a_purge() {
+fn a_truncation_into_an_earlier_segment_survives_a_purge() {
     let disk = SimDisk::new();
     let (mut log, opened) = open(&disk).unwrap();
     let mut expected = Expected::new(Model::observe(&log, &opened));

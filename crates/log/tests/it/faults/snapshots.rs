@@ -88,7 +88,7 @@ fn sender(index: u64) -> (SimDisk, Snapshots) {
 }
 
 #[test]
-fn what_is_written_is_read_whatever_its_length() {
+fn snapshots_of_any_length_round_trip() {
     let disk = SimDisk::new();
     let snapshots = open(&disk).unwrap();
     let other = open(&SimDisk::new()).unwrap();
@@ -120,7 +120,7 @@ fn what_is_written_is_read_whatever_its_length() {
 /// Pitfalls D5 and M10. A crash or an error at any operation leaves the old snapshots intact, and
 /// the new one is either complete or absent. The next attempt succeeds.
 #[test]
-fn making_may_be_interrupted_after_every_operation_of_the_disk() {
+fn snapshot_creation_is_atomic_under_any_interruption() {
     let fresh = || {
         let disk = SimDisk::with_seed(3);
         let snapshots = open(&disk).unwrap();
@@ -172,7 +172,7 @@ fn making_may_be_interrupted_after_every_operation_of_the_disk() {
 /// Pitfalls M11 and M16. Receiving can also be interrupted at any operation. Chunks received before
 /// the crash are not fetched again, unless the disk has lost them.
 #[test]
-fn receiving_may_be_interrupted_after_every_operation_of_the_disk() {
+fn a_transfer_resumes_after_any_interruption() {
     let (_, from) = sender(30);
     let fresh = || {
         let disk = SimDisk::with_seed(3);
@@ -227,7 +227,7 @@ fn receiving_may_be_interrupted_after_every_operation_of_the_disk() {
 /// The disk silently corrupts a write. A snapshot may replace the log, so it is read back before it
 /// is renamed into place.
 #[test]
-fn a_snapshot_that_was_kept_wrongly_does_not_become_one() {
+fn a_snapshot_that_fails_read_back_is_not_published() {
     let disk = SimDisk::new();
     let snapshots = open(&disk).unwrap();
     let mut writer = snapshots.begin(&meta(30)).unwrap();
@@ -241,7 +241,7 @@ fn a_snapshot_that_was_kept_wrongly_does_not_become_one() {
 /// Pitfall M16. A chunk that was corrupted in transit is rejected and can be sent again. So is any
 /// chunk that is out of order.
 #[test]
-fn a_wrong_chunk_is_refused_and_can_be_put_again() {
+fn an_invalid_chunk_is_rejected_and_can_be_resent() {
     let (_, from) = sender(30);
     let source = from.source(meta(30).last).unwrap();
     let to = open(&SimDisk::new()).unwrap();
@@ -270,7 +270,7 @@ fn a_wrong_chunk_is_refused_and_can_be_put_again() {
 
 /// A received snapshot that does not match its offer is rejected.
 #[test]
-fn the_whole_is_checked_against_the_offer() {
+fn a_received_snapshot_is_verified_against_the_offer() {
     let (_, from) = sender(30);
     let source = from.source(meta(30).last).unwrap();
     let disk = SimDisk::new();
@@ -309,7 +309,7 @@ fn a_newer_snapshot_replaces_one_that_is_being_received() {
 /// A log reset that is not durable yet may or may not survive a crash, and so may the next one.
 /// Every snapshot that the log could start from is therefore retained.
 #[test]
-fn what_the_log_may_begin_after_stays_until_it_is_known() {
+fn snapshots_are_retained_until_the_log_reset_is_durable() {
     let snapshots = open(&SimDisk::new()).unwrap();
     for index in [3, 4, 5] {
         make(&snapshots, index).unwrap();
@@ -331,7 +331,7 @@ fn what_the_log_may_begin_after_stays_until_it_is_known() {
 
 /// A snapshot that is being sent stays readable after newer ones have replaced it.
 #[test]
-fn a_source_outlives_its_name() {
+fn a_source_stays_readable_after_its_file_is_removed() {
     let (_, from) = sender(30);
     let source = from.source(meta(30).last).unwrap();
     for index in [40, 50, 60] {
@@ -344,7 +344,7 @@ fn a_source_outlives_its_name() {
 /// Rows 4 and 5 of the table of disk faults. No bit flip produces a wrong byte. The snapshot is
 /// rejected, and the previous one becomes the latest.
 #[test]
-fn every_flipped_bit_is_noticed() {
+fn every_bit_flip_in_a_snapshot_is_detected() {
     let (disk, snapshots) = sender(20);
     make(&snapshots, 30).unwrap();
     let bits = disk.content(&path(30)).len() as u64 * 8;
@@ -376,7 +376,7 @@ fn every_flipped_bit_is_noticed() {
 
 /// Pitfall D6. Arbitrary file contents never cause a panic.
 #[test]
-fn arbitrary_bytes_are_refused_and_never_panic() {
+fn arbitrary_bytes_are_rejected_and_never_panic() {
     let (disk, snapshots) = sender(20);
     make(&snapshots, 30).unwrap();
     let len = disk.content(&path(30)).len() as u64;
@@ -410,7 +410,7 @@ fn observe_newest(snapshots: &Snapshots) -> u64 {
 
 /// Pitfall M10. The caller can exclude snapshots that the log does not reach.
 #[test]
-fn the_newest_usable_one_is_asked_for() {
+fn newest_intact_skips_unusable_snapshots() {
     let (_, snapshots) = sender(20);
     make(&snapshots, 30).unwrap();
     let below = |index| {
