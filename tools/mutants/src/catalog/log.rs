@@ -4,7 +4,7 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "write to the log and do not sync (pitfall D3)",
+        name: "skip the sync after a log write (pitfall D3)",
         krate: "log",
         patches: &[(
             "flush",
@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "trust what is read back after a failed sync (pitfall D4)",
+        name: "trust the page cache after a failed log sync (pitfall D4)",
         krate: "log",
         patches: &[(
             "make_last_frame_durable",
@@ -22,7 +22,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "write again after a failed sync (pitfall D4)",
+        name: "accept log writes after a failed sync (pitfall D4)",
         krate: "log",
         patches: &[(
             "or_poison",
@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not write the vote down (pitfall B5)",
+        name: "do not persist a vote that is written with entries (pitfall B5)",
         krate: "log",
         patches: &[(
             "spec",
@@ -40,7 +40,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget the directory after a small file's rename (pitfall D5)",
+        name: "skip the directory sync after renaming a small file (pitfall D5)",
         krate: "disk",
         patches: &[(
             "replace",
@@ -49,7 +49,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget the directory after a segment's rename (pitfall D5)",
+        name: "skip the directory sync after renaming a log segment (pitfall D5)",
         krate: "disk",
         patches: &[(
             "become_segment",
@@ -58,7 +58,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "replace a small file in its place (verdi #51)",
+        name: "replace a small file in place (verdi #51)",
         krate: "disk",
         patches: &[(
             "replace",
@@ -67,7 +67,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not check a record's checksum",
+        name: "skip the checksum of a log record",
         krate: "disk",
         patches: &[(
             "next_frame",
@@ -76,7 +76,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a changed record for a torn one (pitfall D7)",
+        name: "treat a corrupt log record as torn (pitfall D7)",
         krate: "disk",
         patches: &[(
             "next_frame",
@@ -85,12 +85,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not wipe what a torn write left (etcd #22442)",
+        name: "do not wipe the remains of a torn write (etcd #22442)",
         krate: "log",
         patches: &[("complete", "wipe(&last.segment, &last.tail)?;", "")],
     },
     Mutant {
-        name: "bring cut entries back on opening (etcd #22442)",
+        name: "resurrect truncated entries during recovery (etcd #22442)",
         krate: "log",
         patches: &[(
             "entries",
@@ -103,7 +103,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not miss a segment (pitfall D7)",
+        name: "ignore a missing log segment (pitfall D7)",
         krate: "log",
         patches: &[(
             "read",
@@ -112,7 +112,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not miss what a seal promises (pitfall D7)",
+        name: "ignore the missing successor of a sealed log segment (pitfall D7)",
         krate: "log",
         patches: &[(
             "read",
@@ -130,7 +130,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "remove segments before the log says so",
+        name: "remove segments before the purge record is durable",
         krate: "log",
         patches: &[(
             "purge",
@@ -143,7 +143,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take an error of reading for the end of the log (openraft #1795, pitfall M14)",
+        name: "treat a read error as the end of the log (openraft #1795, pitfall M14)",
         krate: "log",
         patches: &[(
             "read",
@@ -152,7 +152,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "hand out an entry that has changed on disk",
+        name: "return an entry with a wrong checksum",
         krate: "log",
         patches: &[(
             "into_entry",
@@ -161,7 +161,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "be poisoned by a full disk",
+        name: "poison the log on a full disk",
         krate: "log",
         patches: &[(
             "or_poison",
@@ -170,7 +170,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "bind an entry to no place",
+        name: "omit the index from an entry's header checksum",
         krate: "log",
         patches: &[(
             "header_check",

@@ -4,7 +4,7 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "take a frame that has changed for an intact one",
+        name: "accept a frame with a wrong checksum",
         krate: "store",
         patches: &[(
             "covers",
@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "believe the header of a frame without its checksum",
+        name: "accept a frame header with a wrong checksum",
         krate: "store",
         patches: &[(
             "decode",
@@ -22,7 +22,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "cut a frame that a later one knew to be durable (pitfall D7)",
+        name: "truncate a frame that a later frame proves durable (pitfall D7)",
         krate: "store",
         patches: &[(
             "find_proof",
@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "serve a record that has changed on disk",
+        name: "serve a record with a wrong checksum",
         krate: "store",
         patches: &[(
             "decode",
@@ -40,7 +40,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "cut what STATE knew to be durable (pitfall D7)",
+        name: "truncate frames that STATE records as durable (pitfall D7)",
         krate: "store",
         patches: &[
             ("add", "if !is_last || offset < durable_end {", "if !is_last {"),
@@ -52,7 +52,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "do not miss a segment of the store (pitfall D7)",
+        name: "ignore a missing store segment (pitfall D7)",
         krate: "store",
         patches: &[
             ("push", "if header.seq != before + 1 {", "if header.seq <= before {"),
@@ -64,7 +64,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "do not miss the last frames of a complete segment",
+        name: "ignore missing frames at the end of a sealed segment",
         krate: "store",
         patches: &[(
             "read",
@@ -73,7 +73,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "drop a last segment whose header is damaged",
+        name: "drop a last segment whose header is corrupt",
         krate: "store",
         patches: &[(
             "read",
@@ -82,7 +82,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a checkpoint stand for the end of a file that is gone",
+        name: "ignore a truncated segment that a checkpoint covers",
         krate: "store",
         patches: &[(
             "add",
@@ -91,7 +91,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "go on after a copy as if nothing had followed it",
+        name: "ignore the missing successor of a rewritten segment",
         krate: "store",
         patches: &[(
             "choose",
@@ -100,7 +100,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "skip what cannot be read where damage is judged",
+        name: "skip unreadable ranges when classifying a broken frame",
         krate: "store",
         patches: &[(
             "find_later_proof",
@@ -109,7 +109,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "trust what the kernel shows after a restart (pitfall D4)",
+        name: "trust the page cache after a restart (pitfall D4)",
         krate: "store",
         patches: &[(
             "truncate_and_sync",
@@ -118,7 +118,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "leave behind the end what a crash has torn",
+        name: "keep a torn tail in the segment file",
         krate: "store",
         patches: &[(
             "truncate_and_sync",
@@ -127,7 +127,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "believe a checkpoint of segments that were rewritten since",
+        name: "accept a checkpoint of segments that were rewritten since",
         krate: "store",
         patches: &[
             (
@@ -143,7 +143,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "forget what only a checkpoint says of durability",
+        name: "ignore the durable mark of a checkpoint",
         krate: "store",
         patches: &[(
             "recover",
@@ -152,7 +152,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "promise frames that are not synced (pitfall D3)",
+        name: "report unsynced frames as durable (pitfall D3)",
         krate: "store",
         patches: &[(
             "write",
@@ -161,7 +161,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget the directory of a new segment (pitfall D5)",
+        name: "skip the directory sync for a new store segment (pitfall D5)",
         krate: "store",
         patches: &[(
             "write",
@@ -170,7 +170,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "write on after a failed sync of the store (pitfall D4)",
+        name: "continue writing after a failed store sync (pitfall D4)",
         krate: "store",
         patches: &[(
             "flush",
@@ -179,7 +179,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let the log be purged up to what is not durable",
+        name: "report unflushed commands in durable_applied",
         krate: "store",
         patches: &[(
             "write",
@@ -189,12 +189,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not write down that a segment is complete",
+        name: "skip the STATE update when a segment is sealed",
         krate: "store",
         patches: &[("write", "self.persist_mark(flushed)?; let path", "let path")],
     },
     Mutant {
-        name: "let the old state say that it counts",
+        name: "let a replaced state overwrite STATE",
         krate: "store",
         patches: &[(
             "persist_mark",
@@ -203,7 +203,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "be closed by a full disk",
+        name: "treat a full disk as fatal in the store",
         krate: "store",
         patches: &[(
             "full",
@@ -212,7 +212,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "mix the files of two epochs",
+        name: "load segments of an older epoch",
         krate: "store",
         patches: &[(
             "classify",
@@ -221,7 +221,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "call a received state durable that is not synced",
+        name: "skip the sync of a restored state",
         krate: "store",
         patches: &[
             ("segment", "output.segment.file.sync_data().map_err(failed)?;", ""),
@@ -229,7 +229,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "remove the old state before the new one counts",
+        name: "remove the old state before the restored one is current",
         krate: "store",
         patches: &[(
             "restore_with",
@@ -238,7 +238,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not check the end of a snapshot",
+        name: "skip the final checksum of a store snapshot",
         krate: "store",
         patches: &[(
             "read_all",
@@ -247,7 +247,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "remove history before the promise is durable (etcd #17780)",
+        name: "remove history before the compact revision is durable (etcd #17780)",
         krate: "store",
         patches: &[(
             "durable_limits",
@@ -256,7 +256,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "remove history before `STATE` says that it was compacted",
+        name: "remove history before `STATE` records the compaction",
         krate: "store",
         patches: &[
             (
@@ -272,7 +272,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "forget a tombstone at the compact revision (etcd #18089)",
+        name: "drop a tombstone at the compact revision (etcd #18089)",
         krate: "store",
         patches: &[("is_kept", "!is_tombstone || last.main == compact_revision", "!is_tombstone")],
     },
@@ -286,7 +286,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "drop a deletion before what it deleted",
+        name: "drop a tombstone before the put that it deletes",
         krate: "store",
         patches: &[(
             "is_needed_tombstone",
@@ -295,7 +295,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "drop a deletion when some older segment is clean, not all",
+        name: "drop a tombstone when only some older segments are clean",
         krate: "store",
         patches: &[(
             "plan_rewrite",
@@ -304,7 +304,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep deletions for ever",
+        name: "retain tombstones forever",
         krate: "store",
         patches: &[(
             "choose_for_tombstones",
@@ -313,7 +313,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a version that is too new cover a deletion",
+        name: "let a version above the compact revision supersede a tombstone",
         krate: "store",
         patches: &[(
             "covers",
@@ -322,7 +322,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lose the last position of what is copied",
+        name: "lose the last position in a segment rewrite",
         krate: "store",
         patches: &[(
             "publish",
@@ -331,7 +331,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "name a copy that is not synced",
+        name: "publish an unsynced segment rewrite",
         krate: "store",
         patches: &[(
             "publish",
@@ -340,7 +340,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "leave a copy that found the disk full beside later ones",
+        name: "keep a rewritten segment after its publication found the disk full",
         krate: "store",
         patches: &[(
             "publish",
@@ -349,7 +349,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "copy what is damaged without a look",
+        name: "copy frames in a rewrite without verifying them",
         krate: "store",
         patches: &[(
             "step",
@@ -358,7 +358,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "name a checkpoint before what it points to is durable",
+        name: "publish a checkpoint before its records are durable",
         krate: "store",
         patches: &[(
             "finish_checkpoint",
@@ -367,7 +367,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not check the blocks of a checkpoint",
+        name: "skip the checksums of checkpoint blocks",
         krate: "store",
         patches: &[(
             "read_block",
@@ -376,12 +376,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "serve a value that was replaced",
+        name: "serve an overwritten value from the cache",
         krate: "store",
         patches: &[("put", "old.copy_from_slice(new)", "drop((old, new))")],
     },
     Mutant {
-        name: "put a value back into memory that is not the newest",
+        name: "cache a stale value that was read from disk",
         krate: "store",
         patches: &[(
             "warm",
@@ -390,7 +390,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count keys that are deleted",
+        name: "count deleted keys",
         krate: "store",
         patches: &[(
             "count_live",
@@ -399,7 +399,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "give all writes of a transaction one place in history",
+        name: "reuse sub revisions within a transaction",
         krate: "store",
         patches: &[(
             "next",
@@ -408,7 +408,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count a transaction that writes nothing as a revision",
+        name: "advance the revision for a transaction without writes",
         krate: "store",
         patches: &[(
             "revision",
@@ -417,7 +417,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "compact at one revision twice",
+        name: "accept a second compaction at the same revision",
         krate: "store",
         patches: &[(
             "compact",
@@ -426,7 +426,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "read what is compacted",
+        name: "serve a read below the compact revision",
         krate: "store",
         patches: &[(
             "check_revision",
@@ -435,7 +435,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "go on with a read that compaction has overtaken",
+        name: "continue a read after its revision is compacted",
         krate: "store",
         patches: &[(
             "select",
@@ -444,7 +444,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "hash what compaction may have removed",
+        name: "hash events that compaction may have removed",
         krate: "store",
         patches: &[(
             "add",
@@ -453,7 +453,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "tell watchers of events that are compacted",
+        name: "deliver compacted events to watchers",
         krate: "store",
         patches: &[(
             "scan_events",
@@ -462,7 +462,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "tell a watcher of what was before its first revision",
+        name: "deliver events before a watcher's start revision",
         krate: "store",
         patches: &[(
             "begin_history",
@@ -471,7 +471,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not wake up watchers after a snapshot",
+        name: "do not wake watchers after a restore",
         krate: "store",
         patches: &[(
             "restored",
@@ -480,12 +480,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take apart for a watcher what was written at one revision",
+        name: "split a revision across watch batches",
         krate: "store",
         patches: &[("ends_before", "self.last != revision &&", "")],
     },
     Mutant {
-        name: "end a lease after half its time",
+        name: "expire a lease after half its TTL",
         krate: "store",
         patches: &[(
             "follow",
@@ -494,7 +494,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "overlook the renewal of a lease",
+        name: "keep a lease's deadline after a renewal",
         krate: "store",
         patches: &[(
             "follow",
@@ -503,7 +503,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "end a lease that was renewed in the meantime",
+        name: "expire a lease that was renewed in the meantime",
         krate: "store",
         patches: &[(
             "apply_lease",
@@ -512,7 +512,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "fill a segment with its leases",
+        name: "let the lease listing fill a segment",
         krate: "store",
         patches: &[(
             "seal_frame",
@@ -521,7 +521,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take the frame that has all leases for torn (pitfall D7)",
+        name: "treat the frame with the lease listing as torn (pitfall D7)",
         krate: "store",
         patches: &[(
             "durable_limits",
@@ -530,7 +530,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count on a segment without a frame to have all leases",
+        name: "assume that a segment without frames lists all leases",
         krate: "store",
         patches: &[(
             "last_frame_segment",
@@ -539,7 +539,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "leave out of a snapshot what is not on disk",
+        name: "omit unflushed frames from a snapshot",
         krate: "store",
         patches: &[(
             "of",
@@ -548,7 +548,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget a position without events",
+        name: "do not persist a position without events",
         krate: "store",
         patches: &[(
             "mark",
@@ -557,7 +557,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not put the compact revision into frames",
+        name: "omit the compact revision from frames",
         krate: "store",
         patches: &[(
             "seal_frame",
@@ -567,12 +567,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take for torn what a checkpoint points to (pitfall D7)",
+        name: "treat frames that a checkpoint refers to as torn (pitfall D7)",
         krate: "store",
         patches: &[("durable_mark", "|last| last.max(self.mark))", "|last| last.min(self.mark))")],
     },
     Mutant {
-        name: "skip in silence what compaction has taken from a scan",
+        name: "silently skip events that are compacted during a scan",
         krate: "store",
         patches: &[(
             "scan_events",
@@ -581,7 +581,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "call compaction done that found the disk full",
+        name: "report compaction as complete after it found the disk full",
         krate: "store",
         patches: &[(
             "compact_step",
@@ -590,7 +590,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "remove files before the names that replace them are durable",
+        name: "remove obsolete files before the directory is synced",
         krate: "store",
         patches: &[("open", "files.sync_dir().map_err(io)?; let mut found =", "let mut found =")],
     },
