@@ -1,4 +1,4 @@
-//! The sizes that segments pass through as a log grows.
+//! The sequence of segment sizes in a growing log.
 //!
 //! Each size is half of the next, and the last is the configured size. The size of a new segment
 //! depends only on the current segment, so growth needs no state of its own on disk.

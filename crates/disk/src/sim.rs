@@ -34,7 +34,7 @@ pub const SECTOR_BYTES: usize = 512;
 
 /// An error to inject into a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a sweep that overlooks a fault must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "fault sweeps must handle every variant")]
 pub enum Fault {
     /// The operation fails with `EIO` and may have partially completed.
     Io,

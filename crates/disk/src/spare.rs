@@ -53,7 +53,7 @@ struct Shared {
     ready: Mutex<Vec<SpareFile>>,
 }
 
-/// How far the segments have grown. Both fields are regular sizes.
+/// The current and next segment sizes. Both fields are regular sizes.
 #[derive(Clone, Copy, Debug)]
 struct Growth {
     /// The size of the segment that is being written.
@@ -180,7 +180,7 @@ impl SparePool {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Tells the pool which segment is being written, which determines the size of new spares.
+    /// Records the active segment, which determines the size of new spares.
     ///
     /// They are one size larger than that segment. They have the same size while it is segment 1,
     /// so that a log that is hardly used stays small.

@@ -44,12 +44,12 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-#[expect(clippy::print_stdout, reason = "this is what the program is for")]
+#[expect(clippy::print_stdout, reason = "the program prints its results")]
 fn report(ops: u64, seen: &Seen) {
     println!("{ops} operations matched the model. {seen:#?}");
 }
 
-#[expect(clippy::print_stderr, reason = "this is what the program is for")]
+#[expect(clippy::print_stderr, reason = "the program prints its results")]
 fn usage() -> ExitCode {
     eprintln!("usage: log_torture [--ops N] [--seed N]");
     ExitCode::FAILURE

@@ -23,7 +23,7 @@ use crate::{
 
 /// Parameters for [`force_single_member`].
 #[derive(Clone, Debug)]
-#[expect(clippy::exhaustive_structs, reason = "each field is a decision of the caller")]
+#[expect(clippy::exhaustive_structs, reason = "callers must set every field")]
 pub struct ForceRequest {
     /// The ID of the new cluster. It should be random and must differ from the old cluster ID.
     pub cluster: u64,

@@ -175,7 +175,7 @@ impl Log {
     /// # Panics
     ///
     /// Panics if an option is out of range.
-    #[expect(clippy::needless_pass_by_value, reason = "options belong to the log they are for")]
+    #[expect(clippy::needless_pass_by_value, reason = "the log takes ownership of its options")]
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -663,7 +663,7 @@ fn reserve_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)
 }
 
-/// The directory and identity parameters for creating segments.
+/// Creates segments with the log's directory and identity.
 struct SegmentFactory<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,

@@ -90,7 +90,7 @@ impl LossScan {
             self.observe(start.last.index, start.hard_state);
         }
         let salt = header.map_or_else(
-            || segment::salt(corrupt.seed, corrupt.store, number), // correct if the seed is unchanged
+            || segment::salt(corrupt.seed, corrupt.store, number), // valid if the seed is unchanged
             |header| header.salt,
         );
         let (seq, from) = match intact_end.filter(|intact_end| intact_end.segment == number) {

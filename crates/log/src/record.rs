@@ -118,7 +118,7 @@ impl<'a> Merged<'a> {
 
     fn put(&mut self, entries: &'a [Entry]) {
         let Some(first) = entries.first() else { return };
-        // A batch replaces what an earlier one has at and after its first entry (§5.3).
+        // A batch overwrites the entries of earlier batches from its first index on (§5.3).
         let kept = self.entries.partition_point(|entry| entry.id.index < first.id.index);
         self.entries.truncate(kept);
         for entry in entries {

@@ -162,7 +162,7 @@ fn read(
         }
         ends.push(replay.segment(segment, header.bytes, &header)?);
     }
-    let last = ends.last().expect("there is a segment");
+    let last = ends.last().expect("at least one segment exists");
     if !replay.is_start_known {
         let path = &ends.first().unwrap_or(last).segment.path;
         return Err(LogError::damaged(path, 0, "earlier segments are missing"));
@@ -204,7 +204,7 @@ impl Recovery {
 
 /// Cleans up after a crash, and makes the recovered state durable.
 fn complete(mut replay: Replay, mut ends: Vec<SegmentEnd>) -> Result<Recovery, LogError> {
-    let last = ends.pop().expect("there is a segment");
+    let last = ends.pop().expect("at least one segment exists");
     if let Some(end) = ends.last().filter(|end| !end.is_sealed) {
         wipe(&end.segment, &end.tail)?;
         let seal = end.seal.as_ref().expect("an unsealed segment has a computed seal");

@@ -25,18 +25,18 @@ pub(super) struct State {
     pub(super) reads: (u64, u64),
     pub(super) faults: BTreeMap<u64, Fault>,
     pub(super) halt_after: u64,
-    /// The process has seen an I/O error.
+    /// Whether the current process has seen an I/O error.
     pub(super) has_failed: bool,
     pub(super) capacity: u64,
     pub(super) habits: Habits,
-    /// Of the process that uses the disk now.
+    /// Identifies the current process. Files and locks of earlier epochs are invalid.
     pub(super) epoch: u64,
     pub(super) locks: BTreeSet<PathBuf>,
-    /// As a process sees them.
+    /// The visible directories, including unsynced ones.
     dirs: BTreeSet<PathBuf>,
     /// Equal to `dirs` unless unsynced directories can be lost.
     durable_dirs: BTreeSet<PathBuf>,
-    /// As a process sees them.
+    /// The visible directory entries, including unsynced ones.
     pub(super) names: BTreeMap<PathBuf, InodeId>,
     durable_names: BTreeMap<PathBuf, InodeId>,
     /// Unsynced directory operations.
@@ -88,17 +88,17 @@ pub(super) struct Inode {
     /// Derived from the file's original name, as a stable RNG key.
     key: u64,
     pub(super) durable: Vec<u8>,
-    /// As a process sees it.
+    /// The contents that a read returns, including unsynced writes.
     pub(super) volatile: Vec<u8>,
-    /// Which sectors of `volatile` a sync would write.
+    /// The sectors of `volatile` that the next sync writes back.
     dirty: BTreeSet<usize>,
     pub(super) unreadable: Vec<Range<u64>>,
-    /// Sectors that cannot be read until they are written as a whole.
+    /// Sectors that cannot be read until they are fully rewritten.
     torn: BTreeSet<usize>,
-    /// Sectors that the last crash has torn, and that may have held more than what was being
-    /// written: the first and the last of it.
+    /// Sectors at either end of a dirty range that the last crash tore. They may also hold synced
+    /// data.
     torn_edges: BTreeSet<usize>,
-    /// How often the process has it open.
+    /// The number of open handles.
     pub(super) handles: u32,
 }
 
@@ -125,7 +125,8 @@ impl State {
         }
     }
 
-    /// Counts an operation. The inner error is a fault that may leave half of the work done.
+    /// Counts an operation. Returns `Ok(Some(_))` for an injected fault, after which the operation
+    /// may partially complete.
     pub(super) fn begin_op(&mut self) -> io::Result<Option<io::Error>> {
         if self.halt_after <= self.ops {
             return Err(io::Error::other("simulated power loss"));
@@ -151,7 +152,7 @@ impl State {
         self.remove_unreachable();
     }
 
-    /// Drops the files that nothing can reach any more, not even after a crash.
+    /// Removes the inodes that are neither open nor linked, and that no crash can restore.
     fn remove_unreachable(&mut self) {
         let made = self.pending.iter().filter_map(|name| match name {
             DirOp::Created { inode, .. } => Some(*inode),
@@ -193,7 +194,7 @@ impl State {
         self.pending.push(name);
     }
 
-    /// Makes the names of a directory durable, all or, when it fails, those done first.
+    /// Makes a directory's pending operations durable. A failed sync persists only a prefix.
     pub(super) fn sync_dir(&mut self, dir: &Path, is_faulty: bool) {
         let pending = std::mem::take(&mut self.pending);
         let (here, elsewhere): (Vec<_>, Vec<_>) =
@@ -222,14 +223,14 @@ impl State {
         self.dirs.contains(dir)
     }
 
-    /// Makes a directory and those above it.
+    /// Creates a directory and its missing ancestors.
     pub(super) fn create_dirs(&mut self, dir: &Path) {
         let mut missing: Vec<&Path> =
             dir.ancestors().take_while(|dir| !self.dirs.contains(*dir)).collect();
-        missing.reverse(); // from the top
+        missing.reverse(); // outermost first
         for dir in missing {
             self.dirs.insert(dir.to_owned());
-            // The root was there before.
+            // The root directory is always durable.
             if self.habits.forgets_directories && dir.parent().is_some() {
                 self.pending.push(DirOp::Dir { path: dir.to_owned() });
             } else {
@@ -238,7 +239,7 @@ impl State {
         }
     }
 
-    /// Makes the names of a directory and those above it durable, whoever has made them.
+    /// Makes a directory and its ancestors durable, even if another process created them.
     pub(super) fn sync_ancestors(&mut self, dir: &Path) {
         let is_ancestor =
             |name: &DirOp| matches!(name, DirOp::Dir { path } if dir.starts_with(path));
@@ -348,7 +349,8 @@ impl State {
         }
     }
 
-    /// Hides the other torn sectors, too. The files that may have lost something synced.
+    /// Makes the sectors in `torn_edges` unreadable too. Returns the files that may have lost
+    /// synced data.
     pub(super) fn lose_torn(&mut self) -> Vec<PathBuf> {
         let mut lost = Vec::new();
         for (path, id) in &self.names {
@@ -400,8 +402,8 @@ impl Inode {
         Ok(())
     }
 
-    /// A torn sector that is written as a whole can be read again. To write a part of it the
-    /// system would have to read the rest.
+    /// A full overwrite makes a torn sector readable again. A partial one fails, because the kernel
+    /// would have to read the rest of the sector.
     fn rewrite_torn(&mut self, start: usize, bytes: &[u8]) -> io::Result<()> {
         if self.torn.is_empty() {
             return Ok(());
@@ -458,8 +460,9 @@ impl Inode {
         self.dirty.clear();
     }
 
-    /// Some sectors become durable. The others are clean in the eyes of the kernel, and will
-    /// never be written: their bytes are dropped at once, or stay to be read until the restart.
+    /// Simulates a failed sync. Some sectors become durable. The kernel marks the others clean and
+    /// never writes them: their data is either dropped immediately or stays readable until the next
+    /// crash.
     fn fail_to_flush(&mut self, random: u64) {
         let are_dropped = random.is_multiple_of(2);
         for sector in std::mem::take(&mut self.dirty) {
@@ -509,8 +512,8 @@ impl Inode {
     }
 }
 
-/// The sectors that `bytes` touch when they are written at `start`, and which places in the
-/// file each of them takes.
+/// Returns each sector that a write of `bytes` at `start` touches, with the byte range written in
+/// it.
 fn sectors(start: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, Range<usize>)> {
     let end = start + bytes.len();
     (start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).map(move |sector| {

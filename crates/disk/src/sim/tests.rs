@@ -10,11 +10,11 @@ const FILE: &str = "/d/file";
 /// A file with four durable sectors of 1s.
 fn disk(seed: u64) -> (SimDisk, Arc<dyn DiskFile>) {
     let disk = SimDisk::with_seed(seed);
-    disk.create_dir_all(Path::new("/d")).expect("nothing fails");
-    let file = disk.create(Path::new(FILE)).expect("nothing fails");
-    file.write_at(0, &[1; 4 * SECTOR_BYTES]).expect("nothing fails");
-    file.sync_data().expect("nothing fails");
-    disk.sync_dir(Path::new("/d")).expect("nothing fails");
+    disk.create_dir_all(Path::new("/d")).expect("no fault is injected");
+    let file = disk.create(Path::new(FILE)).expect("no fault is injected");
+    file.write_at(0, &[1; 4 * SECTOR_BYTES]).expect("no fault is injected");
+    file.sync_data().expect("no fault is injected");
+    disk.sync_dir(Path::new("/d")).expect("no fault is injected");
     (disk, file)
 }
 
@@ -48,13 +48,13 @@ fn a_crash_keeps_any_subset_of_unsynced_sectors_and_tears_some() {
         subsets.insert(sectors.iter().map(|sector| sector[0]).collect::<Vec<u8>>());
         for (kept, sector) in kept.iter_mut().zip(sectors) {
             let front = sector.iter().take_while(|&&byte| byte == 2).count();
-            assert!(sector[front..].iter().all(|&byte| byte == 1), "the rest is old");
-            assert!(front % 8 == 0, "torn at a word");
+            assert!(sector[front..].iter().all(|&byte| byte == 1), "the rest must be unchanged");
+            assert!(front % 8 == 0, "tears must be word-aligned");
             *kept += u32::from(front == SECTOR_BYTES);
             torn += u32::from(0 < front && front < SECTOR_BYTES);
         }
     }
-    assert_eq!(subsets.len(), 8, "any subset");
+    assert_eq!(subsets.len(), 8, "every subset must occur");
     assert!(kept.iter().all(|&count| (100..300).contains(&count)), "{kept:?}");
     assert!(10 < torn, "{torn}");
 }
@@ -78,7 +78,7 @@ fn a_crash_keeps_a_prefix_of_unsynced_directory_operations() {
         for name in ["/d/a", "/d/b"] {
             let file = disk.create(Path::new(name)).unwrap();
             file.write_at(0, b"x").unwrap();
-            file.sync_data().unwrap(); // says nothing about the name
+            file.sync_data().unwrap(); // does not sync the directory entry
         }
         disk.rename(Path::new("/d/a"), Path::new("/d/c")).unwrap();
         disk.remove(Path::new(FILE)).unwrap();
@@ -127,7 +127,7 @@ fn writes_beyond_the_capacity_fail() {
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     disk.remove(Path::new(FILE)).unwrap();
     let other = disk.create(Path::new("/d/a")).unwrap();
-    assert!(other.write_at(0, &[2; 100]).is_err(), "a file that is open still has its bytes");
+    assert!(other.write_at(0, &[2; 100]).is_err(), "an open file still uses space");
     drop(file);
     other.write_at(0, &[2; 100]).unwrap();
 }
@@ -139,7 +139,7 @@ fn a_kill_invalidates_files_and_releases_locks() {
     assert_eq!(disk.lock(Path::new("/d/LOCK")).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     disk.kill();
     let next = disk.lock(Path::new("/d/LOCK")).unwrap();
-    drop(lock); // of a dead process: frees nothing
+    drop(lock); // a stale lock releases nothing
     assert!(disk.lock(Path::new("/d/LOCK")).is_err());
     assert!(file.write_at(0, b"x").is_err() && file.sync_data().is_err());
     drop(next);
@@ -199,7 +199,7 @@ fn a_torn_sector_may_be_unreadable_until_fully_rewritten() {
             continue;
         }
         torn += 1;
-        assert!(file.write_at(0, &[3; 8]).is_err(), "the rest of the sector would be read first");
+        assert!(file.write_at(0, &[3; 8]).is_err(), "a partial overwrite must fail");
         file.write_at(0, &[3; SECTOR_BYTES]).unwrap();
         file.read_at(0, &mut found).unwrap();
         file.read_at(SECTOR_BYTES as u64, &mut found).unwrap();

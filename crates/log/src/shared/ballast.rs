@@ -1,4 +1,5 @@
-//! A file that holds disk space for the registry, so that groups can be deleted on a full disk.
+//! A ballast file that reserves disk space for the registry, so that groups can be deleted on a
+//! full disk.
 
 use std::{path::Path, sync::Arc};
 
@@ -11,7 +12,7 @@ const BYTES: u64 = 128 << 10;
 /// The space that is released at a time. It covers a new block in both copies of the registry.
 const STEP_BYTES: usize = 16 << 10;
 
-/// Its contents are never read, so errors are ignored.
+/// The ballast file. Its contents are never read, so errors are ignored.
 #[derive(Debug)]
 pub(super) struct Ballast {
     file: Option<Arc<dyn DiskFile>>,
@@ -26,7 +27,7 @@ impl Ballast {
         Self { file, len }
     }
 
-    /// Runs `write`, and releases space for as long as it finds the disk full.
+    /// Runs `write`. While it fails with a full disk, releases space and retries.
     pub(super) fn retry_with_space(
         &mut self,
         mut write: impl FnMut() -> Result<(), LogError>,
@@ -42,7 +43,7 @@ impl Ballast {
         }
     }
 
-    /// Takes back as much of the released space as is available.
+    /// Reallocates as much of the released space as is available.
     pub(super) fn replenish(&mut self) {
         let Some(file) = self.file.as_ref().filter(|_| self.len < BYTES) else { return };
         let missing = vec![0; usize::try_from(BYTES - self.len).unwrap_or_default()];

@@ -41,7 +41,7 @@ pub(super) const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 /// A segment takes at most this fraction of the space that the log can use.
 const SEGMENT_SPACE_DIVISOR: u64 = 32;
 
-/// The space per group that is left for votes on a full disk.
+/// The space per group that is reserved for votes on a full disk.
 const VOTE_BYTES: u64 = 128;
 
 /// The sections of the next frame.
@@ -100,7 +100,7 @@ pub(super) struct SegmentMaker {
 }
 
 impl SegmentMaker {
-    /// Creates the segment that follows frame `seq`, with room for `bytes` bytes of frames.
+    /// Creates the segment that follows frame `seq`, with space for `bytes` bytes of frames.
     pub(super) fn create(
         &mut self,
         (number, seq): (u32, u64),
@@ -161,7 +161,8 @@ pub(super) struct FrameWriter {
     pub(super) maker: SegmentMaker,
     pub(super) position: Position,
     index: SharedIndex,
-    /// A frame that found the disk full. It may be partly written, so nothing can replace it.
+    /// A frame whose write failed with a full disk. It may be partly written, so it must be retried
+    /// unchanged.
     unfinished: Option<Unfinished>,
 }
 
@@ -195,7 +196,8 @@ impl FrameWriter {
         self.position.segment_bytes - self.position.offset
     }
 
-    /// Whether an essential frame leaves room for a vote from every group, and `margin` bytes more.
+    /// Whether an essential frame leaves space for a vote from every group, and `margin` bytes
+    /// more.
     pub(super) fn has_capacity_for(&self, body: &Body, margin: u64) -> bool {
         let votes = VOTE_BYTES * self.index.lock().groups().len() as u64;
         0 < self.maker.spares.count()
@@ -302,7 +304,7 @@ impl Position {
         Unfinished { bytes, crc: encoded.crc, manifest, sections: body.sections }
     }
 
-    /// Moves past a durable frame, and passes each of its sections to `on_section`.
+    /// Advances past a durable frame, and passes each of its sections to `on_section`.
     pub(super) fn complete(
         &mut self,
         frame: Unfinished,
@@ -317,7 +319,7 @@ impl Position {
         self.advance(bytes.len(), crc, manifest);
     }
 
-    /// Moves past a frame.
+    /// Advances the position past a frame.
     pub(super) fn advance(&mut self, len: usize, crc: u32, manifest: Manifest) {
         self.unrepeated.retain(|earlier| !earlier.is_repeated_at(self.offset));
         self.offset += len as u64;

@@ -74,7 +74,7 @@ impl LogIndex {
         runs.map(|run| u64::from(run.len) + SECTION_BYTES).sum()
     }
 
-    /// The space that all groups would need without garbage.
+    /// The total size of the live data of all groups.
     pub(super) fn live_bytes(&self) -> u64 {
         self.live_bytes + EMPTY_GROUP_BYTES * self.groups.len() as u64
     }
@@ -93,7 +93,7 @@ impl LogIndex {
         }
     }
 
-    /// Changes a group's log, if the group exists.
+    /// Updates a group's log, if the group exists.
     pub(super) fn update(&mut self, group: GroupId, change: impl FnOnce(&mut GroupLog)) {
         let Some(log) = self.groups.get_mut(&group) else { return };
         let (pin, bytes) = (log.pin(), log.bytes);
@@ -131,7 +131,8 @@ pub(super) struct GroupLog {
     pub(super) bytes: u64,
     /// Whether the latest section may be lost, so that the hard state is unknown.
     is_uncertain: bool,
-    /// Whether entries from a rewritten segment have not been followed by the start of the log.
+    /// Whether a rewritten segment was replayed, and no later section has recorded the log start
+    /// yet.
     awaits_start: bool,
     /// The first entry that a reader has found to be corrupt.
     corrupt_at: Option<Index>,
@@ -203,7 +204,7 @@ impl GroupLog {
         self.runs.append(&mut later);
     }
 
-    /// The head of a section that changes nothing.
+    /// Returns the head of a no-op section.
     pub(super) fn head(&self) -> Head {
         let Self { node, hard_state, next: first, .. } = *self;
         let damaged = self.damaged.clone();
@@ -241,7 +242,7 @@ impl GroupLog {
     }
 
     /// Records that a rewritten segment was replayed. It may have held a checkpoint that replaced
-    /// older entries, which only a later start of the log reveals.
+    /// older entries, which only a later section with the log start reveals.
     pub(super) fn mark_rewritten(&mut self) {
         self.awaits_start = !self.runs.is_empty();
     }
@@ -250,7 +251,7 @@ impl GroupLog {
         self.corrupt_at = Some(self.corrupt_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Drops the entries from a corrupt one on. The replica must not be running.
+    /// Truncates the log at the first corrupt entry. The replica must not be running.
     pub(super) fn drop_corrupt(&mut self) {
         if let Some(at) = self.corrupt_at.take().filter(|&at| self.start.at.index < at) {
             self.truncate(at);
@@ -258,7 +259,7 @@ impl GroupLog {
         }
     }
 
-    /// Ends the log at the first missing entry, and marks it as damaged if anything is lost.
+    /// Truncates the log at the first missing entry, and marks it as corrupt if any data is lost.
     pub(super) fn finish_recovery(&mut self) {
         if std::mem::take(&mut self.awaits_start) {
             self.truncate(Index::ZERO);
@@ -296,7 +297,7 @@ impl GroupLog {
         Start { at, membership: newest.unwrap_or(&self.start.membership).clone() }
     }
 
-    /// The runs' entries that are not purged, as the ID of the first and their size.
+    /// Returns the first entry ID and the size of the unpurged part of each run.
     fn live_runs(&self) -> impl Iterator<Item = (EntryId, u64)> {
         let first = self.start.at.index.next();
         let runs = self.runs.iter().filter(move |run| first < run.end());

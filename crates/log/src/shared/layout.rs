@@ -19,7 +19,7 @@ pub(super) fn segments_dir(root: &Path) -> PathBuf {
     root.join("shared-wal")
 }
 
-/// The state of the file that keeps standalone nodes out of the directory.
+/// The state of the marker file that prevents standalone nodes from opening the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Marker {
     Intact,

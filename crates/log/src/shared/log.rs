@@ -50,7 +50,7 @@ pub struct GroupWrite<'a> {
 pub struct SharedOpened {
     /// The identity of the data directory.
     pub identity: HostIdentity,
-    /// The hosts that this one has met.
+    /// The known peer hosts.
     pub peers: BTreeMap<HostId, PeerRecord>,
     /// The replicas and tombstones.
     pub groups: BTreeMap<GroupId, Registration>,
@@ -92,7 +92,7 @@ pub struct SharedLog {
 
 impl SharedLog {
     /// Opens or creates the log in `root`. The store ID of `identity` is used only for a new log.
-    /// Once the log exceeds about `bytes_max` bytes, [`collect`](Self::collect) asks for snapshots.
+    /// Once the log exceeds about `bytes_max` bytes, [`collect`](Self::collect) requests snapshots.
     /// Segments are at most an eighth of that size.
     ///
     /// # Errors
@@ -165,8 +165,8 @@ impl SharedLog {
         Ok((log, SharedOpened { identity, peers, groups, corruption, damaged, files }))
     }
 
-    /// Returns the state of a replica that is not running, and a reader for its entries. If a reader
-    /// has found corruption, the replica is marked as damaged.
+    /// Returns the state of a replica that is not running, and a reader for its entries. If a
+    /// reader has found corruption, the replica is marked as corrupt.
     #[must_use]
     pub fn load(&mut self, group: GroupId) -> Option<(Recovered, GroupReader)> {
         let mut guard = self.index.lock();
@@ -194,7 +194,7 @@ impl SharedLog {
         SharedLogUsage { segment_bytes: guard.file_bytes(), live_bytes: guard.live_bytes() }
     }
 
-    /// Measures the space that is left. If the disk does not report its free space, the result is
+    /// Returns the remaining space. If the disk does not report its free space, the result is
     /// unlimited, and only [`LogError::NoSpace`] reveals a full disk.
     #[must_use]
     pub fn space(&self) -> LogSpace {
@@ -248,7 +248,8 @@ impl SharedLog {
         (body, has_entries)
     }
 
-    /// Writes the empty logs of new replicas. They exist once they are [registered](Self::register).
+    /// Writes the empty logs of new replicas. They exist once they are
+    /// [registered](Self::register).
     ///
     /// # Errors
     ///
@@ -358,7 +359,7 @@ impl SharedLog {
         self.quota.pending(&self.index.lock())
     }
 
-    /// Withdraws the pending purge of a group that needs more entries before it can purge.
+    /// Cancels the pending purge of a group that needs more entries before it can purge.
     pub fn cancel_purge(&mut self, group: GroupId) {
         self.quota.cancel(group);
     }
@@ -386,7 +387,7 @@ fn segment_bytes(options: &LogOptions, bytes_max: u64) -> u64 {
 /// The head of the section that applies `write` to `log`.
 fn head(log: &GroupLog, write: &GroupWrite<'_>, merged: &Merged<'_>) -> Head {
     let mut head = log.head();
-    // The state machine of a damaged replica can be ahead of its log.
+    // The state machine can be ahead of a corrupt log.
     let unchanged = merged.entries.first().map_or(log.next, |entry| entry.id.index);
     let is_purgeable = |upto: &EntryId| log.start.at.index < upto.index && upto.index < unchanged;
     if let Some(meta) = merged.reset_to {

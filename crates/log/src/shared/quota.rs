@@ -2,7 +2,7 @@
 //!
 //! Above half of the limit, the largest groups are asked to purge what no replica needs. Above five
 //! eighths, they must purge regardless. A group that does not comply may grow by its share of
-//! another eighth, and then its entries are held back.
+//! another eighth, and then its writes are throttled.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -82,7 +82,8 @@ impl Quota {
             }
             let (start, is_required) = (log.start.at.index, 5 * eighth < live && 3 * eighth < rest);
             rest -= log.bytes;
-            // The others make room for a group that keeps its entries, such as for a new replica.
+            // If a group retains its entries, for example for a new replica, other groups purge
+            // instead.
             if asked_before.get(&group) == Some(&start) {
                 target = target.saturating_sub(log.bytes).max(eighth);
             }
@@ -97,7 +98,8 @@ impl Quota {
 
     /// Returns the required purges that have not happened.
     pub(super) fn pending(&mut self, index: &LogIndex) -> Vec<PendingPurge> {
-        // A damaged replica may be unable to take a snapshot until it has received more entries.
+        // A replica with a corrupt log may be unable to take a snapshot until it has received more
+        // entries.
         self.demands.retain(|&group, demand| {
             index.get(group).is_some_and(|it| it.start.at.index < demand.upto && !it.is_damaged())
         });

@@ -26,12 +26,12 @@ use crate::{
     segment::{self, Segment},
 };
 
-/// Where the writer continues.
+/// The position at which the writer resumes.
 #[derive(Debug)]
 pub(super) enum End {
-    /// In the last segment.
+    /// Append to the last segment.
     Open(Position),
-    /// In a new segment with this number, after the frame with this number.
+    /// Start a new segment with the given number, after the given frame.
     Closed(u32, u64),
 }
 
@@ -61,7 +61,7 @@ impl Recovery<'_> {
     ) -> Result<End, LogError> {
         let open = |&number: &u32| self.open(disk, dir, (store, seed), number);
         let segments = numbers.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        let (last, earlier) = segments.split_last().expect("there is a segment");
+        let (last, earlier) = segments.split_last().expect("at least one segment exists");
         for (opened, next) in earlier.iter().zip(&segments[1..]) {
             let is_adjacent = opened.segment.number + 1 == next.segment.number;
             if opened.prev_seq.is_some_and(is_rewritten) {
@@ -196,7 +196,7 @@ impl Recovery<'_> {
         self.salvage(segment, Some(position.seq), end)
     }
 
-    /// Replays the frames after number `done` from whatever is intact.
+    /// Salvages the intact sections of the frames after number `done`.
     fn salvage(
         &mut self,
         segment: &Segment,

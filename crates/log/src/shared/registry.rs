@@ -42,7 +42,7 @@ pub struct HostIdentity {
     pub store: StoreId,
 }
 
-/// Another host, as it was first met.
+/// A peer host, with the store ID from its first connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRecord {
     /// The ID of its data directory.
@@ -60,13 +60,13 @@ pub struct ReplicaSpec {
     pub node: NodeId,
     /// The name of the group's state machine type.
     pub kind: Arc<str>,
-    /// The group's founding members.
+    /// The group's initial members.
     pub genesis: Arc<Membership>,
 }
 
 /// Whether a replica still exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a state must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "hosts must handle every state")]
 pub enum ReplicaState {
     /// The replica exists.
     Live,
@@ -89,9 +89,9 @@ pub struct Registration {
 
 /// A change to the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a record must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "hosts must handle every record")]
 pub enum RegistryRecord {
-    /// A peer was met, or its address changed.
+    /// A peer connected for the first time, or its address changed.
     Peer(HostId, PeerRecord),
     /// A replica was created.
     Replica(ReplicaSpec),
@@ -117,7 +117,8 @@ pub(super) struct Contents {
 pub(super) struct Registry {
     copies: Vec<(PathBuf, Arc<dyn DiskFile>)>,
     len: u64,
-    /// Batches that found the disk full. They may be partly written, so they must not change.
+    /// Batches whose write failed with a full disk. They may be partly written, so they must not
+    /// change.
     unfinished: Vec<u8>,
     ballast: Ballast,
 }
@@ -142,7 +143,7 @@ impl Registry {
             }
             merged.extend_from_slice(batch);
         }
-        // Without the second copy, a torn write cannot be told from corruption.
+        // Without the second copy, a torn write cannot be distinguished from corruption.
         let is_ambiguous = second.is_none() && merged.len() < copies[0].len();
         if merged.len() < copies[1].len() || is_ambiguous {
             let what = "both copies of the registry are corrupt";
@@ -210,7 +211,7 @@ impl Registry {
     }
 }
 
-/// Rewrites a copy from its first wrong byte. A crash may damage it further.
+/// Rewrites a copy from its first differing byte. A crash may corrupt it further.
 fn repair_in_place(
     disk: &dyn Disk,
     path: &Path,

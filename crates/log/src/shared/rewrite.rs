@@ -1,7 +1,8 @@
 //! Replaces a segment with a smaller file that holds only its live entries.
 //!
 //! This frees space without the cooperation of any group, and needs no more than one preallocated
-//! segment. The file is written one frame at a time, and renamed over the segment once it is durable.
+//! segment. The file is written one frame at a time, and renamed over the segment once it is
+//! durable.
 //!
 //! # Invariants
 //!
@@ -148,7 +149,7 @@ impl Rewrite {
         Ok(())
     }
 
-    /// Replaces the segment with the complete file, and points the index to the copies.
+    /// Replaces the segment with the complete file, and updates the index to the new locations.
     pub(super) fn install(self, maker: &SegmentMaker) -> Result<(), LogError> {
         let Self { index, sources, header, position, mut copies, .. } = self;
         let (segment, bytes) = (position.segment, position.offset);

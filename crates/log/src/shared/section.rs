@@ -1,6 +1,6 @@
 //! A section: one group's part of a frame.
 //!
-//! Every section repeats the replica's hard state and corruption status, and says where its log
+//! Every section repeats the replica's hard state and corruption status, and records where its log
 //! ends. A later section therefore replaces everything but the entries of a lost one.
 
 use std::{ops::RangeInclusive, sync::Arc};
@@ -72,7 +72,7 @@ impl Run {
     }
 }
 
-/// What the index keeps of a section.
+/// The metadata of a section that the index needs.
 #[derive(Debug)]
 pub(super) struct Section {
     pub(super) head: Head,

@@ -12,7 +12,8 @@ const HEADROOM_BYTES_MAX: u64 = 128 << 20;
 /// The reserve also includes this many regular segments, and space to rewrite the largest one.
 const RESERVE_SEGMENTS: u64 = 2;
 
-/// Stands for the free space of a disk that does not report it. Sums with it do not overflow.
+/// The assumed free space of a disk that does not report it. Small enough that sums do not
+/// overflow.
 const UNLIMITED: u64 = u64::MAX / 4;
 
 /// The space that is left for the log's writes, in bytes.

@@ -16,7 +16,7 @@ use crate::LogError;
 
 /// The result of [`Snapshots::receive`].
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a receiver that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "callers must handle every variant")]
 pub enum Receiving {
     /// A verified, durable copy of the snapshot already exists.
     Here,

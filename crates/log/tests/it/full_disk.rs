@@ -34,7 +34,7 @@ fn open(disk: &MemoryDisk) -> (Log, Opened) {
 }
 
 fn entry(index: u64, term: u64, len: usize) -> Entry {
-    let byte = u8::try_from(index % 251).expect("small");
+    let byte = u8::try_from(index % 251).expect("the value is in range");
     Entry::new(EntryId::new(index, term), Payload::Command(Bytes::from(vec![byte; len])))
 }
 

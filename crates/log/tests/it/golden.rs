@@ -129,7 +129,7 @@ fn open(dir: &Path) -> Log {
     };
     let options =
         LogOptions { segment_bytes: 8 << 10, spares: 3, seed: 7, ..LogOptions::default() };
-    Log::open(Arc::new(RealDisk), dir, &request, options).expect("a log").0
+    Log::open(Arc::new(RealDisk), dir, &request, options).expect("open the log").0
 }
 
 /// Writes a log with a record of every kind. Returns the contents of its first two segments, which
@@ -158,7 +158,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
     write(None, vec![entry(4, command(&[0; 40]))]);
     write(None, vec![entry(5, command(&[b'x'; 3600]))]); // does not fit into the first segment
     let read = |number| {
-        fs::read(dir.join(format!("wal/000000000000000{number}.wal"))).expect("it was written")
+        fs::read(dir.join(format!("wal/000000000000000{number}.wal"))).expect("read the file")
     };
     let first = read(1);
     log.purge(EntryId::new(4, 5)).expect("no I/O error");
@@ -170,7 +170,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
     };
     write_batch(&mut log, reset);
 
-    let mut peers = KnownPeers::open(Arc::new(RealDisk), dir).expect("none yet");
+    let mut peers = KnownPeers::open(Arc::new(RealDisk), dir).expect("open an empty directory");
     peers.check_or_remember(NodeId(2), StoreId(0x5702)).expect("no I/O error");
     [first, second]
 }
@@ -181,7 +181,7 @@ fn records(segment: &[u8]) -> Vec<&[u8]> {
     let mut rest = &segment[4096..];
     loop {
         let len: [u8; 4] = rest[..4].try_into().expect("four bytes");
-        let len = usize::try_from(u32::from_le_bytes(len)).expect("small");
+        let len = usize::try_from(u32::from_le_bytes(len)).expect("the value is in range");
         if len == 0 {
             return records;
         }
@@ -193,9 +193,9 @@ fn records(segment: &[u8]) -> Vec<&[u8]> {
 
 /// Returns the name and annotated bytes of each example.
 fn examples() -> Vec<(&'static str, String)> {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let [first, second] = write(dir.path());
-    let read = |name: &str| fs::read(dir.path().join(name)).expect("it was written");
+    let read = |name: &str| fs::read(dir.path().join(name)).expect("read the file");
     let third = read("wal/0000000000000003.wal");
     let mut examples = first_segment(&first);
     examples.extend(later_segments(&second, &third));
@@ -253,19 +253,19 @@ fn later_segments(second: &[u8], third: &[u8]) -> Vec<(&'static str, String)> {
 
 /// Returns the examples that result from corrupting entry 3 in the first segment.
 fn damage(first: &[u8]) -> Vec<(&'static str, String)> {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     write(dir.path());
     let wal = dir.path().join("wal");
-    fs::remove_dir_all(&wal).expect("it was made");
-    fs::create_dir(&wal).expect("it was removed");
+    fs::remove_dir_all(&wal).expect("remove the segment directory");
+    fs::create_dir(&wal).expect("recreate the segment directory");
     let path = wal.join("0000000000000001.wal");
     let mut damaged = first.to_vec();
     let third = 4096 + 64 + 128;
     damaged[third + 100] ^= 1;
-    fs::write(&path, damaged).expect("a directory");
+    fs::write(&path, damaged).expect("write the corrupt segment");
     drop(open(dir.path()));
-    let left = fs::read(&path).expect("it was made again");
-    let marker = fs::read(dir.path().join("damaged")).expect("it was written");
+    let left = fs::read(&path).expect("read the rebuilt segment");
+    let marker = fs::read(dir.path().join("damaged")).expect("read the file");
     let range = [("first index", 8, Number), ("last index", 8, Number), ("stage", 1, Number)];
     vec![
         ("cut", render(records(&left)[2], &RECORD)),
@@ -275,14 +275,15 @@ fn damage(first: &[u8]) -> Vec<(&'static str, String)> {
 
 /// A snapshot with two chunks.
 fn snapshot(dir: &Path) -> Vec<u8> {
-    let snapshots = Snapshots::open_with_chunks(Arc::new(RealDisk), dir, 8).expect("none yet");
+    let snapshots =
+        Snapshots::open_with_chunks(Arc::new(RealDisk), dir, 8).expect("open an empty directory");
     let membership = Arc::new(Membership::of_voters([(NodeId(1), "n1:1")]));
     let meta = SnapshotMeta { last: EntryId::new(9, 5), membership };
     let mut writer = snapshots.begin(&meta).expect("no I/O error");
     writer.write_all(b"hello world").expect("no I/O error");
     writer.finish().expect("no I/O error");
     let name = "snapshot/0000000000000009-0000000000000005.snap";
-    fs::read(dir.join(name)).expect("it was written")
+    fs::read(dir.join(name)).expect("read the file")
 }
 
 fn doc_path() -> PathBuf {

@@ -75,9 +75,9 @@ fn overwritten_entries_are_never_resurrected() {
                 expected.retain(|entry| start.index < entry.id.index);
                 purged += before - expected.len();
             }
-            assert_eq!(held(&log), expected, "seed {seed} term {term}, while it runs");
+            assert_eq!(held(&log), expected, "seed {seed} term {term}, before reopening");
             let (log, opened) = open(&disk.crash(|_, _| false));
-            assert_eq!(held(&log), expected, "seed {seed} term {term}, read back");
+            assert_eq!(held(&log), expected, "seed {seed} term {term}, after reopening");
             assert_eq!(opened.recovered.last, expected.last().unwrap().id);
             assert!(
                 log.reader()

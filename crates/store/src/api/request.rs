@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 /// A key-value command that is replicated and applied to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a caller that overlooks a command must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "callers must handle every command")]
 pub enum Request {
     /// Sets one key.
     Put(PutRequest),

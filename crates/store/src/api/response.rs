@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// The response to a [`Request`](crate::Request).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "one for each request, and no other")]
+#[expect(clippy::exhaustive_enums, reason = "there is exactly one variant per request")]
 pub enum Response {
     /// The response to a put.
     Put(PutResponse),
@@ -83,7 +83,7 @@ pub struct TxnResponse {
 
 /// The response to one operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "one for each operation, and no other")]
+#[expect(clippy::exhaustive_enums, reason = "there is exactly one variant per operation")]
 pub enum ResponseOp {
     /// The response to a range.
     Range(RangeResponse),

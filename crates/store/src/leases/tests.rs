@@ -162,7 +162,7 @@ fn the_keys_of_a_lease_are_deleted_in_one_revision() {
     for key in ["b", "a", "c"] {
         env.put(key, 7).unwrap();
     }
-    env.put("c", 0).unwrap(); // it stays
+    env.put("c", 0).unwrap(); // not attached to the lease
     let stream = env.store.open_watch_stream(Arc::new(|| {}));
     let all = crate::WatchRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     env.store.watch(&stream, &all).unwrap();
@@ -188,7 +188,7 @@ fn many_leases_do_not_cause_endless_checkpoints() {
     store.apply(&[(101, 1, Request::Put(put))], (101, 1)).unwrap();
     store.flush().unwrap();
     let steps = (0..1_000).take_while(|_| store.compact_step().unwrap()).count();
-    assert!(0 < steps && steps < 1_000, "{steps} steps, and more to do");
+    assert!(0 < steps && steps < 1_000, "maintenance is not done after {steps} steps");
 }
 
 /// Every segment starts with all leases. If they fill it, that must not trigger another segment

@@ -30,7 +30,7 @@ use crate::{
 const CURSOR_KEY: Bytes = Bytes::from_static(b"\0import");
 const CURSOR_BYTES: usize = 12;
 
-/// Leaves room for all later revisions.
+/// The highest accepted revision. It leaves headroom for later writes.
 const REVISION_MAX: i64 = i64::MAX / 4;
 
 /// The index uses the highest bit of a sub revision.
@@ -47,8 +47,9 @@ pub struct ImportCommand {
     /// the last imported revision; events that this revision already contains are skipped.
     pub events: Vec<KeyValue>,
     /// For each event, whether its revision has already deleted its key. A transaction can delete
-    /// all keys, put one, and delete it again, and only this tells the second deletion from a
-    /// repetition of the first. If it is empty, every event after a deletion counts as a repetition.
+    /// all keys, put one, and delete it again, and only this distinguishes the second deletion from
+    /// a repetition of the first. If it is empty, every event after a deletion counts as a
+    /// repetition.
     pub follows_deletion: Vec<bool>,
     /// Raises the store's revision to at least this value, after the events.
     pub revision: i64,
@@ -178,8 +179,8 @@ impl State {
             // Log entries without the field must keep their results when they are replayed.
             return [0, event.version].contains(&newest.version);
         };
-        // A compacted revision is complete. Each replica drops its older versions at its own pace,
-        // so the result must not depend on them.
+        // A compacted revision is complete. Each replica drops its older versions at a different
+        // time, so the result must not depend on them.
         if event.mod_revision <= self.position.compact_revision {
             return true;
         }

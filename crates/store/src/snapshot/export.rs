@@ -142,7 +142,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
         })
     }
 
-    /// Adds a key with the sub revision `sub_revision`. Add each key once, ordered by revision and then by
+    /// Adds a key with the given sub revision. Add each key once, ordered by revision and then by
     /// sub revision.
     ///
     /// # Errors

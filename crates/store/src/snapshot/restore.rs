@@ -92,7 +92,8 @@ impl Store {
         self.restore_with(at, from, 0)
     }
 
-    /// Atomically deletes the entire state. Afterwards, [`applied`](Self::applied) returns `(0, 0)`.
+    /// Atomically deletes the entire state. Afterwards, [`applied`](Self::applied) returns `(0,
+    /// 0)`.
     ///
     /// # Errors
     ///

@@ -181,8 +181,8 @@ impl History {
     /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
     /// `Break`.
     fn frames_from(&self, revision: i64, each: &mut UntilFrame<'_>) -> Result<(), Fatal> {
-        // If a part's first frame ends before `revision`, so do all earlier parts. The search starts
-        // at the newest part, because most watchers are only slightly behind.
+        // If a part's first frame ends before `revision`, so do all earlier parts. The search
+        // starts at the newest part, because most watchers are only slightly behind.
         let mut first = 0;
         for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
             if part.first_revision()?.is_some_and(|ends| ends < revision) {

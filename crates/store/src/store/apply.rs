@@ -123,7 +123,8 @@ impl Store {
                 }
                 outcome => outcome,
             });
-            // Only after the command, so that a position never covers a partly applied one.
+            // Advance after the command, so that the position never covers a partly applied
+            // command.
             state.set_applied(*index, *term);
         }
         state.assert_upto(upto.0);
@@ -166,7 +167,8 @@ impl Shared {
         if !self.options.background {
             return self.flush();
         }
-        // Compaction takes `signal` while it holds the state, so never hold it while reading that.
+        // Compaction locks `signal` while it holds the state lock, so never lock them in the
+        // opposite order.
         while self.has_backpressure.load(Ordering::Acquire) && max < self.state.read().tail.bytes()
         {
             self.check()?;

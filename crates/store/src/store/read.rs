@@ -214,7 +214,7 @@ impl Store {
 
 /// The memory limit and cancellation check for a read.
 #[derive(Clone, Copy)]
-#[expect(clippy::exhaustive_structs, reason = "callers make it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct it")]
 pub struct ReadBounds<'a> {
     /// The maximum memory that the response may use, in bytes.
     pub bytes_max: usize,

@@ -114,7 +114,8 @@ impl Store {
     }
 
     /// Returns the largest [`size_bytes`](Self::size_bytes) that flushing and then deleting all
-    /// keys and leases can result in. Compaction temporarily needs one more segment. Does not block.
+    /// keys and leases can result in. Compaction temporarily needs one more segment. Does not
+    /// block.
     #[must_use]
     pub fn footprint_bytes(&self) -> u64 {
         self.shared().stats.footprint_bytes.load(Ordering::Relaxed)

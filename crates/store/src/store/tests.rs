@@ -352,7 +352,8 @@ fn an_oversized_response_is_rejected_before_the_first_write() {
         let success = [vec![RequestOp::Put(put("c", 1))], ops].concat();
         Request::Txn(TxnRequest { success, ..TxnRequest::default() })
     };
-    // Each key counts 129 bytes, the value of "k" one more: 141 are left for that of "b".
+    // Each key counts 129 bytes and the value of "k" one byte, which leaves 141 for the value of
+    // "b".
     for (len, fits) in [(141, true), (142, false)] {
         for (cache, flushes) in [(0, true), (0, false), (1 << 20, true)] {
             let limited = RangeRequest { limit: 1, ..range() };
@@ -483,8 +484,8 @@ fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
     assert!(!store.is_brief(&command), "a watcher needs an uncached previous value");
 }
 
-/// Compaction wakes the writer while it holds the state, so nobody may hold `signal` while waiting
-/// for the state.
+/// Compaction wakes the writer while it holds the state, so no thread may hold `signal` while
+/// waiting for the state.
 #[test]
 fn backpressure_does_not_deadlock_with_compaction() {
     let options = StoreOptions { pending_bytes_max: 1, ..StoreOptions::default() };

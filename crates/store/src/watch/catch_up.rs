@@ -3,8 +3,8 @@
 //! There are two ways to find them. A *scan* reads the history in revision order, which is cheapest
 //! if many of its events match. A *lookup* walks the watched keys in the index and reads only their
 //! records, which is cheapest if few do. Each batch starts with a scan, and switches to a lookup
-//! once the scan has cost about as much as the lookup will. The work for one batch therefore depends
-//! on the batch size and the number of watched keys, but not on the size of the history.
+//! once the scan has cost about as much as the lookup will. The work for one batch therefore
+//! depends on the batch size and the number of watched keys, but not on the size of the history.
 
 use std::{
     collections::BTreeMap,
@@ -216,8 +216,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Adds the previous values to the events. These can be far larger than the events, so the batch
-    /// may become shorter.
+    /// Adds the previous values to the events. These can be far larger than the events, so the
+    /// batch may become shorter.
     fn add_previous(&mut self, store: &Store) -> Result<(), StoreError> {
         (self.bytes, self.last) = (0, 0);
         for event in mem::take(&mut self.found.events) {

@@ -325,7 +325,7 @@ fn watch_counts_include_lagging_watchers_and_pending_events() {
     assert_eq!((counts.behind, counts.pending_events), (0, 0));
 }
 
-/// A deletion is small in the history, and large with the value that it has deleted.
+/// A tombstone is small on disk, but its event is large if it includes the previous value.
 #[test]
 fn previous_values_count_towards_the_size_of_a_history_read() {
     let mut harness = Harness::new(1);

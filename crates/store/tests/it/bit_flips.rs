@@ -129,7 +129,7 @@ fn check_outcome(
             assert_eq!(file, path, "{}", context());
             assert!(offset <= byte as u64, "{}, reported at {offset}", context());
         }
-        Err(error) => panic!("{}, asked for {query:?}: {error}", context()),
+        Err(error) => panic!("{}, query {query:?}: {error}", context()),
     }
 }
 
@@ -219,7 +219,7 @@ fn truncate_everywhere(small: &Small, disk: &SimDisk) {
         for len in 0..disk.content(path).len() {
             let disk = disk.fork();
             disk.cut(path, len as u64);
-            let context = || format!("{} cut at {len}", path.display());
+            let context = || format!("{} truncated at {len}", path.display());
             let torn = (*path == map.last && map.durable_end <= len)
                 .then(|| frames.iter().find(|frame| len < frame.end).unwrap());
             match (open(&disk), torn) {
@@ -275,7 +275,7 @@ fn truncation_is_detected_in_a_segment_without_keys() {
         disk.cut(last, len as u64);
         match open(&disk) {
             Err(OpenError::Damaged { path, .. }) => assert_eq!(path, *last),
-            other => panic!("cut at {len}: {:?}", other.map(|store| store.applied())),
+            other => panic!("truncated at {len}: {:?}", other.map(|store| store.applied())),
         }
     }
 }

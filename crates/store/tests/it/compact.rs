@@ -133,7 +133,7 @@ fn nothing_is_removed_before_the_compact_revision_is_durable() {
     store.flush().unwrap();
     let before = store.size_in_use_bytes();
     apply_compact(&store, 3).unwrap();
-    assert!(!store.compact_step().unwrap(), "it is not durable");
+    assert!(!store.compact_step().unwrap(), "the compact revision is not durable");
     assert_eq!(store.size_in_use_bytes(), before);
     store.flush().unwrap();
     assert!(store.compact_step().unwrap());
@@ -152,7 +152,7 @@ fn segments_are_rewritten_and_space_is_reclaimed() {
     let mut sizes = Vec::new();
     for round in 0..6 {
         for n in 0..600 {
-            // Every seventh key is new, so that each segment keeps something.
+            // Every seventh key is new, so that each segment keeps a live record.
             let key = if n % 7 == 0 { format!("{round}-{n}") } else { format!("k{n}") };
             apply_put(&store, &key, &value);
             if n % 100 == 0 {

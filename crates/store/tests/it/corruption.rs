@@ -156,12 +156,12 @@ fn a_complete_segment_cannot_be_torn() {
     drop(store);
     let starts = frames(&disk.bytes(&segment(1)));
     let last = starts[starts.len() - 2];
-    assert!(disk.bytes(&segment(2)).len() > 64, "another follows");
+    assert!(disk.bytes(&segment(2)).len() > 64, "a later segment exists");
     disk.flip(&segment(1), last + 90, 3);
     assert_eq!(corruption(&disk), (segment(1), u64::try_from(last).unwrap()));
     disk.flip(&segment(1), last + 90, 3);
     let file = disk.open(&segment(1)).unwrap();
     file.set_len(u64::try_from(last).unwrap()).unwrap();
     let (path, _) = corruption(&disk);
-    assert_eq!(path, segment(2), "it follows a frame that is missing");
+    assert_eq!(path, segment(2), "the preceding frame is missing");
 }

@@ -139,7 +139,7 @@ impl Harness {
         self.store.take().unwrap().close().unwrap();
         self.open();
         self.oracle.reopen();
-        assert_eq!(self.store().applied(), applied, "closing makes all durable");
+        assert_eq!(self.store().applied(), applied, "closing makes all commands durable");
         self.check_positions();
     }
 
@@ -177,7 +177,7 @@ impl Harness {
         let lost = self.log.split_off(usize::try_from(applied).unwrap());
         for (request, expected) in lost {
             let response = support::apply(self.store(), &request);
-            assert_eq!(response, expected, "the second time: {request:?}");
+            assert_eq!(response, expected, "on replay: {request:?}");
             self.log.push((request, expected));
         }
         self.check_positions();

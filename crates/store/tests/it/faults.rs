@@ -287,7 +287,7 @@ impl<'a> Harness<'a> {
         };
         harness.durable = harness.store().durable_applied();
         for step in [Apply(2), Flush, Maintain, Apply(2), Flush] {
-            harness.step(step).expect("nothing fails any more");
+            harness.step(step).expect("no fault is injected");
         }
         harness.store = None;
         disk.crash(7);

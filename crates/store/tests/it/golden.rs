@@ -3,7 +3,7 @@
 //!
 //! A difference is a format change. To record an intended one:
 //! `UPDATE_GOLDEN=1 cargo test -p kontiki-store --test it golden`.
-#![expect(clippy::disallowed_methods, reason = "the files are looked at from outside")]
+#![expect(clippy::disallowed_methods, reason = "the test inspects the files directly")]
 
 use std::{
     fs,

@@ -39,7 +39,7 @@ fn guard(key: &str, result: CompareResult, target: CompareTarget) -> Compare {
 fn holds(store: &Store, compare: Vec<Compare>) -> bool {
     let request = TxnRequest { compare, ..TxnRequest::default() };
     let read = store.txn_read(&request).unwrap();
-    assert_eq!(apply_txn(store, &request), Ok(read.clone()), "either way");
+    assert_eq!(apply_txn(store, &request), Ok(read.clone()), "reading and applying must agree");
     read.succeeded
 }
 
@@ -132,7 +132,7 @@ fn writes_share_one_revision_and_ranges_see_earlier_writes() {
     let store = store();
     let request = txn(vec![range_op("k"), put_op("k", "1"), range_op("k"), delete_op("x", "")]);
     let response = apply_txn(&store, &request).unwrap();
-    assert_eq!(headers(&response), [2, 1, 2, 2, 2], "old before the first write, new after");
+    assert_eq!(headers(&response), [2, 1, 2, 2, 2], "the first write advances the revision");
     let [ResponseOp::Range(before), _, ResponseOp::Range(after), _] = &response.responses[..]
     else {
         panic!("{response:?}")

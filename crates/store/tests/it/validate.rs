@@ -145,7 +145,7 @@ fn overlapping_deletions_are_merged() {
 fn nested_writes_count_with_their_parents_and_siblings() {
     let put_a = || puts(&["a"]);
     let a = || put_a().remove(0);
-    assert_eq!(check(txn(vec![nested(put_a(), put_a())])), Ok(()), "then or else");
+    assert_eq!(check(txn(vec![nested(put_a(), put_a())])), Ok(()), "the branches are exclusive");
     assert_eq!(check(txn(vec![nested(put_a(), vec![]), a()])), duplicate(), "parent's put");
     assert_eq!(check(txn(vec![nested(vec![], put_a()), a()])), duplicate());
     let siblings = vec![nested(put_a(), vec![]), nested(vec![], put_a())];
@@ -161,7 +161,7 @@ fn nested_writes_count_with_their_parents_and_siblings() {
     let deletion = || vec![deletion("0", "b")];
     for branches in [nested(deletion(), vec![]), nested(vec![], deletion())] {
         let put = nested(vec![nested(put_a(), vec![])], vec![]);
-        assert_eq!(check(txn(vec![put, branches])), duplicate(), "however deep");
+        assert_eq!(check(txn(vec![put, branches])), duplicate(), "at any nesting depth");
     }
-    assert_eq!(check(txn(vec![nested(put_a(), deletion())])), Ok(()), "one of them is taken");
+    assert_eq!(check(txn(vec![nested(put_a(), deletion())])), Ok(()), "only one branch is taken");
 }

@@ -21,24 +21,24 @@ pub(crate) fn small_log() -> (SimDisk, Model) {
     let disk = SimDisk::new();
     let options = LogOptions { segment_bytes: 5 << 10, ..options() };
     let (mut log, _) = Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options)
-        .expect("an empty disk");
+        .expect("open on an empty disk");
     let mut write = |batches| {
-        log.write(batches).expect("nothing fails");
-        log.sync().expect("nothing fails");
+        log.write(batches).expect("no fault is injected");
+        log.sync().expect("no fault is injected");
     };
     write(vec![vote(1, 1), batch([command(1, 1, 20), command(2, 1, 700)])]);
     write(vec![batch([command(3, 1, 100), membership(4, 1, "n1:2")])]);
     write(vec![vote(2, 2), batch([command(4, 2, 100), command(5, 2, 200)])]);
     write(vec![batch([command(6, 2, 150)])]);
-    log.purge(EntryId::new(3, 1)).expect("nothing fails");
+    log.purge(EntryId::new(3, 1)).expect("no fault is injected");
     // This entry fills its record exactly, so the record has no padding.
     let zeros = Payload::Command(vec![0; 232].into());
     let zeros = Entry::new(EntryId::new(7, 3), zeros);
-    log.write(vec![vote(3, 1), batch([zeros])]).expect("nothing fails");
-    log.sync().expect("nothing fails");
+    log.write(vec![vote(3, 1), batch([zeros])]).expect("no fault is injected");
+    log.sync().expect("no fault is injected");
     drop(log);
-    let (log, opened) = open(&disk).expect("it was closed cleanly");
-    assert_eq!(opened.report.segments, 2, "one was purged, one is sealed, one is in use");
+    let (log, opened) = open(&disk).expect("reopen after a clean shutdown");
+    assert_eq!(opened.report.segments, 2, "one sealed and one active segment remain");
     let reference = Model::observe(&log, &opened);
     drop(log);
     (disk, reference)
@@ -65,7 +65,7 @@ fn flip(
         Err(
             LogError::Damaged { .. } | LogError::Version { .. } | LogError::WrongIdentity { .. },
         ) => {
-            disk.flip_bit(path, bit); // what is refused is not changed
+            disk.flip_bit(path, bit); // a rejected log is not modified
             Outcome::Rejected
         }
         Err(error) => panic!("{}: {error}", context()),
@@ -84,8 +84,8 @@ fn check_writable(mut log: Log, disk: &SimDisk, found: &Model) {
     let next = vec![batch([command(found.last().index.get() + 1, 9, 700)])];
     let mut expected = found.clone();
     expected.write(&next);
-    log.write(next).expect("nothing fails");
-    log.sync().expect("nothing fails");
+    log.write(next).expect("no fault is injected");
+    log.sync().expect("no fault is injected");
     drop(log);
     disk.crash(0);
     let (log, opened) = open(disk).expect("the log accepts writes");
@@ -119,7 +119,7 @@ fn every_bit_flip_is_rejected_or_harmless() {
             outcomes[usize::from(outcome == Outcome::Harmless)] += 1;
         }
     }
-    assert!(outcomes.iter().all(|&count| 100 < count), "both happen: {outcomes:?}");
+    assert!(outcomes.iter().all(|&count| 100 < count), "both outcomes must occur: {outcomes:?}");
 }
 
 /// Overwrites an entire sector of an acknowledged record with zeros or ones.

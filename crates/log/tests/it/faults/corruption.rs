@@ -20,20 +20,20 @@ fn segment(number: u64) -> PathBuf {
 }
 
 fn write(log: &mut Log, batch: WriteBatch) {
-    log.write(vec![batch]).expect("nothing fails");
-    log.sync().expect("nothing fails");
+    log.write(vec![batch]).expect("no fault is injected");
+    log.sync().expect("no fault is injected");
 }
 
 /// Nine entries in three segments.
 fn nine_entries() -> (SimDisk, Log, Model) {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).expect("nothing fails");
+    let (mut log, _) = open(&disk).expect("no fault is injected");
     let mut model = Model::new();
     for index in 1..=9 {
         let batches = vec![batch([command(index, 1, 1000)])];
         model.write(&batches);
-        log.write(batches).expect("nothing fails");
-        log.sync().expect("nothing fails");
+        log.write(batches).expect("no fault is injected");
+        log.sync().expect("no fault is injected");
     }
     assert!(disk.files().contains(&segment(3)) && !disk.files().contains(&segment(4)));
     (disk, log, model)
@@ -45,18 +45,18 @@ fn records(disk: &SimDisk, path: &Path) -> Vec<(u64, u64)> {
     let mut records = Vec::new();
     let mut at = 4096;
     while let Some(len) = content.get(at..at + 4) {
-        let len = u32::from_le_bytes(len.try_into().expect("nothing fails"));
+        let len = u32::from_le_bytes(len.try_into().expect("no fault is injected"));
         if len == 0 {
             break;
         }
         records.push((at as u64, u64::from(len)));
-        at += usize::try_from(len).expect("nothing fails");
+        at += usize::try_from(len).expect("no fault is injected");
     }
     records
 }
 
 fn reopen(disk: &SimDisk) -> Model {
-    let (log, opened) = open(disk).expect("nothing fails");
+    let (log, opened) = open(disk).expect("no fault is injected");
     Model::observe(&log, &opened)
 }
 
@@ -66,7 +66,7 @@ fn rejection(disk: &SimDisk) -> LogError {
         disk.files().into_iter().map(|path| (disk.content(&path), path)).collect()
     };
     let before = content(disk);
-    let error = open(disk).expect_err("it is damaged");
+    let error = open(disk).expect_err("a corrupt log was opened");
     assert_eq!(content(disk), before, "a rejected log is not modified");
     error
 }
@@ -119,10 +119,10 @@ fn corruption_in_the_middle_of_the_log_is_rejected() {
         let (offset, len) = records(&disk, &segment(number))[1];
         let start_index = if number == 1 { 2 } else { 8 };
         for (what, at, bytes) in [
-            ("its header is gone", offset, vec![0; 64]),
-            ("a page is gone", offset / 512 * 512, vec![0; 1024]),
-            ("its header is garbage", offset, vec![0xEE; 64]),
-            ("its end is gone", offset + len - 100, vec![0; 100]),
+            ("zeroed header", offset, vec![0; 64]),
+            ("zeroed page", offset / 512 * 512, vec![0; 1024]),
+            ("garbage header", offset, vec![0xEE; 64]),
+            ("zeroed end", offset + len - 100, vec![0; 100]),
         ] {
             let disk = disk.fork();
             disk.overwrite(&segment(number), at, &bytes);
@@ -221,7 +221,7 @@ fn a_failed_fsync_poisons_the_log() {
         assert!(matches!(log.sync(), Err(LogError::Poisoned)));
         assert!(matches!(log.write(vec![vote(2, 2)]), Err(LogError::Poisoned)));
         assert!(matches!(log.purge(EntryId::ZERO), Err(LogError::Poisoned)));
-        assert_eq!(disk.ops(), ops, "nothing is even tried");
+        assert_eq!(disk.ops(), ops, "a poisoned log must not access the disk");
         drop(log);
 
         // The restarted process recovers from the page cache. It must be able to rely on what it
@@ -229,7 +229,7 @@ fn a_failed_fsync_poisons_the_log() {
         disk.kill();
         let found = reopen(&disk);
         disk.crash(seed);
-        assert!(reopen(&disk) == found, "what was found after the restart is durable");
+        assert!(reopen(&disk) == found, "the recovered state must be durable");
     }
 }
 
@@ -243,7 +243,7 @@ fn directory_entries_survive_a_crash() {
         let request = IdentityRequest { new_store: StoreId(99), ..request() };
         let (mut log, opened) =
             Log::open(Arc::new(disk.clone()), Path::new(DIR), &request, options()).unwrap();
-        assert_eq!(opened.identity.store, StoreId(0x5701), "made once");
+        assert_eq!(opened.identity.store, StoreId(0x5701), "the store ID must not change");
         for index in 1..=12 {
             write(&mut log, batch([command(index, 1, 1000)]));
         }
@@ -410,7 +410,7 @@ fn a_full_disk_is_reported_before_anything_is_written() {
     let error = log.write(large()).unwrap_err();
     assert!(matches!(error, LogError::NoSpace { .. }));
     assert!(error.to_string().contains("no data was lost"), "{error}");
-    write(&mut log, vote(2, 2)); // what fits is taken still
+    write(&mut log, vote(2, 2)); // a write that fits is still accepted
     disk.set_capacity(u64::MAX);
     log.write(large()).unwrap();
     log.sync().unwrap();
@@ -438,17 +438,17 @@ fn the_last_spare_is_reserved_for_votes_and_purges() {
         assert!(matches!(log.spares().fill(), Err(LogError::NoSpace { .. })));
         let large = log.write(vec![batch([command(10, 1, 3500)])]);
         assert!(matches!(large, Err(LogError::NoSpace { .. })));
-        // Fill what is left of the segment.
+        // Fill the rest of the segment.
         while log.write(vec![vote(2, 2)]).is_ok() && !disk_is_full.files().contains(&segment(4)) {}
-        assert!(disk_is_full.files().contains(&segment(4)), "a vote takes the reserve");
+        assert!(disk_is_full.files().contains(&segment(4)), "a vote uses the last spare");
         log.sync().unwrap();
         (disk_is_full, log, model)
     };
     let (disk, mut log, model) = full();
     let rejected = || vec![batch([command(10, 2, 3950)])];
-    assert!(matches!(log.write(rejected()), Err(LogError::NoSpace { .. })), "nothing is left");
+    assert!(matches!(log.write(rejected()), Err(LogError::NoSpace { .. })), "no spare remains");
     log.purge(model.id(Index(6))).unwrap();
-    assert!(log.spares().fill().unwrap(), "there is room");
+    assert!(log.spares().fill().unwrap(), "space is available");
     log.write(rejected()).unwrap();
     log.sync().unwrap();
     drop(log);

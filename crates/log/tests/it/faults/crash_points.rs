@@ -38,7 +38,7 @@ fn workload() -> Vec<Step> {
         WriteAndSync(vec![batch([command(5, 2, 424)])]),
         WriteAndSync(vec![batch([command(6, 2, 3000)])]), // changes segment without a spare
         Purge(4),
-        WriteAndSync(vec![batch([membership(7, 2, "n1:3"), command(8, 2, 9000)])]), // a long one
+        WriteAndSync(vec![batch([membership(7, 2, "n1:3"), command(8, 2, 9000)])]), // oversized
         WriteAndSync(vec![vote(3, 0)]),
         Write(vec![batch([command(8, 3, 40)]), vote(4, 1)]),
         FillSpares,
@@ -46,7 +46,7 @@ fn workload() -> Vec<Step> {
         WriteAndSync(vec![batch([command(10, 4, 3500)])]),
         Purge(8),
         WriteAndSync(vec![batch([command(11, 4, 600), command(12, 4, 600)])]),
-        WriteAndSync(vec![reset(20, 5, []), vote(6, 2)]), // nothing follows
+        WriteAndSync(vec![reset(20, 5, []), vote(6, 2)]), // no entries follow
         WriteAndSync(vec![batch([command(21, 6, 600)])]),
         WriteAndSync(vec![batch([command(22, 6, 100)]), reset(30, 6, [command(31, 6, 3500)])]),
         Write(vec![batch([command(32, 6, 600)])]),
@@ -85,7 +85,7 @@ fn write(log: &mut Log, expected: &mut Expected, batches: Vec<WriteBatch>) -> Re
     expected.write(&batches);
     let result = log.write(batches);
     if matches!(result, Err(LogError::NoSpace { .. })) {
-        expected.written.pop(); // refused before anything was written
+        expected.written.pop(); // rejected before anything was written
     }
     result
 }
@@ -93,7 +93,7 @@ fn write(log: &mut Log, expected: &mut Expected, batches: Vec<WriteBatch>) -> Re
 /// Creates a log on an empty disk.
 fn fresh() -> (SimDisk, Log, Expected) {
     let disk = SimDisk::with_seed(1);
-    let (log, opened) = open(&disk).expect("an empty disk");
+    let (log, opened) = open(&disk).expect("open on an empty disk");
     let expected = Expected::new(Model::observe(&log, &opened));
     (disk, log, expected)
 }
@@ -101,8 +101,8 @@ fn fresh() -> (SimDisk, Log, Expected) {
 fn ops_of_workload() -> RangeInclusive<u64> {
     let (disk, mut log, mut expected) = fresh();
     let first = disk.ops();
-    work(&mut log, &mut expected).expect("nothing fails");
-    assert!(Index(4) <= expected.durable.start.index, "something was purged");
+    work(&mut log, &mut expected).expect("no fault is injected");
+    assert!(Index(4) <= expected.durable.start.index, "the workload must purge");
     first..=disk.ops()
 }
 
@@ -203,8 +203,8 @@ fn durable_writes_survive_an_error_at_every_disk_operation() {
                 assert!(matches!(log.purge(EntryId::ZERO), Err(LogError::Poisoned)), "{what}");
             } else if matches!(error, LogError::NoSpace { .. }) {
                 // The log accepts writes again once space is available.
-                write(&mut log, &mut expected, vec![vote(9, 1)]).expect("there is room");
-                log.sync().expect("there is room");
+                write(&mut log, &mut expected, vec![vote(9, 1)]).expect("space is available");
+                log.sync().expect("space is available");
                 expected.synced();
             }
             let killed = disk.fork();

@@ -20,13 +20,13 @@ const NEW: u64 = 0xC2;
 /// Creates a log with six entries, four of them known to be committed, and one known peer.
 fn surviving_node() -> SimDisk {
     let disk = SimDisk::with_seed(2);
-    let (mut log, _) = open(&disk, 0xC1).expect("nothing fails");
+    let (mut log, _) = open(&disk, 0xC1).expect("no fault is injected");
     log.write(vec![committed(3, 4, (1..=6).map(|index| command(index, 3, 100)))])
-        .expect("nothing fails");
-    log.sync().expect("nothing fails");
+        .expect("no fault is injected");
+    log.sync().expect("no fault is injected");
     let mut peers =
-        KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).expect("nothing fails");
-    peers.check_or_remember(NodeId(2), StoreId(22)).expect("nothing fails");
+        KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).expect("no fault is injected");
+    peers.check_or_remember(NodeId(2), StoreId(22)).expect("no fault is injected");
     drop(log);
     disk.kill();
     disk
@@ -53,7 +53,8 @@ fn force_after(
 }
 
 fn is_alone(opened: &Opened) -> bool {
-    let (at, membership) = opened.recovered.memberships.last().expect("there is always one");
+    let (at, membership) =
+        opened.recovered.memberships.last().expect("a log always has a membership");
     let is_alone = membership.voters().eq([NodeId(1)]) && !membership.is_joint();
     assert!(!is_alone || *at == opened.recovered.last);
     is_alone
@@ -84,7 +85,7 @@ fn forcing_creates_a_single_member_cluster() {
     assert_eq!(opened.identity.store, StoreId(0x5701));
     let peers = KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
     assert_eq!(peers.store(NodeId(2)), None, "n2 may come back with an empty directory");
-    assert!(matches!(force(&disk, false), Err(LogError::Locked { .. })), "it is running");
+    assert!(matches!(force(&disk, false), Err(LogError::Locked { .. })), "the log is open");
     drop(log);
     assert!(matches!(force(&SimDisk::new(), false), Err(LogError::NoIdentity { .. })));
 }
@@ -166,7 +167,7 @@ fn a_missing_log_is_replaced_if_the_state_machine_survives() {
     let first = disk.ops();
     let report = force_after(&disk, true, applied).unwrap();
     assert_eq!((report.begins_after, report.membership), (applied, EntryId::new(21, 9)));
-    assert_eq!(report.damaged, None, "the state machine has all of it");
+    assert_eq!(report.damaged, None, "all lost entries were applied");
     let last = disk.ops();
     disk.crash(1);
     let (_, opened) = open(&disk, NEW).unwrap();
@@ -175,12 +176,15 @@ fn a_missing_log_is_replaced_if_the_state_machine_survives() {
     for op in first..last {
         let disk = lost();
         disk.halt_after(op);
-        drop(force_after(&disk, true, applied)); // the last of them removes what is in nobody's way
+        drop(force_after(&disk, true, applied)); // the last operation is only cleanup
         disk.crash(op);
         let cluster = Identity::of_dir(&disk, Path::new(DIR)).unwrap().unwrap().cluster;
         if let Ok((_, opened)) = open(&disk, cluster) {
             let is_marker_cleared = opened.recovered.damaged.is_none();
-            assert!(!is_marker_cleared || is_alone(&opened), "it could vote twice: operation {op}");
+            assert!(
+                !is_marker_cleared || is_alone(&opened),
+                "the node could vote twice: operation {op}"
+            );
         }
         force_after(&disk, true, applied).unwrap();
         let (_, opened) = open(&disk, NEW).unwrap();

@@ -69,9 +69,9 @@ impl Model {
             Vec::new()
         } else {
             let all = start.index.next()..=last.index;
-            log.reader().read(all, usize::MAX).expect("what was recovered can be read")
+            log.reader().read(all, usize::MAX).expect("recovered entries are readable")
         };
-        let base = recovered.memberships.first().expect("there is always one").clone();
+        let base = recovered.memberships.first().expect("a log always has a membership").clone();
         let model = Self { start, base, entries, hard_state: recovered.hard_state };
         assert_eq!(recovered.last, model.last());
         assert_eq!(recovered.term_runs, model.term_runs());

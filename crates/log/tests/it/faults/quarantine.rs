@@ -26,14 +26,14 @@ fn segment(number: u64) -> PathBuf {
 }
 
 fn write(log: &mut Log, batch: WriteBatch) {
-    log.write(vec![batch]).expect("nothing fails");
-    log.sync().expect("nothing fails");
+    log.write(vec![batch]).expect("no fault is injected");
+    log.sync().expect("no fault is injected");
 }
 
 /// Writes twelve entries in four segments. Each write commits the previous entry.
 fn twelve_entries() -> (SimDisk, Model) {
     let disk = SimDisk::with_seed(5);
-    let (mut log, opened) = open(&disk).expect("nothing fails");
+    let (mut log, opened) = open(&disk).expect("no fault is injected");
     let mut model = Model::observe(&log, &opened);
     for index in 1..=12 {
         let batch = committed(1, index - 1, [command(index, 1, 1000)]);
@@ -53,7 +53,7 @@ fn records(disk: &SimDisk, path: &Path) -> Vec<(u64, usize)> {
     let mut at = 4096;
     while let Some(len) = content.get(at..at + 4) {
         let len = u32::from_le_bytes(len.try_into().expect("four bytes"));
-        let len = usize::try_from(len).expect("small");
+        let len = usize::try_from(len).expect("the value is in range");
         if len == 0 {
             break;
         }
@@ -89,20 +89,20 @@ fn corruptions() -> Vec<Corruption> {
         disk.overwrite(&segment(number), at + from as u64, &vec![0; to - from]);
     }
     vec![
-        ("a payload changed", |disk| disk.flip_bit(&segment(2), (4096 + 300) * 8), 3),
-        ("a header changed", |disk| disk.flip_bit(&segment(2), (4096 + 20) * 8), 2),
-        ("a header is gone", |disk| disk.overwrite(&segment(2), 4096, &[0; 64]), 2),
-        ("a record is gone", |disk| zero(disk, 3, 1, 0..=100), 6),
-        ("half of the last record", |disk| zero(disk, 4, 2, 40..=60), 11),
-        ("the last record changed", |disk| disk.flip_bit(&segment(4), used_bit(disk, 4)), 11),
-        ("a seal is gone", |disk| zero(disk, 1, 3, 0..=100), 2),
-        ("the last seal is gone", |disk| zero(disk, 3, 3, 0..=100), 8),
-        ("the header of a segment", |disk| disk.flip_bit(&segment(3), 130), 5),
+        ("corrupt payload", |disk| disk.flip_bit(&segment(2), (4096 + 300) * 8), 3),
+        ("corrupt record header", |disk| disk.flip_bit(&segment(2), (4096 + 20) * 8), 2),
+        ("zeroed record header", |disk| disk.overwrite(&segment(2), 4096, &[0; 64]), 2),
+        ("zeroed record", |disk| zero(disk, 3, 1, 0..=100), 6),
+        ("half-zeroed last record", |disk| zero(disk, 4, 2, 40..=60), 11),
+        ("corrupt last record", |disk| disk.flip_bit(&segment(4), used_bit(disk, 4)), 11),
+        ("zeroed seal", |disk| zero(disk, 1, 3, 0..=100), 2),
+        ("zeroed last seal", |disk| zero(disk, 3, 3, 0..=100), 8),
+        ("corrupt segment header", |disk| disk.flip_bit(&segment(3), 130), 5),
         ("a segment is missing", |disk| disk.lose(&segment(2)), 2),
         ("the last segment is missing", |disk| disk.lose(&segment(4)), 8),
-        ("a segment is cut", |disk| disk.cut(&segment(3), 5000), 5),
+        ("truncated segment", |disk| disk.cut(&segment(3), 5000), 5),
         ("the first segment is missing", |disk| disk.lose(&segment(1)), 0),
-        ("the first header changed", |disk| disk.flip_bit(&segment(1), 130), 0),
+        ("corrupt first segment header", |disk| disk.flip_bit(&segment(1), 130), 0),
         ("a sector cannot be read", |disk| disk.make_unreadable(&segment(2), 5200..5201), 3),
     ]
 }
@@ -128,7 +128,7 @@ fn corruption_is_quarantined_and_reported_until_repaired() {
         assert!(Index(known) <= *lost.end() && *lost.end() <= Index(12), "{what}: {lost:?}");
         let is_last = |state: u64| reference.hard_state.commit.get() - state <= 3;
         assert!(is_last(found.hard_state.commit.get()), "{what}: {:?}", found.hard_state);
-        let report = opened.report.damage.expect("it was found just now");
+        let report = opened.report.damage.expect("this start detected the corruption");
         assert_eq!(report.entries, lost, "{what}");
         assert!(!report.set_aside.is_empty() || kept == 8, "{what}");
         let quarantined: Vec<Vec<u8>> = report.set_aside.iter().map(|p| disk.content(p)).collect();
@@ -138,7 +138,7 @@ fn corruption_is_quarantined_and_reported_until_repaired() {
             disk.crash(seed);
             let (again, damaged, opened) = observe(&disk, what);
             assert!(again == found && damaged.as_ref() == Some(&lost), "{what}");
-            assert_eq!(opened.report.damage, None, "{what}: it is known");
+            assert_eq!(opened.report.damage, None, "{what}: detected twice");
         }
         let (mut log, _) = open(&disk).unwrap();
         let missing = reference.entries[usize::try_from(kept).unwrap()..].to_vec();
@@ -174,7 +174,7 @@ fn a_recorded_loss_is_reported_until_repaired() {
     log.note_lost(lost.clone()).unwrap();
     for seed in 0..2 {
         disk.crash(seed);
-        let (found, damaged, opened) = observe(&disk, "set back");
+        let (found, damaged, opened) = observe(&disk, "rolled back");
         assert_eq!((damaged.as_ref(), opened.report.damage), (Some(&lost), None));
         assert!(found.entries == reference.entries);
     }
@@ -238,17 +238,17 @@ fn corruption_does_not_resurrect_truncated_entries() {
     for index in 1..=9 {
         write(&mut log, committed(1, (index - 1).min(2), [command(index, 1, 200)]));
     }
-    write(&mut log, committed(2, 3, [command(5, 2, 200)])); // 5..=9 of term 1 are gone
+    write(&mut log, committed(2, 3, [command(5, 2, 200)])); // truncates 5..=9 of term 1
     write(&mut log, committed(2, 5, [command(6, 2, 200)]));
     drop(log);
     disk.kill();
     let records = records(&disk, &segment(1));
     let (&(replacing, _), &(last, _)) = (&records[9], &records[10]);
     for (what, at, len, kept, lost) in [
-        ("its header records the truncation", replacing + 100, 1, EntryId::new(4, 1), 6),
-        ("nothing is left of it: back to the commit index", replacing, 64, EntryId::new(2, 1), 6),
-        ("it is whole", last + 100, 1, EntryId::new(5, 2), 6),
-        ("it is whole, nothing is left behind it", last, 64, EntryId::new(3, 1), 6),
+        ("the overwrite's header survives", replacing + 100, 1, EntryId::new(4, 1), 6),
+        ("the overwrite's header is lost", replacing, 64, EntryId::new(2, 1), 6),
+        ("the next record's payload is corrupt", last + 100, 1, EntryId::new(5, 2), 6),
+        ("the next record's header is lost", last, 64, EntryId::new(3, 1), 6),
     ] {
         let disk = disk.fork();
         let garbage = vec![0xEE; len];
@@ -318,7 +318,7 @@ fn a_log_without_its_start_record_restarts_from_a_snapshot() {
     }
     drop(log);
     disk.crash(3);
-    assert!(expected.allows(&observe(&disk, "gone on").0));
+    assert!(expected.allows(&observe(&disk, "after further writes").0));
 }
 
 /// Pitfall M9. A reset drops the corrupt entries with all others. The corruption is still reported,

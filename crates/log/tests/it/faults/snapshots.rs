@@ -29,7 +29,7 @@ fn path(index: u64) -> PathBuf {
 
 /// Returns a few full chunks and a partial one, different for each index.
 fn content(index: u64) -> Vec<u8> {
-    let len = usize::try_from(1050 + index).expect("small");
+    let len = usize::try_from(1050 + index).expect("the value is in range");
     (0..len as u64).map(|at| (at * index % 251).to_le_bytes()[0]).collect()
 }
 
@@ -51,11 +51,14 @@ fn read(snapshots: &Snapshots, index: u64) -> io::Result<Vec<u8>> {
 
 /// Checks that all listed snapshots are complete and correct. Returns their indexes.
 fn observe(snapshots: &Snapshots, what: &str) -> Vec<u64> {
-    assert_eq!(snapshots.damaged(), [], "{what}: nothing was damaged");
+    assert_eq!(snapshots.damaged(), [], "{what}: unexpected corruption");
     let indexes = snapshots.list().into_iter().map(|info| {
         let index = info.meta.last.index.get();
         assert_eq!(info.meta, meta(index), "{what}");
-        assert!(read(snapshots, index).expect("it is intact") == content(index), "{what}");
+        assert!(
+            read(snapshots, index).expect("the snapshot is intact") == content(index),
+            "{what}"
+        );
         index
     });
     indexes.collect()
@@ -64,17 +67,17 @@ fn observe(snapshots: &Snapshots, what: &str) -> Vec<u64> {
 fn receiver(snapshots: &Snapshots, offer: &SnapshotInfo) -> Result<SnapshotReceiver, LogError> {
     match snapshots.receive(offer)? {
         Receiving::Wanted(receiver) => Ok(receiver),
-        Receiving::Here => panic!("it is not here"),
+        Receiving::Here => panic!("the snapshot already exists"),
     }
 }
 
 /// Transfers all missing chunks from another disk.
 fn transfer(to: &Snapshots, from: &Snapshots, index: u64) -> Result<SnapshotInfo, LogError> {
-    let source = from.source(meta(index).last).expect("it is there");
+    let source = from.source(meta(index).last).expect("the sender has the snapshot");
     let mut receiver = receiver(to, source.info())?;
     while receiver.next_chunk() < source.info().chunk_count {
         let number = receiver.next_chunk();
-        receiver.put(number, &source.chunk(number).expect("it is intact"))?;
+        receiver.put(number, &source.chunk(number).expect("the snapshot is intact"))?;
     }
     receiver.finish()
 }
@@ -82,8 +85,8 @@ fn transfer(to: &Snapshots, from: &Snapshots, index: u64) -> Result<SnapshotInfo
 /// A disk with one snapshot.
 fn sender(index: u64) -> (SimDisk, Snapshots) {
     let disk = SimDisk::new();
-    let snapshots = open(&disk).expect("nothing fails");
-    make(&snapshots, index).expect("nothing fails");
+    let snapshots = open(&disk).expect("no fault is injected");
+    make(&snapshots, index).expect("no fault is injected");
     (disk, snapshots)
 }
 
@@ -107,7 +110,7 @@ fn snapshots_of_any_length_round_trip() {
             assert_eq!(read, bytes);
         }
         assert!(matches!(other.receive(&info), Ok(Receiving::Here)));
-        assert!(snapshots.list().len() <= 2, "the newest and the one before");
+        assert!(snapshots.list().len() <= 2, "at most two snapshots are retained");
     }
     let unfinished = snapshots.begin(&meta(50)).unwrap();
     assert!(disk.files().iter().any(|path| path.extension().is_some_and(|e| e == "tmp")));
@@ -159,7 +162,7 @@ fn snapshot_creation_is_atomic_under_any_interruption() {
             let what = format!("{fault:?} at operation {op}");
             // The same process continues (row 8 of the table of disk faults).
             assert_eq!(read(&snapshots, 20).unwrap(), content(20), "{what}");
-            make(&snapshots, 40).expect("it fails once");
+            make(&snapshots, 40).expect("the fault is injected only once");
             let crashed = disk.fork();
             crashed.crash(1);
             let found = observe(&open(&crashed).unwrap(), &what);
@@ -215,7 +218,7 @@ fn a_transfer_resumes_after_any_interruption() {
             let what = format!("{fault:?} at operation {}", op + 1);
             if let Err(error) = transfer(&snapshots, &from, 30) {
                 assert!(matches!(error, LogError::Io { .. } | LogError::NoSpace { .. }), "{what}");
-                transfer(&snapshots, &from, 30).expect("it fails once");
+                transfer(&snapshots, &from, 30).expect("the fault is injected only once");
             }
             disk.crash(op);
             assert_eq!(observe(&open(&disk).unwrap(), &what), [20, 30], "{what}");
@@ -258,7 +261,7 @@ fn an_invalid_chunk_is_rejected_and_can_be_resent() {
             assert!(receiver.put(number, &chunk[..len]).is_err());
         }
         let other = source.chunk(if number == 0 { 1 } else { 0 }).unwrap();
-        assert!(receiver.put(number, &other).is_err(), "bound to its number");
+        assert!(receiver.put(number, &other).is_err(), "the checksum covers the chunk number");
         assert!(receiver.put(number + 1, &chunk).is_err());
         assert_eq!(receiver.next_chunk(), number);
         receiver.put(number, &chunk).unwrap();
@@ -318,15 +321,18 @@ fn snapshots_are_retained_until_the_log_reset_is_durable() {
         let (_, from) = sender(index);
         transfer(&snapshots, &from, index).unwrap();
     }
-    assert_eq!(observe(&snapshots, "nothing is known"), [4, 5, 10, 11, 12, 13]);
+    assert_eq!(observe(&snapshots, "no reset is durable yet"), [4, 5, 10, 11, 12, 13]);
     snapshots.settle(Index(9));
-    assert_eq!(observe(&snapshots, "nothing new is known"), [4, 5, 10, 11, 12, 13]);
+    assert_eq!(observe(&snapshots, "durable only up to 9"), [4, 5, 10, 11, 12, 13]);
     snapshots.settle(Index(11));
-    assert_eq!(observe(&snapshots, "the log begins after 11, or will"), [10, 11, 12, 13]);
+    assert_eq!(
+        observe(&snapshots, "the log starts after 11 or a later snapshot"),
+        [10, 11, 12, 13]
+    );
     snapshots.settle(Index(20));
-    assert_eq!(observe(&snapshots, "all is known"), [12, 13]);
+    assert_eq!(observe(&snapshots, "all resets are durable"), [12, 13]);
     make(&snapshots, 21).unwrap();
-    assert_eq!(observe(&snapshots, "its own"), [13, 21]);
+    assert_eq!(observe(&snapshots, "a local snapshot"), [13, 21]);
 }
 
 /// A snapshot that is being sent stays readable after newer ones have replaced it.
@@ -396,7 +402,7 @@ fn arbitrary_bytes_are_rejected_and_never_panic() {
         let disk = disk.fork();
         disk.cut(&path(30), cut);
         let snapshots = open(&disk).unwrap();
-        assert_eq!(observe_newest(&snapshots), 20, "cut to {cut}");
+        assert_eq!(observe_newest(&snapshots), 20, "truncated to {cut}");
     }
     let disk = disk.fork();
     disk.make_unreadable(&path(30), 500..501);
@@ -404,7 +410,10 @@ fn arbitrary_bytes_are_rejected_and_never_panic() {
 }
 
 fn observe_newest(snapshots: &Snapshots) -> u64 {
-    let intact = snapshots.newest_intact(|_| true).expect("nothing fails").expect("one is left");
+    let intact = snapshots
+        .newest_intact(|_| true)
+        .expect("no fault is injected")
+        .expect("one snapshot remains");
     intact.meta.last.index.get()
 }
 

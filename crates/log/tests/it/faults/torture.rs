@@ -78,7 +78,7 @@ pub(crate) struct Torture {
 impl Torture {
     pub(crate) fn new(seed: u64) -> Self {
         let disk = SimDisk::with_seed(seed);
-        let (log, opened) = open(&disk, seed).expect("an empty disk");
+        let (log, opened) = open(&disk, seed).expect("open on an empty disk");
         let durable = Model::observe(&log, &opened);
         assert_eq!(durable, Model::new());
         Self {
@@ -106,7 +106,7 @@ impl Torture {
             0..=57 => self.write_and_maybe_sync(),
             58..=63 => self.sync(),
             64..=69 => self.purge(),
-            70..=75 => drop(self.log().spares().fill().expect("there is room")),
+            70..=75 => drop(self.log().spares().fill().expect("space is available")),
             76..=83 => self.read(),
             84..=89 => self.crash(),
             90..=91 => self.kill(),
@@ -118,7 +118,7 @@ impl Torture {
     }
 
     fn log(&mut self) -> &mut Log {
-        self.log.as_mut().expect("it is open")
+        self.log.as_mut().expect("the log is open")
     }
 
     fn latest(&self) -> &Model {
@@ -220,7 +220,7 @@ impl Torture {
             1 => (1_u64 << (bits % 64)).to_le_bytes(),
             _ => bits.to_le_bytes(),
         };
-        let len = usize::try_from(len).expect("small");
+        let len = usize::try_from(len).expect("the value is in range");
         word.iter().copied().cycle().take(len).collect::<Vec<u8>>().into()
     }
 
@@ -268,13 +268,13 @@ impl Torture {
         }
         let first = self.rng.u64(start + 1..=last);
         let end = self.rng.u64(first..=last);
-        let bytes_max = usize::try_from(self.rng.u64(..3000)).expect("small");
+        let bytes_max = usize::try_from(self.rng.u64(..3000)).expect("the value is in range");
         let read = self
             .log()
             .reader()
             .read(Index(first)..=Index(end), bytes_max)
-            .expect("what was written can be read");
-        let from = usize::try_from(first - start - 1).expect("small");
+            .expect("written entries are readable");
+        let from = usize::try_from(first - start - 1).expect("the value is in range");
         assert!(read == self.latest().entries[from..from + read.len()], "{}", self.context());
         let bytes: usize = read.iter().map(Entry::byte_len).sum();
         assert!(read.len() == 1 || bytes <= bytes_max + 32 * 8, "{}", self.context());
@@ -291,7 +291,7 @@ impl Torture {
         self.log = None;
         self.disk.kill();
         let latest = self.latest().clone();
-        let (log, opened) = open(&self.disk, self.seed).expect("nothing was lost");
+        let (log, opened) = open(&self.disk, self.seed).expect("reopen after a kill");
         let found = Model::observe(&log, &opened);
         assert!(found == latest, "{}: a killed process loses nothing", self.context());
         drop(log);
@@ -390,7 +390,7 @@ impl Torture {
         if self.percent(50) {
             self.disk.crash(self.rng.u64(..));
         }
-        let (log, opened) = open(&self.disk, self.seed).expect("it was just opened");
+        let (log, opened) = open(&self.disk, self.seed).expect("reopen after recovery");
         let again = Model::observe(&log, &opened);
         assert!(again == found, "{}: opened twice\n{found}\n{again}", self.context());
         assert_eq!(
@@ -429,7 +429,8 @@ impl Torture {
         let mut segments = self.disk.files();
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
         assert!(segments.iter().all(|path| path.starts_with(DIR)));
-        let chosen = usize::try_from(self.rng.u64(..segments.len() as u64)).expect("small");
+        let chosen =
+            usize::try_from(self.rng.u64(..segments.len() as u64)).expect("the value is in range");
         let path = &segments[chosen];
         let used = self.disk.content(path).iter().rposition(|&byte| byte != 0).unwrap_or(0) as u64;
         let header = self.percent(10) || used < 4096;
@@ -448,7 +449,7 @@ impl Torture {
         let now = opened.recovered.damaged;
         self.log = Some(log);
         if found == reference && now == self.damaged {
-            return; // nothing stood there
+            return; // the bit was unused
         }
         let Some(range) = now.clone() else {
             panic!("{}: {found} instead of {reference}, unreported", self.context())
@@ -486,9 +487,9 @@ impl Torture {
         let mut batch = self.batch(&self.latest().clone());
         batch.is_repaired = true;
         self.expected.write(std::slice::from_ref(&batch));
-        self.log().write(vec![batch]).expect("nothing fails");
+        self.log().write(vec![batch]).expect("no fault is injected");
         if self.percent(30) {
-            return self.crash(); // nobody was told that it is durable
+            return self.crash(); // the write was never acknowledged
         }
         self.sync();
         self.damaged = None;

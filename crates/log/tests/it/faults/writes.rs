@@ -21,7 +21,7 @@ pub(crate) fn vote(term: u64, node: u64) -> WriteBatch {
 pub(crate) fn command(index: u64, term: u64, len: usize) -> Entry {
     let bytes: Vec<u8> = (0_u8..=250)
         .cycle()
-        .skip(usize::try_from(7 * index + term).expect("small"))
+        .skip(usize::try_from(7 * index + term).expect("the value is in range"))
         .take(len)
         .collect();
     Entry::new(EntryId::new(index, term), Payload::Command(bytes.into()))

@@ -147,7 +147,7 @@ fn assert_range<const N: usize>(map: &mut SortedMap<u64, N>, model: &Model, boun
     assert_eq!(map.range_mut(bounds).rev().map(owned_mut).collect::<Vec<_>>(), expected);
 }
 
-/// Iterates from both ends in random order until they meet.
+/// Iterates from both ends in random order until the iterator is exhausted.
 fn assert_meeting<const N: usize>(
     map: &mut SortedMap<u64, N>,
     model: &Model,

@@ -24,7 +24,7 @@ pub(crate) fn quiet() -> StoreOptions {
     StoreOptions { background: false, ..StoreOptions::default() }
 }
 
-/// The name of the variant.
+/// Returns the name of the error's variant.
 pub(crate) fn rejection(error: &StoreError) -> &'static str {
     match error {
         StoreError::Compacted => "Compacted",
@@ -82,12 +82,12 @@ pub(crate) fn delete(key: &str, range_end: &str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: bytes(key), range_end: bytes(range_end), prev_kv: false }
 }
 
-/// A range over `key`, or from it.
+/// A range request for `key`, or starting at `key`.
 pub(crate) fn range(key: &str, range_end: &str) -> RangeRequest {
     RangeRequest { key: bytes(key), range_end: bytes(range_end), ..RangeRequest::default() }
 }
 
-/// A transaction without guards.
+/// A transaction without comparisons.
 pub(crate) fn txn(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }

@@ -115,8 +115,8 @@ fn history(store: &Store) -> Result<Vec<Seen>, Fatal> {
 pub(crate) fn copy(from: &Store, to: &Store) -> Result<(), Fatal> {
     let mut bytes = Vec::new();
     if let Err(error) = from.snapshot()?.write_to(&mut bytes) {
-        let inner = error.into_inner().expect("an error of the store");
-        return Err(*inner.downcast::<Fatal>().expect("an error of the store"));
+        let inner = error.into_inner().expect("a store error");
+        return Err(*inner.downcast::<Fatal>().expect("a store error"));
     }
     match to.restore(from.applied(), &mut &bytes[..]) {
         Ok(()) => Ok(()),
