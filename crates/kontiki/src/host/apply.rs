@@ -16,6 +16,7 @@ use crate::{
     SessionRefusal, SessionStep, SessionTable, StateMachine,
     api::session_batch::BatchOutcome,
     storage::snapshots::{Frozen, Sessions, is_no_space, restore},
+    targets,
 };
 
 /// A read closure. It receives the state machine, or the error that prevented the read.
@@ -569,6 +570,7 @@ impl<S: StateMachine> Applier<S> {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(
+                    target: targets::APPLY,
                     %at, ?pause, %error,
                     "cannot restore snapshot: disk full; will retry"
                 );

@@ -10,7 +10,7 @@ use std::{error::Error, ops::RangeInclusive, time::Duration};
 use kontiki_log::LogError;
 use kontiki_raft::{Entry, EntryId, HardState, Index, LogWrite, WriteBatch, WriteTicket};
 
-use crate::{LogFailure, LogWriter, Upkeep};
+use crate::{LogFailure, LogWriter, Upkeep, targets};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
 #[derive(Debug)]
@@ -285,7 +285,11 @@ impl<L: LogWriter> LogWorker<L> {
             // A later purge will cover these entries.
             Err(error) if is_no_space(&*error) => {
                 let error = crate::with_causes(&*error);
-                tracing::warn!(error, "cannot purge the log; will retry");
+                tracing::warn!(
+                    target: targets::LOG_WORKER,
+                    error,
+                    "cannot purge the log; will retry"
+                );
             }
             Err(error) => return Err(Failed(None, error)),
         }
@@ -316,7 +320,7 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
         Err(error) => {
             let is_full = is_no_space(&*error);
             let error = crate::with_causes(&*error);
-            tracing::warn!(error, "cannot preallocate a log segment");
+            tracing::warn!(target: targets::LOG_WORKER, error, "cannot preallocate a log segment");
             if is_full { UpkeepNext::Retry } else { UpkeepNext::Wait }
         }
     }

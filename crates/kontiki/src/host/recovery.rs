@@ -17,6 +17,7 @@ use super::Position;
 use crate::{
     StartError, StateMachine,
     storage::snapshots::{Sessions, is_no_space, restore},
+    targets,
 };
 
 /// The state machine's status after recovery.
@@ -68,13 +69,18 @@ pub fn recover<S: StateMachine>(
                 .and_then(|mut reader| restore(machine, sessions, &mut reader, meta));
             match restored {
                 Ok(()) => {
-                    tracing::info!(%at, "restored from a snapshot");
+                    tracing::info!(target: targets::RECOVERY, %at, "restored from a snapshot");
                     applied = at;
                 }
                 // The leader will send the snapshot again, and the restore then waits for space.
                 // Meanwhile this node's log and vote still count toward a quorum.
                 Err(error) if is_no_space(&error) && !is_in_memory && !is_alone(id, recovered) => {
-                    tracing::error!(%at, %error, "cannot restore snapshot: disk full");
+                    tracing::error!(
+                        target: targets::RECOVERY,
+                        %at,
+                        %error,
+                        "cannot restore snapshot: disk full"
+                    );
                 }
                 Err(source) => return Err(StartError::Snapshot { at, source }),
             }
@@ -106,7 +112,12 @@ pub fn recover<S: StateMachine>(
 pub fn remove_snapshots(snapshots: &Snapshots) {
     for SnapshotInfo { meta, .. } in snapshots.list() {
         if let Err(error) = snapshots.remove(meta.last) {
-            tracing::error!(at = %meta.last, %error, "cannot remove snapshot");
+            tracing::error!(
+                target: targets::RECOVERY,
+                at = %meta.last,
+                %error,
+                "cannot remove snapshot"
+            );
         }
     }
 }
@@ -119,12 +130,21 @@ fn newest_usable(
     let found = snapshots.newest_intact(|meta| is_covered(recovered, meta))?;
     for damaged in snapshots.damaged() {
         let path = damaged.path.display();
-        tracing::error!(%path, what = damaged.what, "quarantined a corrupt snapshot");
+        tracing::error!(
+            target: targets::RECOVERY,
+            %path,
+            what = damaged.what,
+            "quarantined a corrupt snapshot"
+        );
     }
     for SnapshotInfo { meta, .. } in snapshots.list() {
         // The snapshot was received, but the node crashed before resetting the log to it.
         if !is_covered(recovered, &meta) {
-            tracing::info!(at = %meta.last, "removing a snapshot that was never installed");
+            tracing::info!(
+                target: targets::RECOVERY,
+                at = %meta.last,
+                "removing a snapshot that was never installed"
+            );
             snapshots.remove(meta.last)?;
         }
     }

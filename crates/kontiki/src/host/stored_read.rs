@@ -5,7 +5,7 @@ use std::{error::Error, ops::RangeInclusive};
 use kontiki_log::LogError;
 use kontiki_raft::{Body, Entry, Envelope, Index, NodeId, Session, Unavailable};
 
-use crate::{LogFailure, LogReader, with_causes};
+use crate::{LogFailure, LogReader, targets, with_causes};
 
 /// A range of entries to read, and the message that will carry them.
 #[derive(Debug)]
@@ -35,7 +35,14 @@ impl StoredRead {
                 let Self { envelope, range, session, .. } = self;
                 let (to, why) = (envelope.to, unavailable(&*error));
                 let error = with_causes(&*error);
-                tracing::warn!(%to, ?range, ?why, error, "cannot read log entries for a follower");
+                tracing::warn!(
+                    target: targets::STORED_READ,
+                    %to,
+                    ?range,
+                    ?why,
+                    error,
+                    "cannot read log entries for a follower"
+                );
                 StoredEvent::Unavailable { to, session, why }
             }
         }

@@ -7,7 +7,7 @@ use super::{
     DAMAGED_MAX, Refusal, TransferError, WINDOW,
     messages::{ReceiverMessage, SenderMessage},
 };
-use crate::{Bytes, codec::frame::FrameError};
+use crate::{Bytes, codec::frame::FrameError, targets};
 
 /// An incoming snapshot transfer on one connection.
 #[derive(Debug)]
@@ -148,7 +148,11 @@ impl IncomingTransfer {
         }
         self.is_skipping = true;
         let number = self.expected;
-        tracing::warn!(number, "received a corrupt snapshot chunk; requesting it again");
+        tracing::warn!(
+            target: targets::TRANSFER_INCOMING,
+            number,
+            "received a corrupt snapshot chunk; requesting it again"
+        );
         Ok(ReceiverMessage::Again { number }.frame())
     }
 }
