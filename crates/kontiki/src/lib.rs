@@ -82,10 +82,10 @@
 mod api;
 pub mod codec;
 mod error;
-#[doc(hidden)]
-pub mod host;
 mod metrics;
 mod multi;
+#[doc(hidden)]
+pub mod node_logic;
 mod runtime;
 mod storage;
 mod targets;
@@ -108,13 +108,6 @@ pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
 };
-pub use host::AppliedHash;
-pub use host::event::{Action, Answer, Event, RequestId};
-pub use host::replica::Replica;
-pub use host::sessions::{
-    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
-    SessionRows, SessionStep, SessionTable,
-};
 pub use kontiki_disk::{
     Disk, DiskError, DiskFile, DiskLock, DiskSpace, MemoryDisk, RealDisk, SmallFile,
 };
@@ -135,6 +128,13 @@ pub use kontiki_raft::{
 pub use kontiki_tls as tls;
 pub use metrics::entry_timing::EntryTimes;
 pub use multi::{GroupError, Host, HostBuilder, HostStatus, Machines, PeerStatus};
+pub use node_logic::AppliedHash;
+pub use node_logic::event::{Action, Answer, Event, RequestId};
+pub use node_logic::replica::Replica;
+pub use node_logic::sessions::{
+    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
+    SessionRows, SessionStep, SessionTable,
+};
 pub use runtime::clock::{BoxFuture, Clock, MonotonicClock};
 pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
 pub use storage::{memory_log::MemoryLog, recovered::RecoveredBuilder};
@@ -148,6 +148,12 @@ pub use transport::{
 };
 #[cfg(feature = "serde")]
 pub use typed::{Application, Context, ExecuteError, Typed, TypedResponse, TypedSnapshot};
+
+/// The path of [`node_logic`] in earlier releases.
+#[doc(hidden)]
+pub mod host {
+    pub use crate::node_logic::*;
+}
 
 /// The parts of a node and of a [`Host`] that the simulator runs. They have no stability guarantee.
 #[doc(hidden)]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     Applied, ProposeError, Raft, SessionCommand, SessionError, SessionId, SessionRefusal,
-    StateMachine, host::Reply,
+    StateMachine, node_logic::Reply,
 };
 
 /// A client session, which deduplicates retried commands for exactly-once semantics.

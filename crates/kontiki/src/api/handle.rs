@@ -22,7 +22,7 @@ use crate::{
     EntryTimes, Fault, ProposeError, ReadError, SessionLimits, SnapshotError, StateMachine,
     TransferError,
     api::compaction::SnapshotReply,
-    host::{ReadFn, Reply, WatchFn},
+    node_logic::{ReadFn, Reply, WatchFn},
     targets,
 };
 

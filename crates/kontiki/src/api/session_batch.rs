@@ -5,7 +5,8 @@ use std::{fmt, io};
 use kontiki_raft::{Bytes, Entry, EntryId, Payload};
 
 use crate::{
-    Command, SessionChanges, SessionId, SessionStep, host::Reply, storage::snapshots::Sessions,
+    Command, SessionChanges, SessionId, SessionStep, node_logic::Reply,
+    storage::snapshots::Sessions,
 };
 
 /// Committed entries that may belong to client sessions. See

@@ -5,7 +5,7 @@ use std::panic::{self, AssertUnwindSafe};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{client_session::RETRY_BACKOFF, handle::Request};
-use crate::{Raft, ReadError, Rejection, Retry, StateMachine, host::WatchFn};
+use crate::{Raft, ReadError, Rejection, Retry, StateMachine, node_logic::WatchFn};
 
 impl<S: StateMachine> Raft<S> {
     /// Waits until `predicate` holds for the local state.

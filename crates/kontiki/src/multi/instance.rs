@@ -29,7 +29,7 @@ use crate::{
     AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, SnapshotWriter,
     StateMachine,
     api::handle::{Phase, applying_for},
-    host::{
+    node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
         remove_snapshots,
     },

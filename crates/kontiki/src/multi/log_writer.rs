@@ -25,7 +25,7 @@ use self::{purges::Purges, queue::Queued};
 use super::engine::Input;
 use crate::{
     Clock,
-    host::{
+    node_logic::{
         FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
         log_worker::{WRITE_BYTES_MAX, Waiting},
         upkeep_step,

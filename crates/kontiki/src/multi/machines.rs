@@ -12,8 +12,8 @@ use super::{
 use crate::{
     Clock, NodeIdentity, Raft, Replica, SessionResponse, StartError, StateMachine,
     api::handle::{HandleParts, QueueBudget},
-    host::{Applier, ApplierParts, Node, NodeSettings, Observer, recover},
     metrics::NodeMetrics,
+    node_logic::{Applier, ApplierParts, Node, NodeSettings, Observer, recover},
     runtime::{
         driver::{Driver, DriverParts},
         start::{log_corruption, log_needs_snapshot},

@@ -12,7 +12,7 @@
 //! only the local disk is needed to free it. The budget and the transit account can each be
 //! exceeded by one message.
 
-use crate::host::Allowance;
+use crate::node_logic::Allowance;
 
 /// The memory of one group, or of all groups.
 #[derive(Clone, Copy, Debug, Default)]

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
-    host::{
+    node_logic::{
         DirSnapshots,
         transfer::{
             IncomingTransfer, Offered, OutgoingTransfer, Refusal, SinkJob, TransferError,

@@ -24,7 +24,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::{
     NodeIdentity, StateMachine,
     api::handle::applying_for,
-    host::{Applier, ApplyEvent, ApplyJob, SpaceSource},
+    node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
     runtime::{driver::WorkerEvent, log_thread::Space},
     storage::snapshots::Frozen,
 };

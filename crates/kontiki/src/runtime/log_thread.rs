@@ -21,7 +21,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     LogFailure, LogReader, LogWriter, Upkeep,
-    host::{
+    node_logic::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, SpaceSource, SpaceSources, StoredEvent,
         StoredRead, UPKEEP_RETRY, UpkeepNext, upkeep_step,
     },

@@ -1,4 +1,4 @@
-//! Runs the deterministic [`host`](crate::host) code on tokio and on threads.
+//! Runs the deterministic [`node_logic`](crate::node_logic) on tokio and on threads.
 //!
 //! A standalone node and a [`Host`](crate::Host) use the same event loop, scheduler and driver.
 //! They differ in the resources that they give to their groups.

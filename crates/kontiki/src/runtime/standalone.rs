@@ -20,7 +20,7 @@ use super::{
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
     api::handle::Phase,
-    host::{ApplyJob, LogJob, StoredRead, remove_snapshots},
+    node_logic::{ApplyJob, LogJob, StoredRead, remove_snapshots},
     transport::InboxReceiver,
 };
 

@@ -22,8 +22,8 @@ use crate::{
     MonotonicClock, NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, StartError,
     StateMachine, Transport,
     api::handle::{HandleParts, QueueBudget},
-    host::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
     metrics::{NodeMetrics, log_sync_seconds},
+    node_logic::{Applier, ApplierParts, Node, NodeSettings, Start, recover},
     runtime::{
         apply_thread::{self, ApplyWorker, apply_thread},
         driver::{Driver, DriverParts, WorkerEvent},

@@ -19,7 +19,7 @@ use crate::{
     Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
     RequestId, StateMachine,
     api::handle::QueueBudget,
-    host::{ApplyEvent, Comparison, LogEvent, Node, NodeSettings, Reply, Start, StoredEvent},
+    node_logic::{ApplyEvent, Comparison, LogEvent, Node, NodeSettings, Reply, Start, StoredEvent},
     transport::{Delivery, Notice},
 };
 

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     Fault, SessionLimits, SessionResponse, SessionStep, SessionTable, SnapshotWriter, StateMachine,
-    host::Reply,
+    node_logic::Reply,
 };
 
 /// The session table of a state machine, with the codec for its cached responses.

@@ -5,8 +5,8 @@ use std::{sync::Arc, sync::mpsc, time::Duration};
 use kontiki::{
     Answer, Config, EntryId, Event, Index, Membership, NodeId, ReadError, ReadMode, Recovered,
     Rejection, Replica, RequestId, Role, SnapshotMeta, Timestamp,
-    host::{ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings},
-    host::{Position, Reply, Start},
+    node_logic::{ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings},
+    node_logic::{Position, Reply, Start},
 };
 
 use crate::common::List;

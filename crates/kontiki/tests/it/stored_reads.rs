@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use kontiki::{
     Entry, EntryId, Envelope, Index, LogError, LogFailure, LogReader, Message, NodeId, Payload,
     Session, Term,
-    host::{StoredEvent, StoredRead},
+    node_logic::{StoredEvent, StoredRead},
 };
 use kontiki_raft::{AppendEntries, Body, Round, Unavailable};
 

@@ -7,7 +7,7 @@ use std::{
 
 use kontiki::{
     GroupId,
-    host::{LogEvent, LogJob, Observation},
+    node_logic::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{
     Apply, EntryId, HardState, Index, LogWrite, MemberRole, Membership, NodeId, Payload, Recovered,

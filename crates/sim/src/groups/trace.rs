@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Event, GroupId,
-    host::{LogEvent, LogJob, Observation},
+    node_logic::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{Apply, Envelope, Index, NodeId, Recovered, SoftState, Status, WriteBatch};
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use kontiki::{
     Event, Fault,
-    host::{ApplyJob, LogJob},
+    node_logic::{ApplyJob, LogJob},
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 

@@ -9,8 +9,8 @@ use std::{
 
 use kontiki::{
     Event, RequestId,
-    host::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
     host_parts::SteppedNode,
+    node_logic::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
 };
 use kontiki_log::{LogReader, Snapshots, SpareMaker};
 use kontiki_raft::{

@@ -85,11 +85,11 @@ fn what_is_deterministic_has_no_world() {
         "unsafe",
     ];
     let core = files("crates/raft/src", "rs");
-    let host = files("crates/kontiki/src/host", "rs");
-    assert!(!core.is_empty() && !host.is_empty(), "a deterministic directory has moved");
-    // Unit tests of the host may use the runtime's channels.
-    let host = host.into_iter().map(|file| File { text: file.without_tests().to_owned(), ..file });
-    for file in core.into_iter().chain(host) {
+    let node = files("crates/kontiki/src/node_logic", "rs");
+    assert!(!core.is_empty() && !node.is_empty(), "a deterministic directory has moved");
+    // Unit tests of the node logic may use the runtime's channels.
+    let node = node.into_iter().map(|file| File { text: file.without_tests().to_owned(), ..file });
+    for file in core.into_iter().chain(node) {
         for (number, line) in file.code_lines() {
             for word in banned {
                 assert!(!has_word(line, word), "{}:{number} knows {word}", file.path);

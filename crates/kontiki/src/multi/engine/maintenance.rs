@@ -6,12 +6,12 @@ use kontiki_raft::{NodeId, Timestamp};
 use super::{Engine, lifecycle::Stage};
 use crate::{
     GroupError,
-    host::LogEvent,
     multi::{
         Pool,
         log_writer::{Hold, LogRequest},
         wire::{GroupMessage, Route},
     },
+    node_logic::LogEvent,
 };
 
 impl Engine {

@@ -44,8 +44,8 @@ use super::{
 use crate::{
     Clock, Event, Fault, StartError,
     api::handle::{Phase, QueueBudget},
-    host::NodeSettings,
     metrics::host::HostMetrics,
+    node_logic::NodeSettings,
     runtime::{
         driver::ExitGuard,
         event_loop::{Next, Runnable},

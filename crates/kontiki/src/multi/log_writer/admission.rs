@@ -1,6 +1,6 @@
 //! Charges entries to the disk's free space when the engine accepts them, before they are written.
 
-use crate::host::LogJob;
+use crate::node_logic::LogJob;
 
 /// Both fields count from the start of the host, so they agree whatever is in flight.
 pub(in crate::multi) struct Admission {

@@ -9,7 +9,7 @@ use kontiki_log::shared::{GroupId, PendingPurge};
 use kontiki_raft::Index;
 
 use super::LogReport;
-use crate::host::PurgeUrgency;
+use crate::node_logic::PurgeUrgency;
 
 /// A purge is overdue after this many reminders, even if the group's entries are not held.
 const OVERDUE_REMINDERS: u32 = 10;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kontiki_log::shared::{GroupId, GroupWrite};
 use kontiki_raft::{Bytes, HardState, Payload};
 
-use crate::host::log_worker::Waiting;
+use crate::node_logic::log_worker::Waiting;
 
 #[derive(Default)]
 pub(super) struct Queued {

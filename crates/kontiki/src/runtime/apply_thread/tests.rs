@@ -8,7 +8,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::*;
 use crate::{
     Command, LogFailure, LogReader, NodeIdentity,
-    host::{ApplierParts, Position},
+    node_logic::{ApplierParts, Position},
 };
 
 /// Which commands it was given, and whether by the apply thread.

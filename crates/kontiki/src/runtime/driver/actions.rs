@@ -14,7 +14,7 @@ use crate::{
         handle::{ChangeResult, ProposeResult, SessionResult},
     },
     error::with_causes,
-    host::{ApplyJob, LogJob, NodeAction, Reply},
+    node_logic::{ApplyJob, LogJob, NodeAction, Reply},
     targets,
 };
 

@@ -8,7 +8,7 @@ use super::{Driver, WorkerEvent};
 use crate::{
     Event, RequestId, StateMachine,
     error::with_causes,
-    host::{ApplyEvent, LogEvent},
+    node_logic::{ApplyEvent, LogEvent},
     targets,
     transport::{Delivery, Notice},
 };

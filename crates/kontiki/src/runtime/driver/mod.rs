@@ -25,8 +25,10 @@ use super::event_loop::Next;
 use crate::{
     AppliedHash, Clock, Fault, NodeIdentity, SnapshotTransfer, StateMachine, Status,
     api::handle::{HandleParts, Phase, QueueBudget, Request},
-    host::{ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead},
     metrics::NodeMetrics,
+    node_logic::{
+        ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead,
+    },
 };
 
 pub(crate) use actions::Waiter;

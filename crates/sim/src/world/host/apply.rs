@@ -8,7 +8,7 @@ use std::{
 
 use kontiki::{
     Fault, LogFailure, LogReader, RequestId,
-    host::{ApplyEvent, ApplyJob, Frozen},
+    node_logic::{ApplyEvent, ApplyJob, Frozen},
     with_causes,
 };
 use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};

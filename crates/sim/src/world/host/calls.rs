@@ -6,7 +6,9 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-use kontiki::{Applied, BoxFuture, ProposeError, ReadError, host::Reply, host_parts::Proposal};
+use kontiki::{
+    Applied, BoxFuture, ProposeError, ReadError, host_parts::Proposal, node_logic::Reply,
+};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, Rejection};
 use tokio::task::coop::unconstrained;
 

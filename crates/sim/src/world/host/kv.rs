@@ -7,7 +7,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki::{
     StateMachine as _,
-    host::{FULL_RETRY, SpaceSource},
+    node_logic::{FULL_RETRY, SpaceSource},
 };
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};

@@ -4,7 +4,7 @@ use std::{mem, time::Duration};
 
 use kontiki::{
     Event,
-    host::{
+    node_logic::{
         FULL_RETRY, LogEvent, LogJob, LogNext, SpaceSource, StoredRead, UPKEEP_RETRY, UpkeepNext,
         upkeep_step,
     },

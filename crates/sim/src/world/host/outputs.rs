@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use kontiki::{
     Answer, AppliedHash, Fault, SnapshotTransfer,
-    host::{ApplyJob, LogJob, NodeAction, StoredRead},
     host_parts::Resources,
+    node_logic::{ApplyJob, LogJob, NodeAction, StoredRead},
 };
 use kontiki_log::Snapshots;
 use kontiki_raft::{EntryId, Envelope, Index, Membership, NodeId, Session, SoftState};

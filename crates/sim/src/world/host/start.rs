@@ -9,11 +9,11 @@ use std::{
 
 use kontiki::{
     LogReader, NodeIdentity, Replica, StartError,
-    host::{
+    host_parts::SteppedNode,
+    node_logic::{
         Applier, ApplierParts, LogWorker, NodeSettings, Position, SessionCodec, Sessions,
         SpaceSources, Start, recover,
     },
-    host_parts::SteppedNode,
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};

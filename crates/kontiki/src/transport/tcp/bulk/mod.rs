@@ -1,7 +1,7 @@
 //! Snapshot transfers. Each uses a dedicated connection, so it blocks no messages and a failure
 //! leaves no partially read stream (pitfall M18).
 //!
-//! [`host::transfer`](crate::host::transfer) implements the protocol. This module provides sockets
+//! [`node_logic::transfer`](crate::node_logic::transfer) implements the protocol. This module provides sockets
 //! and runs file I/O on the blocking pool (pitfall M17).
 
 mod invite;
@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     Bytes,
-    host::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
+    node_logic::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
 };
 pub(super) use invite::{Invited, start_fetch};
 pub(super) use receive::receive;

@@ -14,7 +14,9 @@ use tokio::{
 use super::{Broken, FileLock, blocking, read_message, write};
 use crate::{
     error::with_causes,
-    host::transfer::{IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame},
+    node_logic::transfer::{
+        IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame,
+    },
     targets,
     transport::{
         Reception, SnapshotSink,

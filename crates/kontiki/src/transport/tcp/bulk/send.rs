@@ -14,7 +14,7 @@ use super::{Broken, blocking, invite::invite, read_message, write};
 use crate::{
     Backlog, SnapshotTransfer,
     error::with_causes,
-    host::transfer::{OutgoingTransfer, TransferError},
+    node_logic::transfer::{OutgoingTransfer, TransferError},
     targets,
     transport::{
         SnapshotSource,

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Action, Answer, Event, Fault, ReadError, Replica, RequestId, SnapshotError, SnapshotTransfer,
-    StateMachine, host::unclaimed::Unclaimed,
+    StateMachine, node_logic::unclaimed::Unclaimed,
 };
 
 /// Stored reads that are under way. A follower has a few at a time; when there are more, it asks

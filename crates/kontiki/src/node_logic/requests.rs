@@ -25,7 +25,7 @@ use kontiki_raft::{
     Timestamp,
 };
 
-use crate::{Answer, RequestId, host::sequence_map::SequenceMap};
+use crate::{Answer, RequestId, node_logic::sequence_map::SequenceMap};
 
 /// Responses to deliver, in order.
 pub(crate) type Answers = Vec<(RequestId, Answer)>;

@@ -18,7 +18,7 @@ use kontiki_raft::{
 
 use crate::{
     Action, Answer, Event, RequestId,
-    host::{
+    node_logic::{
         Allowance,
         requests::{Answers, Operation, Requests},
     },
