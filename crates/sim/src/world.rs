@@ -12,7 +12,6 @@ mod clients;
 mod congestion;
 pub mod disk;
 mod faults;
-pub(crate) mod host;
 #[cfg(feature = "store")]
 pub(crate) mod kv;
 pub(crate) mod machine;
@@ -22,6 +21,7 @@ pub(crate) mod network;
 mod no_store;
 pub(crate) mod node;
 pub(crate) mod rng;
+pub(crate) mod runtime;
 
 use std::{
     cell::RefCell,

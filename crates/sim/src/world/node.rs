@@ -21,13 +21,13 @@ use crate::{
     check::{node_history::NodeHistory, watched_log::WatchedLog},
     world::{
         disk::SimDisk,
-        host::{
+        kv::Kv,
+        machine::{Machine, SimMachine},
+        runtime::{
             apply::WatchedReader,
             calls::Calls,
             snapshots::{Bulk, SnapshotTransfers},
         },
-        kv::Kv,
-        machine::{Machine, SimMachine},
     },
 };
 
