@@ -18,7 +18,7 @@ use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 use super::{
     check::Model,
     executor::{Executor, RpcId, lock},
-    replication::{HostedMachine, NodeRequest, RaftHandle},
+    replication::{NodeRequest, RaftHandle, ServerMachine},
 };
 use crate::{
     Failure, Outcome, SimDisk, World,
@@ -43,7 +43,7 @@ pub(super) struct Member {
     /// The node's event counter at the last observation.
     observed_events: u64,
     pub(super) handlers: Handlers,
-    pub(super) hosted: HostedMachine,
+    pub(super) hosted: ServerMachine,
     pub(super) applied: Index,
     /// Since when the member has been running, ready and able to propose without a read barrier.
     pub(super) responsive_since: Option<Duration>,
@@ -65,7 +65,7 @@ impl Member {
     pub(super) fn start(world: &World, id: NodeId) -> Self {
         let machine = process(world, id).applier.machine().application.as_deref();
         let hosted =
-            machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<HostedMachine>());
+            machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<ServerMachine>());
         let hosted = hosted.expect("the simulation has created the state machine").clone();
         let status = status(world, id);
         let raft = Arc::new(RaftHandle {

@@ -82,14 +82,14 @@ impl Replication<Reply> for RaftHandle {
 
 /// The server's state machine on a simulated node.
 #[derive(Clone, Debug)]
-pub(super) struct HostedMachine {
+pub(super) struct ServerMachine {
     pub(super) machine: Arc<Machine>,
     pub(super) scheduler: Scheduler,
     /// One slot for each pending proposal of this member, by request number.
     pub(super) replies: Arc<Mutex<BTreeMap<u64, Option<Reply>>>>,
 }
 
-impl ApplicationMachine for HostedMachine {
+impl ApplicationMachine for ServerMachine {
     fn apply(&mut self, commands: &[(EntryId, u64, Bytes)], upto: EntryId) -> io::Result<()> {
         let mut requests = commands.iter().map(|(_, request, _)| request);
         let commands: Vec<_> =

@@ -26,7 +26,7 @@ use super::{
     executor::{Executor, Scheduler},
     founding,
     member::Member,
-    replication::HostedMachine,
+    replication::ServerMachine,
     workload,
 };
 use crate::{
@@ -248,7 +248,7 @@ impl Application for Simulation {
         };
         let machine =
             Arc::new(Machine::open(Arc::new(scheduler.clone()), &config, &options, storage)?);
-        Ok(Box::new(HostedMachine { machine, scheduler, replies: Arc::default() }))
+        Ok(Box::new(ServerMachine { machine, scheduler, replies: Arc::default() }))
     }
 
     fn on_start(&self, world: &World, id: NodeId) {
