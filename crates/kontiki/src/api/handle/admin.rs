@@ -1,0 +1,142 @@
+//! Administrative operations: membership changes, snapshots and leadership changes.
+
+use std::time::Duration;
+
+use kontiki_raft::{ChangeSet, NodeId, Role, SnapshotMeta, SoftState};
+use tokio::sync::oneshot;
+
+use super::{ChangeResult, Raft, Request, SubmitError};
+use crate::{ProposeError, ReadError, SnapshotError, StateMachine, TransferError};
+
+/// Fallback for a transfer whose outcome is never observed. The protocol itself aborts a transfer
+/// after an election timeout.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl<S: StateMachine> Raft<S> {
+    /// Changes the cluster membership and returns the new membership once the change is committed.
+    ///
+    /// This does not wait for the leader to promote a new learner or remove the member it replaces.
+    /// Use [`change_membership_and_wait`](Self::change_membership_and_wait) for that.
+    ///
+    /// Works on any node. Voter changes use joint consensus (§6). Concurrent changes run one at a
+    /// time.
+    ///
+    /// A new node can start before or after the change that adds its address, and only needs the
+    /// addresses of existing members. The cluster assigns node IDs and never reuses them.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`propose`](Self::propose), and these rejections:
+    ///
+    /// - [`Rejection::InvalidChange`](crate::Rejection::InvalidChange) if the change is invalid.
+    /// - [`Rejection::MembershipChanged`](crate::Rejection::MembershipChanged) if
+    ///   [`ChangeSet::expect`] does not match.
+    /// - [`Rejection::MembershipInProgress`](crate::Rejection::MembershipInProgress) if another
+    ///   change is still in progress at the timeout.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the change may or may not take effect.
+    #[doc(alias("add_member", "remove_member", "conf_change"))]
+    pub async fn change_membership(&self, change: ChangeSet) -> ChangeResult {
+        self.change_members(change, None).await
+    }
+
+    /// Like [`change_membership`](Self::change_membership), but also waits until replacements and
+    /// `auto_promote` learners are voters and replaced members are removed. The new nodes must be
+    /// running, and `timeout` must allow them to catch up.
+    ///
+    /// The wait also ends if another change removes a new node or the member it replaces. Check the
+    /// returned membership for that case.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`change_membership`](Self::change_membership), or
+    /// [`ProposeError::Unfinished`] if the change is committed but promotion times out. The leader
+    /// still completes the change.
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`change_membership`](Self::change_membership).
+    pub async fn change_membership_and_wait(
+        &self,
+        change: ChangeSet,
+        timeout: Duration,
+    ) -> ChangeResult {
+        self.change_members(change, Some(timeout)).await
+    }
+
+    async fn change_members(
+        &self,
+        change: ChangeSet,
+        promoted_within: Option<Duration>,
+    ) -> ChangeResult {
+        let (reply, response) = oneshot::channel();
+        self.submit(Request::ChangeMembership { change, promoted_within, reply }, 0)
+            .map_err(|refused| self.propose_error(&refused))?;
+        response.await.unwrap_or_else(|_| Err(ProposeError::Stopped(self.fault())))
+    }
+
+    /// Creates a snapshot of everything applied before this call, and returns its metadata once it
+    /// is durable. The log can then be purged up to the snapshot, and followers that need purged
+    /// entries receive it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the state machine or the disk returns an error, the node has no data directory, or
+    /// no entries have been applied.
+    ///
+    /// # Cancel safety
+    ///
+    /// The snapshot is created even if the future is dropped.
+    pub async fn snapshot_now(&self) -> Result<SnapshotMeta, SnapshotError> {
+        let (reply, response) = oneshot::channel();
+        self.submit(Request::Snapshot(reply), 0).map_err(|refused| match refused {
+            SubmitError::Busy => SnapshotError::Busy,
+            SubmitError::InApply => SnapshotError::InApply,
+            SubmitError::Stopped => SnapshotError::Stopped(self.fault()),
+        })?;
+        response.await.unwrap_or_else(|_| Err(SnapshotError::Stopped(self.fault())))
+    }
+
+    /// Transfers leadership to `to`, or to the best-suited follower if `to` is `None`. Returns the
+    /// new leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node is not the leader or the transfer times out.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the transfer may or may not complete.
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        let mut soft_state = self.soft_state.clone();
+        let before = *soft_state.borrow_and_update();
+        if before.role != Role::Leader {
+            return Err(TransferError::NotLeader { leader: before.leader });
+        }
+        self.submit(Request::Transfer { to }, 0).map_err(|refused| match refused {
+            SubmitError::Busy | SubmitError::InApply => TransferError::TimedOut,
+            SubmitError::Stopped => TransferError::Stopped(self.fault()),
+        })?;
+        let is_decided = |now: &SoftState| now.term != before.term && now.leader.is_some();
+        let decided = tokio::time::timeout(TRANSFER_TIMEOUT, soft_state.wait_for(is_decided)).await;
+        match decided {
+            Ok(Ok(after)) => match after.leader {
+                Some(leader) if leader != self.identity.id => Ok(leader),
+                Some(_) | None => Err(TransferError::TimedOut),
+            },
+            Ok(Err(_)) => Err(TransferError::Stopped(self.fault())),
+            Err(_) => Err(TransferError::TimedOut),
+        }
+    }
+
+    /// Starts an election on this node, unless another node is the leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    pub fn campaign(&self) -> Result<(), ReadError> {
+        self.submit(Request::Campaign, 0).map_err(|refused| self.read_error(&refused))
+    }
+}

@@ -1,0 +1,107 @@
+//! The requests that a handle sends to the event loop.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki_raft::{Bytes, ChangeSet, Index, Membership, NodeId, ReadMode, Term};
+use tokio::sync::{oneshot, watch};
+use tracing::Span;
+
+use super::{Applied, Status};
+use crate::{
+    EntryTimes, ProposeError, ReadError, StateMachine,
+    api::compaction::SnapshotReply,
+    node_logic::{ReadFn, Reply, WatchFn},
+};
+
+/// A request from a handle to the event loop.
+pub(crate) enum Request<S: StateMachine> {
+    Propose(Proposed<S>),
+    ProposeMany(Vec<Proposed<S>>),
+    ChangeMembership {
+        change: ChangeSet,
+        /// How long to wait for the new members to become voters.
+        promoted_within: Option<Duration>,
+        reply: oneshot::Sender<ChangeResult>,
+    },
+    Read {
+        mode: ReadMode,
+        serve: ReadFn<S>,
+    },
+    ReadBarrier {
+        mode: ReadMode,
+        reply: oneshot::Sender<Result<Index, ReadError>>,
+    },
+    ReadStale(ReadFn<S>),
+    Watch(WatchFn<S>),
+    ProposeSession {
+        content: Bytes,
+        reply: oneshot::Sender<SessionResult<S>>,
+    },
+    Snapshot(SnapshotReply),
+    Status(oneshot::Sender<Status>),
+    EntryTimes {
+        index: Index,
+        reply: oneshot::Sender<EntryTimes>,
+    },
+    WatchStatus(oneshot::Sender<watch::Receiver<Status>>),
+    Campaign,
+    Transfer {
+        to: Option<NodeId>,
+    },
+    Shutdown,
+    /// Stops without transferring leadership.
+    #[cfg(feature = "testing")]
+    Abort,
+}
+
+/// A command and its reply channel.
+pub(crate) struct Proposed<S: StateMachine> {
+    pub(crate) command: Bytes,
+    /// If set, the command is only appended by this node as the leader of that term.
+    pub(crate) term: Option<Term>,
+    pub(crate) reply: oneshot::Sender<ProposeResult<S>>,
+    /// Records the progress of the proposal.
+    pub(crate) span: Span,
+}
+
+pub(crate) type SessionResult<S> =
+    Result<Applied<Reply<<S as StateMachine>::Response>>, ProposeError>;
+
+pub(crate) type ChangeResult = Result<Arc<Membership>, ProposeError>;
+
+pub(crate) type ProposeResult<S> = Result<Applied<<S as StateMachine>::Response>, ProposeError>;
+
+impl<S: StateMachine> Request<S> {
+    /// The bytes that the request counts towards the [`QueueBudget`](super::QueueBudget).
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Propose(proposed) => proposed.command.len(),
+            Self::ProposeMany(many) => many.iter().map(|proposed| proposed.command.len()).sum(),
+            Self::ProposeSession { content, .. } => content.len(),
+            _ => 0,
+        }
+    }
+
+    /// Whether the response depends on the state machine making progress.
+    pub(super) fn needs_machine(&self) -> bool {
+        match self {
+            Self::Propose(_)
+            | Self::ProposeMany(_)
+            | Self::ProposeSession { .. }
+            | Self::Read { .. }
+            | Self::ReadBarrier { .. }
+            | Self::ReadStale(_)
+            | Self::Watch(_)
+            | Self::Snapshot(_) => true,
+            Self::ChangeMembership { .. }
+            | Self::Status(_)
+            | Self::EntryTimes { .. }
+            | Self::WatchStatus(_)
+            | Self::Campaign
+            | Self::Transfer { .. }
+            | Self::Shutdown => false,
+            #[cfg(feature = "testing")]
+            Self::Abort => false,
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! A handle that does not keep its node running.
+
+use std::sync::Arc;
+
+use kontiki_raft::Bytes;
+use tokio::sync::{mpsc, oneshot};
+use tracing::Span;
+
+use super::{Proposed, QueueBudget, Raft, Request};
+use crate::StateMachine;
+
+/// A handle for background work, which does not keep the node running.
+pub(crate) struct WeakRaft<S: StateMachine> {
+    requests: mpsc::WeakSender<Request<S>>,
+    room: Arc<QueueBudget>,
+}
+
+impl<S: StateMachine> Raft<S> {
+    pub(crate) fn downgrade(&self) -> WeakRaft<S> {
+        WeakRaft { requests: self.requests.downgrade(), room: Arc::clone(&self.room) }
+    }
+}
+
+impl<S: StateMachine> WeakRaft<S> {
+    /// Proposes `command` without validation. Returns whether it was applied.
+    pub(crate) async fn propose(&self, command: Bytes) -> bool {
+        let (reply, response) = oneshot::channel();
+        let Some(Ok(slot)) = self.requests.upgrade().map(mpsc::Sender::try_reserve_owned) else {
+            return false;
+        };
+        self.room.acquire(command.len());
+        drop(slot.send(Request::Propose(Proposed {
+            command,
+            term: None,
+            reply,
+            span: Span::none(),
+        })));
+        matches!(response.await, Ok(Ok(_)))
+    }
+}
