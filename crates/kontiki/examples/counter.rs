@@ -1,5 +1,5 @@
 //! A counter that three processes replicate. Run `counter 1`, `counter 2` and `counter 3`.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use kontiki::{Application, Context, Raft, Typed};
 

@@ -1,6 +1,6 @@
 //! A minimal custom log, backed by a vector. It is not durable, so the node loses its votes and
 //! entries on restart. Use it only as an illustration or in a single-node cluster.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::{
     error::Error,

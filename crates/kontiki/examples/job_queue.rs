@@ -4,7 +4,7 @@
 //! Run `job_queue 1`, `job_queue 2` and `job_queue 3`, and `kill -9` any of them. `job_queue ID PORT
 //! audit` does no work. It prints the jobs that were submitted and finished, and then keeps running
 //! as a member.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,6 +1,6 @@
 //! Runs three nodes in one process and kills the leader three times. In each round, the remaining
 //! nodes elect a leader and commit a write, and the restarted node catches up.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::{error::Error, io, net::TcpListener, path::Path, time::Duration};
 

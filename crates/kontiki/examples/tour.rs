@@ -1,6 +1,6 @@
 //! Demonstrates batching, read modes, sessions, snapshots, membership changes and leadership
 //! transfer on a cluster in one process.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::{error::Error, io, net::TcpListener, path::Path, time::Duration};
 

@@ -485,7 +485,8 @@ pub fn with_causes(error: &(dyn Error + 'static)) -> String {
 mod tests {
     use super::*;
 
-    /// A caller that goes by it neither gives up what passes nor does anything twice unawares.
+    /// A caller that follows the advice retries transient errors, and never duplicates a command
+    /// unknowingly.
     #[test]
     fn an_error_says_whether_to_try_again() {
         let rejected = |why| ProposeError::Rejected(why).retry();

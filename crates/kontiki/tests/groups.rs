@@ -1,6 +1,7 @@
-//! Two groups in one program, and what they log. A program of its own: all of it is heard.
+//! Tests the log output of two groups in one process. This is a separate binary because it captures
+//! all output.
 
-#![expect(clippy::unwrap_used, reason = "in the helpers of tests, too, a panic is the verdict")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::{
     io::{self, Write},
@@ -72,7 +73,7 @@ async fn each_line_of_a_node_names_its_group() {
         }
     }
     let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
-    // A proposal is in the span of whoever proposes.
+    // A proposal is logged in the caller's span.
     let is_own = |line: &&str| line.contains(" kontiki") && !line.contains("proposal{");
     let own: Vec<&str> = text.lines().filter(is_own).collect();
     for named in ["orders", "users"].map(|group| format!("kontiki{{group=\"{group}\"}}")) {

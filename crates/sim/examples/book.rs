@@ -7,7 +7,7 @@
 //!
 //! Pages are written to `docs/book/runs`, which is ignored by git. Figures are written to
 //! `docs/book/pictures`, which is checked in.
-#![expect(clippy::print_stdout, reason = "a program for people")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::{cell::RefCell, error::Error, fs, io::BufWriter, path::Path, rc::Rc};
 

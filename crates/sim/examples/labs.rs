@@ -1,5 +1,5 @@
 //! Runs the labs: `cargo run --release -p kontiki-sim --example labs -- [SEED] [RUNS] [NAME…]`.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a program for people")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the example prints its results")]
 
 use kontiki_sim::labs::{Options, run};
 

@@ -1,7 +1,7 @@
 //! Runs randomized simulations:
 //! `cargo run --release -p kontiki-sim --example swarm -- [SEED] [RUNS] [KIND …]`.
 //! `kontiki sim` offers more options.
-#![expect(clippy::print_stdout, reason = "a program for people")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use kontiki_sim::swarm::{Kind, Options, fails_here, run_many, shrink};
 

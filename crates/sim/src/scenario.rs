@@ -64,7 +64,7 @@ macro_rules! whats {
         /// member argument wraps around the committed membership.
         #[doc(alias = "StepKind", alias = "fault")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        #[expect(clippy::exhaustive_enums, reason = "a player that overlooks one must not compile")]
+        #[expect(clippy::exhaustive_enums, reason = "a runner must handle every action")]
         pub enum What { $($(#[$doc])* $name,)* }
 
         impl What {
@@ -170,7 +170,7 @@ whats! {
     RotAtEnd "rot-at-end" 2,
 }
 
-/// A number of the text, and where it belongs.
+/// A numeric setting of the text format: its name and accessors.
 type Field = (&'static str, fn(&Scenario) -> u64, fn(&mut Scenario, u64));
 
 macro_rules! field {
@@ -278,7 +278,7 @@ const FIELDS: &[Field] = &[
     field!("watch-bytes-max", setup.watch_bytes_max),
 ];
 
-/// A number on its way to its type.
+/// A parsed number, before conversion to the type of its field.
 struct Number(u64);
 
 impl From<Number> for u64 {
@@ -435,7 +435,7 @@ mod tests {
     fn a_scenario_is_read_back_as_it_was() {
         for seed in 1..50 {
             let text = swarm::draw(seed).to_string();
-            let again: Scenario = text.parse().expect("its own text");
+            let again: Scenario = text.parse().expect("a formatted scenario must parse");
             assert_eq!(again.to_string(), text);
         }
     }

@@ -179,7 +179,7 @@ pub struct World {
     /// See [`kontiki::Builder::strict_log_limit`].
     pub(crate) has_strict_log_limit: bool,
     pub(crate) dice: Dice,
-    /// Nanoseconds since the beginning.
+    /// The virtual time, in nanoseconds since the start of the run.
     pub(crate) now: u64,
     heap: BinaryHeap<Reverse<ScheduledEvent>>,
     next_due: u64,
@@ -189,10 +189,10 @@ pub struct World {
     pub(crate) model: ReferenceModel,
     pub(crate) requests: Requests,
     pub(crate) recorder: Rc<RefCell<Recorder>>,
-    /// How many messages were sent: each has a number.
+    /// The number of messages sent, which also numbers them.
     pub(crate) messages: u64,
     time_limit: Option<Duration>,
-    /// The requests behind the committed commands, in the order of the log.
+    /// The request number of each committed command, in log order.
     pub(crate) committed_commands: Vec<u64>,
     /// The capacity of every disk, unless a fault has reduced it.
     pub(crate) disk_capacity: u64,
@@ -329,7 +329,7 @@ impl World {
         world
     }
 
-    /// A machine with an empty disk, for the next member.
+    /// Adds a node with an empty disk, for the next member.
     pub(crate) fn add_node(&mut self) -> NodeId {
         let id = NodeId(u64::try_from(self.nodes.len()).unwrap_or(u64::MAX) + 1);
         let disk = SimDisk::with_seed(self.dice.roll(Stream::Crash, !id.get(), 0));
@@ -649,7 +649,7 @@ fn genesis(nodes: u64) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (NodeId(id), NodeId(id).to_string())))
 }
 
-/// Where a node keeps its log, on its own disk.
+/// The directory of a node's log on its disk.
 pub(crate) fn data_dir(id: NodeId) -> std::path::PathBuf {
     Path::new("/data").join(id.to_string())
 }
@@ -658,7 +658,7 @@ pub(crate) fn place(id: NodeId) -> usize {
     usize::try_from(id.get().saturating_sub(1)).unwrap_or(usize::MAX)
 }
 
-/// Turns a broken invariant into a result.
+/// The result of a check that may find a violation.
 pub(crate) type Checked<T = ()> = Result<T, Violation>;
 
 pub(crate) fn encode(message: &kontiki_raft::Message) -> Bytes {

@@ -3,7 +3,7 @@
 //! `sharded_kv DIR` starts three processes and writes continuously. It then adds a fourth process,
 //! moves a quarter of the replicas to it, and verifies every acknowledged write. With `--kills N`,
 //! it moves them back and forth while it kills and restarts a process N times.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 mod server;
 
@@ -115,7 +115,7 @@ impl Client {
     }
 }
 
-/// Writes until it is told to stop, and then reads everything back. Returns the number of writes.
+/// Writes until it is stopped, and then reads everything back. Returns the number of writes.
 async fn write_and_verify(mut client: Client, writer: u64, stop: Arc<AtomicBool>) -> Result<u64> {
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {

@@ -382,7 +382,7 @@ impl Drop for SequenceGuard {
 }
 
 fn lock(numbers: &Mutex<Numbers>) -> MutexGuard<'_, Numbers> {
-    // Nothing panics while it is held.
+    // No code panics while holding the lock.
     numbers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

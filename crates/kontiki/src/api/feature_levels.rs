@@ -217,7 +217,7 @@ mod tests {
             self.1
         }
 
-        /// A process starts: it asks, and those who run answer.
+        /// Simulates a process start: the member issues a query, and the running members respond.
         fn starts(&mut self, id: u64, level: u64, others: &[(u64, u64)]) {
             let asked = self.says(id, level, 0, true);
             for &(id, level) in [(id, level)].iter().chain(others) {
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!((log.due(), log.0.level(), log.0.require(2)), (None, 2, Ok(())));
     }
 
-    /// It was new, and is stopped to go back, while the others become new.
+    /// An upgraded member is stopped for a downgrade while the other members are upgraded.
     #[test]
     fn a_member_that_is_down_keeps_the_level() {
         let mut log = Log::new(2);
@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(log.due(), Some(2));
     }
 
-    /// What was proposed by a process that is gone may come into the log late.
+    /// A statement proposed by a process that has since exited may be committed late.
     #[test]
     fn what_was_said_before_the_question_is_no_answer() {
         let mut log = Log::new(2);
@@ -276,7 +276,7 @@ mod tests {
         let mut log = Log::new(2);
         log.starts(1, 2, &[(2, 2), (3, 0)]);
         let rest = [NodeId(1), NodeId(2)];
-        assert_eq!(log.0.due(rest), None, "it has not been applied here");
+        assert_eq!(log.0.due(rest), None, "the change is not applied locally");
         log.0.follow(Index(20), rest, 0);
         assert_eq!(log.0.due(rest), None);
         assert!(log.0.owes_answer(NodeId(1)));

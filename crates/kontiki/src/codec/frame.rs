@@ -115,7 +115,7 @@ mod tests {
         for bit in 0..whole.len() * 8 {
             let mut bytes = BytesMut::from(&whole[..]);
             *bytes.get_mut(bit / 8).unwrap() ^= 1 << (bit % 8);
-            // A longer length waits for bytes that never come; everything else is an error.
+            // A larger length leaves the frame incomplete. Any other corruption is an error.
             assert!(!matches!(take_frame(&mut bytes, 1 << 20), Ok(Some(_))), "bit {bit}");
         }
     }
@@ -132,7 +132,7 @@ mod tests {
         let mut buf = BytesMut::with_capacity(64 << 10);
         buf.extend_from_slice(&frame(b"small"));
         let payload = take_frame(&mut buf, 1000).unwrap().unwrap();
-        assert!(buf.try_reclaim(64 << 10), "the next bytes come into the same buffer");
+        assert!(buf.try_reclaim(64 << 10), "the receive buffer must be reusable");
         assert_eq!(payload, b"small"[..]);
     }
 }

@@ -26,7 +26,7 @@ pub fn encode_hashes(hashes: &[AppliedHash], buf: &mut Vec<u8>) {
     }
 }
 
-/// Whether these bytes are hashes, and no message of the protocol.
+/// Whether `bytes` encodes state hashes instead of a Raft message.
 pub(crate) fn is_hashes(bytes: &[u8]) -> bool {
     bytes.starts_with(&[VERSION, tag::APPLIED_HASHES])
 }

@@ -320,7 +320,7 @@ fn put_len(buf: &mut Vec<u8>, len: usize) {
     put(buf, u64::try_from(len).expect("a usize fits in 64 bits"));
 }
 
-/// LEB128: seven bits a byte, the lowest first.
+/// Appends `number` in LEB128: seven bits per byte, least significant first.
 pub(crate) fn put(buf: &mut Vec<u8>, mut number: u64) {
     loop {
         let [low, ..] = number.to_le_bytes();

@@ -1,4 +1,4 @@
-//! When the entries of the log were written, durable, committed and applied at this node.
+//! Records when log entries were written, persisted, committed and applied on this node.
 //!
 //! Times are recorded once per batch. A slow request can be analyzed afterwards without adding
 //! per-request overhead.
@@ -79,7 +79,7 @@ impl Samples {
         self.0.push_back((upto, now));
     }
 
-    /// When this index was reached, if that was not before `since`.
+    /// Returns when `index` was reached, unless that was before `since`.
     pub(crate) fn when(&self, index: Index, since: Timestamp) -> Option<Timestamp> {
         let first = self.0.partition_point(|(upto, _)| *upto < index);
         self.0.range(first..).map(|(_, at)| *at).find(|at| since <= *at)
@@ -110,7 +110,7 @@ mod tests {
             [when(1), when(3), when(4), when(8)],
             [Some(at(10)), Some(at(10)), Some(at(20)), None]
         );
-        assert_eq!(reached.when(Index(2), at(11)), Some(at(20)), "it was another entry before");
+        assert_eq!(reached.when(Index(2), at(11)), Some(at(20)), "the entry was overwritten");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
-/// Tells the recorder of this process.
+/// Registers the descriptions with the current recorder.
 pub(super) fn describe() {
     describe_times();
     describe_waits();

@@ -308,7 +308,7 @@ impl NodeMetrics {
         counter.increment(1);
     }
 
-    /// The transfer of a snapshot to a peer has ended.
+    /// Records the result of a snapshot transfer to a peer.
     pub(crate) fn on_snapshot_sent(&mut self, to: NodeId, is_whole: bool) {
         if is_whole {
             self.snapshots.sent.increment(1);
@@ -403,7 +403,7 @@ fn flag(is_set: bool) -> f64 {
 }
 
 /// Gauges are floats: exact up to 2⁵³.
-#[expect(clippy::cast_precision_loss, reason = "a gauge is looked at, not calculated with")]
+#[expect(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn number(value: u64) -> f64 {
     value as f64
 }
@@ -431,8 +431,8 @@ mod tests {
     use super::*;
     use crate::{Backlog, NodeIdentity};
 
-    /// Remembers what it is told, by name and labels; and the kinds and names that were
-    /// registered, and described.
+    /// A recorder that stores values by name and labels. It also stores the kinds and names of the
+    /// registered and described metrics.
     #[derive(Clone, Debug, Default)]
     struct Notes(Arc<Mutex<Vec<(String, f64)>>>, Arc<Mutex<[BTreeSet<String>; 2]>>);
 
@@ -450,7 +450,7 @@ mod tests {
         }
 
         fn note_help(&self, kind: &str, name: &KeyName, help: &SharedString) {
-            assert!(help.ends_with('.'), "{} is described by a sentence", name.as_str());
+            assert!(help.ends_with('.'), "the help text of {} must be a sentence", name.as_str());
             self.1.lock().unwrap()[1].insert(format!("{kind} {}", name.as_str()));
         }
 
@@ -616,7 +616,7 @@ mod tests {
         assert_eq!(notes.of("kontiki_peer_snapshots_total node=1 peer=2 what=failed"), [1.0]);
     }
 
-    /// Two groups of a program have a node 1 each.
+    /// Two groups in one process can use the same node ID.
     #[test]
     fn the_figures_of_a_group_with_a_name_are_its_own() {
         let notes = Notes::default();
@@ -635,7 +635,7 @@ mod tests {
         assert_eq!(notes.of("kontiki_log_sync_seconds node=1 group=orders"), [0.5]);
     }
 
-    /// What is said of a peer is unsaid when this node does not lead any more, or it is gone.
+    /// A peer's metrics are reset when this node steps down or the peer is removed.
     #[test]
     fn each_peer_has_its_lag_its_round_trip_and_its_lanes() {
         let (node, peer) = (NodeId(1), NodeId(2));
@@ -680,7 +680,7 @@ mod tests {
             let told = notes.of(name).into_iter();
             told.map(|value| (!value.is_nan()).then_some(value)).collect()
         };
-        // What a dead peer lacks is known, and how long it takes to answer is not.
+        // The lag of an unresponsive peer is known, but its round-trip time is not.
         for (name, value, silent) in [
             ("kontiki_follower_lag_entries", 2.0, Some(2.0)),
             ("kontiki_round_trip_seconds", 0.002, None),
@@ -713,7 +713,8 @@ mod tests {
         assert_eq!(registered, described);
     }
 
-    /// The names are an interface: those of the page and those of the code are the same.
+    /// Metric names are a public interface, so the documentation and the code must list the same
+    /// ones.
     #[test]
     fn every_metric_is_documented() {
         let names = |text: &str, quote: char| -> BTreeSet<String> {

@@ -17,7 +17,7 @@ use crate::StateHash;
 /// A node's hashes at one applied index. Members with the same log and state produce the same
 /// hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "a codec that overlooks a field must not compile")]
+#[expect(clippy::exhaustive_structs, reason = "a codec must handle every field")]
 pub struct AppliedHash {
     /// The last applied index.
     pub at: Index,

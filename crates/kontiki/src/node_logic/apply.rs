@@ -27,7 +27,7 @@ pub type WatchFn<S> = Box<dyn FnMut(&S) -> bool + Send>;
 
 /// A job for the state machine. Jobs run in order, and the protocol's limit on unapplied entries
 /// bounds the queue.
-#[expect(clippy::exhaustive_enums, reason = "only this crate and its simulator have a use for it")]
+#[expect(clippy::exhaustive_enums, reason = "only this crate and the simulator use it")]
 pub enum ApplyJob<S> {
     /// Apply entries or restore a snapshot.
     Apply {
@@ -63,7 +63,7 @@ impl<S> fmt::Debug for ApplyJob<S> {
 
 /// The result of an [`ApplyJob`].
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every event")]
 pub enum ApplyEvent<R> {
     /// Entries were applied.
     Applied {
@@ -93,7 +93,7 @@ pub enum ApplyEvent<R> {
 
 /// The result of applying an entry, returned to its proposer.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a reply must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every reply")]
 pub enum Reply<R> {
     /// The state machine's response, which is cached for a duplicate command.
     Response(R),

@@ -33,7 +33,7 @@ const CONFLICT_CALLS: u32 = 5;
 
 /// An action or result of a hash comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
 pub enum Finding {
     /// Hash the current state with [`ApplyJob::Hash`](super::ApplyJob::Hash).
     Hash,
@@ -123,7 +123,7 @@ impl Comparison {
     }
 
     /// Prepares for a period without new entries by dropping the hashes before `applied`. Returns
-    /// whether a [`turn`](Self::turn) is needed to hash that state or to judge new reports.
+    /// whether a [`turn`](Self::turn) is needed to hash that state or to compare new reports.
     pub(super) fn rest_at(&mut self, applied: Index) -> bool {
         let is_new = self.rested_at != applied;
         (self.rested_at, self.applied) = (applied, applied);

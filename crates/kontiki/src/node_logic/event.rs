@@ -8,7 +8,7 @@ use kontiki_raft::{
     WriteTicket,
 };
 
-/// A request ID, assigned by the host and unique within a process. Consecutive IDs are the
+/// A request ID, assigned by the driver and unique within a process. Consecutive IDs are the
 /// cheapest to track.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
@@ -21,7 +21,7 @@ impl RequestId {
 
 /// An input to a [`Replica`](crate::Replica).
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a simulator that overlooks an event must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "the simulator must handle every event")]
 pub enum Event {
     /// A message arrived.
     Message {
@@ -133,11 +133,11 @@ pub enum Event {
     Timeout,
 }
 
-/// An instruction for the host, which can execute it immediately. Writes and applies must keep
+/// An instruction for the driver, which can execute it immediately. Writes and applies must keep
 /// their order. Only messages may be dropped.
 #[derive(Debug)]
 #[must_use = "actions do nothing unless the host executes them"]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
 pub enum Action {
     /// Send a message.
     Send(Envelope),
@@ -161,7 +161,7 @@ pub enum Action {
         /// The entries or snapshot.
         what: Apply,
         /// The entries that belong to local requests, in index order. The state machine's responses
-        /// complete those requests. No [`Action::Answer`] follows unless the host
+        /// complete those requests. No [`Action::Answer`] follows unless the driver
         /// [caches responses](crate::Replica::keep_responses).
         waiters: Vec<(Index, RequestId)>,
     },
@@ -203,7 +203,7 @@ pub enum Action {
 /// The outcome of a request.
 #[doc(alias("Response", "Outcome"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an answer must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every answer")]
 pub enum Answer {
     /// The read can now be served from the local state machine.
     ReadReady {
@@ -224,7 +224,7 @@ pub enum Answer {
         /// The overwritten entry.
         at: EntryId,
     },
-    /// The proposal may have been applied, or may be applied later. A host that
+    /// The proposal may have been applied, or may be applied later. A driver that
     /// [caches responses](crate::Replica::keep_responses) may have its response.
     Unknown {
         /// The proposal's entry, if known.

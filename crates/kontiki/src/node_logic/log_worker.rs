@@ -14,7 +14,7 @@ use crate::{LogFailure, LogWriter, Upkeep, targets};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a job must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every job")]
 pub enum LogJob {
     /// Write a batch.
     Write(LogWrite),
@@ -26,7 +26,7 @@ pub enum LogJob {
 
 /// The result of a [`LogJob`].
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every event")]
 pub enum LogEvent {
     /// Writes are durable.
     Persisted {
@@ -56,7 +56,7 @@ pub enum LogEvent {
 
 /// The next step for the caller of [`LogWorker::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
 pub enum LogNext {
     /// Wait for a job.
     Wait,
@@ -299,7 +299,7 @@ impl<L: LogWriter> LogWorker<L> {
 
 /// The next step for the caller of [`upkeep_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
 pub enum UpkeepNext {
     /// More work remains.
     Again,

@@ -30,21 +30,21 @@ use crate::{
     StateMachine, node_logic::unclaimed::Unclaimed,
 };
 
-/// Stored reads that are under way. A follower has a few at a time; when there are more, it asks
-/// again.
+/// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
+/// Reads beyond the limit are retried later.
 const STORED_READS_MAX: usize = 64;
 
-/// The states of the members are compared this often.
+/// The interval between state hash comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An instruction for the host, which can execute it immediately. Each worker's jobs must keep
+/// An instruction for the driver, which can execute it immediately. Each worker's jobs must keep
 /// their order. Only messages may be dropped. `W` is the reply handle of a request.
 ///
 /// Report job results with [`Node::on_log`], [`on_apply`](Node::on_apply),
 /// [`on_stored`](Node::on_stored) and [`on_snapshot`](Node::on_snapshot), and transfer results with
 /// [`Event::SnapshotSent`]. No actions follow `Stop`.
 #[must_use = "actions do nothing unless the host executes them"]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an action must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
 pub enum NodeAction<S: StateMachine, W> {
     Send(Envelope),
     Log(LogJob),
@@ -85,7 +85,7 @@ pub enum NodeAction<S: StateMachine, W> {
 
 /// The timeouts and limits of a [`Node`].
 #[derive(Clone, Copy, Debug)]
-#[expect(clippy::exhaustive_structs, reason = "only the simulator has a use for it, too")]
+#[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
 pub struct NodeSettings {
     /// The request timeout.
     pub request_timeout: Duration,
@@ -114,40 +114,40 @@ pub(crate) enum PurgeUrgency {
 pub struct Node<S: StateMachine, W> {
     replica: Replica,
     settings: NodeSettings,
-    /// Every request that has no answer yet.
+    /// The pending requests.
     waiters: SequenceMap<RequestId, Waiter<S, W>>,
     next_request: u64,
-    /// What the state machine said to entries that may be those of requests here.
+    /// Cached responses to entries that may belong to forwarded proposals.
     unclaimed: Unclaimed<Reply<S::Response>>,
     promotions: Promotions,
     scheduler: SnapshotScheduler<W>,
-    /// Whether the other members have come to the same state …
+    /// Detects divergence from the other members.
     comparison: Comparison,
-    /// … which is looked at then.
+    /// The time of the next state hash comparison.
     compare_at: Timestamp,
-    /// The state machine has applied the log up to here …
+    /// The last index that the state machine has applied.
     applied_index: Index,
-    /// … and will still know it up to here after power loss.
+    /// The last applied index that the state machine has made durable.
     machine_durable: Index,
     soft_state: SoftState,
-    /// Each read that waits for the state machine holds a clone.
+    /// Counts the reads queued for the state machine. Each holds a clone.
     read_room: Arc<()>,
-    /// Old entries that are being read, for so many messages.
+    /// The number of [`StoredRead`]s in flight.
     stored_reads: usize,
-    /// The leadership is being handed over, until then at most.
+    /// The deadline for the leadership transfer during a graceful shutdown.
     stop_at: Option<Timestamp>,
     fault: Option<Fault>,
-    /// The replica was told something since it was polled.
+    /// The replica has received input since the last poll.
     is_poll_due: bool,
-    /// To be given out by the next poll.
+    /// The actions that the next poll returns.
     actions: Vec<NodeAction<S, W>>,
-    /// Empty between two polls.
+    /// A reusable buffer, which is empty between polls.
     replica_actions: Vec<Action>,
     /// Set only by the simulator.
     pub(crate) observer: Option<Observer>,
 }
 
-/// Who waits for an answer.
+/// The recipient of a request's outcome.
 enum Waiter<S, W> {
     Host(W),
     Read(ReadFn<S>),
@@ -324,7 +324,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Gives the host access to quiescence and throttling, which need no request tracking.
+    /// Gives the driver access to quiescence and throttling, which need no request tracking.
     pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
         self.is_poll_due = true;
         self.replica.core_mut()
@@ -410,7 +410,7 @@ impl<S: StateMachine, W> Node<S, W> {
                 if let Some(ticket) = ticket {
                     self.handle(now, Event::WriteFailed(ticket));
                 }
-                // What was to be said before that is not said any more (pitfall D4).
+                // Drop the messages that were queued before the failure (pitfall D4).
                 self.actions.retain(|action| !matches!(action, NodeAction::Send(_)));
                 self.fail(Fault::Log(error.into()));
             }
@@ -471,7 +471,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.tell_applied(now);
     }
 
-    /// The state machine has applied the log up to here.
+    /// Records that the state machine has applied the log up to `upto`.
     fn note_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         self.applied_index = upto;
         self.machine_durable = durable;
@@ -487,7 +487,8 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// What a snapshot holds survives power loss as well.
+    /// Reports the applied and durable indexes to the replica. Entries that a snapshot covers count
+    /// as durable.
     fn tell_applied(&mut self, now: Timestamp) {
         let durable = self.machine_durable.max(self.scheduler.durable_index());
         self.handle(now, Event::Applied { upto: self.applied_index, durable });
@@ -503,7 +504,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         if let Some(Contradiction { leader, committed, theirs, .. }) = self.replica.contradiction()
         {
-            // Nothing is answered out of a state that the others do not have.
+            // The state has diverged from the cluster's, so no response may be based on it.
             self.actions.clear();
             self.fail(Fault::Contradicted { leader, committed, theirs });
             return actions.extend(self.fault.take().map(NodeAction::Stop));
@@ -533,7 +534,7 @@ impl<S: StateMachine, W> Node<S, W> {
         actions.append(&mut self.actions);
     }
 
-    /// Has its host do what the replica asks for.
+    /// Translates an action of the replica into one for the driver.
     fn take(&mut self, now: Timestamp, action: Action) {
         self.actions.push(match action {
             Action::Send(envelope) => NodeAction::Send(envelope),
@@ -566,7 +567,7 @@ impl<S: StateMachine, W> Node<S, W> {
         });
     }
 
-    /// Has its host do what the scheduler of snapshots says.
+    /// Translates the snapshot scheduler's pending orders into actions for the driver.
     fn take_orders(&mut self, now: Timestamp) {
         for order in self.scheduler.take_orders() {
             self.actions.push(match order {
@@ -586,7 +587,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// The state machine has answered a request, which may have been given up before.
+    /// Delivers the state machine's response, unless the request has already timed out.
     fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
         if let Some(Waiter::Host(waiter)) = self.waiters.remove(id) {
             self.actions.push(NodeAction::Respond { id, waiter, at, reply });
@@ -615,12 +616,12 @@ impl<S: StateMachine, W> Node<S, W> {
                 serve(Err(ReadError::Rejected(why)));
             }
             (Some(Waiter::Read(_)), answer) => {
-                unreachable!("a read was answered as a proposal: {answer:?}")
+                unreachable!("a read completed with the outcome of a proposal: {answer:?}")
             }
         }
     }
 
-    /// Answers the changes of members for which nothing is left to be done, or no time.
+    /// Completes the membership changes whose promotions have finished or timed out.
     fn settle_promotions(&mut self, now: Timestamp) {
         if self.promotions.is_empty() {
             return;
@@ -638,7 +639,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Has a read run by the state machine, if not too many wait for it already.
+    /// Queues a read for the state machine, or rejects it if the queue is full.
     fn submit_read(&mut self, serve: ReadFn<S>) {
         let waiting = Arc::strong_count(&self.read_room) - 1;
         if self.settings.reads_max <= waiting {
@@ -651,7 +652,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }))));
     }
 
-    /// Compares the state with that of the other members, if it is time to.
+    /// Runs the state hash comparison if it is due.
     fn maybe_compare(&mut self, now: Timestamp) {
         // A quiescent node has no timer. It hashes its final state, and compares on each report.
         let is_due = match self.replica.is_quiescent() {
@@ -672,8 +673,8 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Stops when there is another leader. To step down is not enough: the vote of this node
-    /// may be the one that makes the other one leader.
+    /// Completes a graceful shutdown once another node is the leader or the deadline has passed.
+    /// Stepping down is not enough, because the successor may need this node's vote.
     fn maybe_stop(&mut self, now: Timestamp) {
         let is_handed_over =
             self.soft_state.leader.is_some_and(|leader| leader != self.replica.id());

@@ -1,4 +1,5 @@
-//! Lets the simulator's checkers follow a [`Node`](super::Node) that runs on a production host.
+//! Lets the simulator's checkers follow a [`Node`](super::Node) that runs on a
+//! [`Host`](crate::Host).
 
 use kontiki_raft::{Apply, Envelope, SoftState, Status};
 

@@ -36,9 +36,9 @@ pub struct Replica {
     term_bound: Vec<(RequestId, Term)>,
     /// Returned by the next poll.
     answers: Answers,
-    /// The membership at the applied index has not been reported to the host yet.
+    /// The membership at the applied index has not been reported to the driver yet.
     lacks_membership: bool,
-    /// The leader, as far as the core knows.
+    /// The leader known to the core.
     leader: Option<NodeId>,
     /// Last index dispatched to the state machine.
     handed_index: Index,
@@ -100,19 +100,19 @@ impl Replica {
         })
     }
 
-    /// Declares that the host caches responses to entries that may belong to forwarded proposals.
+    /// Declares that the driver caches responses to entries that may belong to forwarded proposals.
     ///
     /// A follower can apply an entry before the leader's reply matches it to a local proposal. By
     /// default, that proposal completes with [`Answer::Unknown`] even though it was applied. After
     /// this call:
     ///
     /// - [`Action::Apply`] lists [`RequestId::UNCLAIMED`] as the waiter of each candidate entry.
-    ///   The host caches the response by entry ID while [`has_forwarded`](Self::has_forwarded) is
+    ///   The driver caches the response by entry ID while [`has_forwarded`](Self::has_forwarded) is
     ///   true.
-    /// - If [`Answer::Unknown`] refers to an entry with a cached response, the host returns that
+    /// - If [`Answer::Unknown`] refers to an entry with a cached response, the driver returns that
     ///   response.
     /// - A request can time out while its entry is being applied. It then completes with
-    ///   [`Answer::Unknown`], and the host discards the later response.
+    ///   [`Answer::Unknown`], and the driver discards the later response.
     #[doc(alias = "cache_responses")]
     pub fn keep_responses(&mut self) {
         self.requests.keeps_responses = true;
@@ -371,7 +371,7 @@ impl Replica {
     fn on_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         assert!(
             upto <= self.handed_index,
-            "only what was handed out is applied: {upto} of {}",
+            "applied index {upto} exceeds the dispatched index {}",
             self.handed_index
         );
         self.applied_index = self.applied_index.max(upto);
@@ -507,7 +507,7 @@ impl Replica {
         };
         assert!(
             first == self.handed_index.next() && first <= last,
-            "entries are applied once each and in order: {first} to {last} after {}",
+            "entries must be applied once and in order: {first} to {last} after {}",
             self.handed_index
         );
         self.handed_index = last;
@@ -526,7 +526,7 @@ impl Replica {
     fn on_apply_snapshot(&mut self, meta: &SnapshotMeta) {
         assert!(
             self.handed_index < meta.last.index,
-            "a snapshot is newer than what was applied: {} after {}",
+            "a snapshot must be newer than the applied index: {} after {}",
             meta.last,
             self.handed_index
         );

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A follower may apply an entry before the leader's reply matches it to a request. The request
-//! then moves from submitted to *overtaken*, and the host supplies the cached response.
+//! then moves from submitted to *overtaken*, and the driver supplies the cached response.
 //!
 //! A membership change follows the same states. It completes when its own entry, or the entry that
 //! leaves the joint membership, is about to be applied.
@@ -44,14 +44,14 @@ pub(crate) struct Requests {
     appended: SequenceMap<(Index, Term), RequestId>,
     /// Membership changes whose first step is committed, keyed by its index.
     changing: BTreeSet<(Index, RequestId)>,
-    /// Reads that need the state machine to have applied an index.
+    /// Confirmed reads, keyed by the index that must be applied first.
     ready: BTreeSet<(Index, RequestId)>,
-    /// Commands that are not in a log yet, in bytes.
+    /// The total size of the commands that are not appended yet.
     command_bytes: usize,
     /// Number of pending reads.
     read_count: usize,
-    /// See [`Replica::keep_responses`](crate::Replica::keep_responses). If not, a proposal is
-    /// forgotten here when its entry is handed to the state machine.
+    /// See [`Replica::keep_responses`](crate::Replica::keep_responses). If unset, a proposal is no
+    /// longer tracked once its entry is dispatched to the state machine.
     pub(crate) keeps_responses: bool,
 }
 
@@ -99,13 +99,13 @@ enum Stage {
     Waiting(Rejection),
     /// Appended with this entry ID.
     Appended(EntryId),
-    /// Dispatched to the state machine, whose response the host delivers.
+    /// Dispatched to the state machine, whose response the driver delivers.
     Applying(EntryId),
     /// Dispatched to the state machine before the entry was matched to this request.
     Overtaken(EntryId),
     /// The first step of the membership change is committed at this entry.
     Changing(EntryId),
-    /// May be served when this is applied.
+    /// The read can be served once this index is applied.
     Ready(Index),
 }
 
@@ -153,7 +153,7 @@ impl Requests {
         self.read_count += usize::from(matches!(what, Operation::Read(_)));
         let stage = self.submitted(id, &what, here);
         let earlier = self.open.insert(id, Request { deadline, what, stage });
-        assert!(earlier.is_none(), "a request has a number of its own: {id:?} is used twice");
+        assert!(earlier.is_none(), "duplicate request ID {id:?}");
     }
 
     /// Resubmits all waiting requests, oldest first.
@@ -209,7 +209,7 @@ impl Requests {
     }
 
     /// Handles a request whose entry was dispatched before it was matched. The outcome of a
-    /// membership change is known. That of a proposal is known only if the host cached the
+    /// membership change is known. That of a proposal is known only if the driver cached the
     /// response.
     pub(crate) fn on_overtaken(
         &mut self,

@@ -49,7 +49,7 @@ impl fmt::Display for SessionId {
 ///
 /// Only [`SessionTable`] decodes kind 4.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "whoever applies sessions must decide about each kind")]
+#[expect(clippy::exhaustive_enums, reason = "a caller must handle every operation")]
 pub enum SessionCommand {
     /// Opens a session.
     Open,
@@ -173,7 +173,7 @@ impl Default for SessionLimits {
 /// The result of applying a session entry to the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a fresh command must be applied"]
-#[expect(clippy::exhaustive_enums, reason = "whoever applies sessions must decide about each")]
+#[expect(clippy::exhaustive_enums, reason = "a caller must handle every variant")]
 pub enum SessionStep {
     /// A session was opened.
     Opened(SessionId),

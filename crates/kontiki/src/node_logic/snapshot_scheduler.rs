@@ -1,9 +1,9 @@
-//! When snapshots are made, and who gets them.
+//! Decides when to create snapshots, and which one to send to a follower.
 //!
-//! A state machine in memory is saved after so many bytes of log, for only what a snapshot holds
-//! may be purged. One that keeps its state on disk needs none for itself: it is saved when a
-//! follower needs entries that are purged. One snapshot is written at a time, and the newest
-//! serves everyone.
+//! An in-memory state machine is snapshotted after a configured number of log bytes, because only
+//! entries that a snapshot covers can be purged. A persistent state machine does not need snapshots
+//! to recover. It is snapshotted when a follower needs purged entries. At most one snapshot is
+//! written at a time, and the latest one serves all requests.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -11,9 +11,13 @@ use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Timestamp};
 
 use crate::SnapshotError;
 
-/// What is to be done: freeze the state and write it to a file, of which
-/// [`SnapshotScheduler::on_written`] hears; send the snapshot that ends at `last`; say that there is
-/// none to be sent; answer `R`, who has asked for one by hand.
+/// An instruction from the scheduler:
+///
+/// - `Take`: capture the state, write it to a file, and report the result with
+///   [`SnapshotScheduler::on_written`].
+/// - `Send`: send the snapshot that ends at `last`.
+/// - `NotSent`: report that no snapshot is available for the follower.
+/// - `Answer`: complete a manual snapshot request.
 #[derive(Debug)]
 pub(super) enum SnapshotOrder<R> {
     Take,
@@ -22,7 +26,7 @@ pub(super) enum SnapshotOrder<R> {
     Answer { reply: R, result: Result<SnapshotMeta, SnapshotError> },
 }
 
-/// A follower that waits for a snapshot that is not there yet.
+/// A follower that is waiting for a snapshot to be created.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
     to: NodeId,
@@ -30,40 +34,41 @@ struct Wanted {
     at_least: Index,
 }
 
-/// Decides when a snapshot is made, and which one a follower is sent.
+/// Schedules snapshot creation and selects the snapshots to send.
 #[derive(Debug)]
 pub(super) struct SnapshotScheduler<R> {
-    /// There is a place for them.
+    /// Whether snapshot storage is available.
     can_save: bool,
-    /// The state machine is saved after so many bytes. `None` if it saves itself.
+    /// The applied bytes that trigger a snapshot. `None` for a persistent state machine.
     after_bytes: Option<u64>,
     newest: Option<SnapshotMeta>,
     is_writing: bool,
-    /// Bytes of log that were applied since the last one was begun.
+    /// The log bytes applied since the last snapshot was started.
     applied_bytes: u64,
     applied_index: Index,
-    /// After a failure there is none of itself before this.
+    /// The earliest time for an automatic snapshot after a failure.
     not_before: Timestamp,
     wanted: Vec<Wanted>,
-    /// Each with the index that it must reach.
+    /// Pending manual requests, each with the index that its snapshot must cover.
     asked: Vec<(Index, R)>,
     orders: Vec<SnapshotOrder<R>>,
-    /// The newest one that was received from a leader. It counts when the state machine is there.
+    /// The latest snapshot received from a leader. It becomes usable once the state machine has
+    /// reached its last entry.
     received: Option<SnapshotMeta>,
     /// The received snapshots that the durable log or the state machine has not reached.
     unsettled: Vec<Index>,
 }
 
-/// A snapshot that could not be written is tried again after this time, if nobody asks for it:
-/// most likely the disk is full, and each attempt writes a lot.
+/// The backoff before a failed snapshot is retried automatically. The likely cause is a full disk,
+/// and each attempt writes a lot of data.
 const RETRY: Duration = Duration::from_secs(30);
 
 /// The delay after a failure if a shared log waits for the snapshot to free space.
 const COVER_RETRY: Duration = Duration::from_secs(5);
 
 impl<R> SnapshotScheduler<R> {
-    /// `can_save`: there is a place for snapshots. `after_bytes`: the state machine is saved after so
-    /// much log, or saves itself. `newest` is durable, and the state machine is at `applied_index`.
+    /// Creates a scheduler. `newest` is the latest durable snapshot, and `applied_index` is the
+    /// state machine's position. The other arguments set the fields of the same name.
     pub(super) fn new(
         can_save: bool,
         after_bytes: Option<u64>,
@@ -86,17 +91,17 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// What is to be done since the last call.
+    /// Returns the orders issued since the last call.
     pub(super) fn take_orders(&mut self) -> Vec<SnapshotOrder<R>> {
         std::mem::take(&mut self.orders)
     }
 
-    /// A snapshot is durable up to here.
+    /// Returns the last index that a durable snapshot covers.
     pub(super) fn durable_index(&self) -> Index {
         self.newest.as_ref().map_or(Index::ZERO, |meta| meta.last.index)
     }
 
-    /// Entries were applied.
+    /// Records applied entries, and starts a snapshot if one is due.
     pub(super) fn on_applied(&mut self, now: Timestamp, upto: Index, bytes: u64) {
         self.applied_index = self.applied_index.max(upto);
         self.applied_bytes += bytes;
@@ -106,7 +111,7 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// The state machine has taken the place of its state by that of a received snapshot.
+    /// Records that the state machine has restored a received snapshot.
     pub(super) fn on_restored(&mut self, meta: &SnapshotMeta) {
         self.applied_index = self.applied_index.max(meta.last.index);
         self.applied_bytes = 0;
@@ -144,7 +149,8 @@ impl<R> SnapshotScheduler<R> {
         self.unsettled.iter().copied().filter(|&last| applied < last).fold(durable, Index::min)
     }
 
-    /// The state machine may have come by its log to where a received snapshot ends.
+    /// Adopts the received snapshot if the state machine has reached its last entry by applying the
+    /// log.
     fn take_received(&mut self) {
         let applied_index = self.applied_index;
         if let Some(meta) = self.received.take_if(|meta| meta.last.index <= applied_index) {
@@ -152,7 +158,7 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// A follower needs a snapshot.
+    /// Handles a follower's need for a snapshot that covers `at_least`.
     pub(super) fn send(&mut self, to: NodeId, session: Session, at_least: Index) {
         self.take_received();
         match &self.newest {
@@ -167,14 +173,14 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// A follower does not need its snapshot any more. Whether it was still to be begun.
+    /// Cancels a follower's request. Returns `true` if its transfer had not started yet.
     pub(super) fn cancel(&mut self, to: NodeId, session: Session) -> bool {
         let before = self.wanted.len();
         self.wanted.retain(|wanted| (wanted.to, wanted.session) != (to, session));
         self.wanted.len() < before
     }
 
-    /// Somebody wants a snapshot of what is applied now.
+    /// Handles a manual request for a snapshot of the applied state.
     pub(super) fn ask(&mut self, reply: R) {
         self.take_received();
         match &self.newest {
@@ -183,7 +189,7 @@ impl<R> SnapshotScheduler<R> {
                 self.orders.push(SnapshotOrder::Answer { reply, result });
             }
             _ if self.can_save && self.applied_index == Index::ZERO => {
-                // To try would fail, and put off those that are due.
+                // An attempt would fail, and its backoff would delay automatic snapshots.
                 let result = Err(SnapshotError::Empty);
                 self.orders.push(SnapshotOrder::Answer { reply, result });
             }
@@ -212,14 +218,14 @@ impl<R> SnapshotScheduler<R> {
         self.after_bytes.is_some()
     }
 
-    /// The snapshot that was taken is durable, or there is none.
+    /// Handles the result of writing a snapshot.
     pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;
         match result {
             Ok(meta) => {
                 self.on_newer(&meta);
-                // What was applied meanwhile may be enough for another: if nothing more comes,
-                // nobody else will notice.
+                // The entries applied in the meantime may have reached the threshold. Check now,
+                // because no further entries may arrive to trigger the check.
                 let is_due = self.after_bytes.is_some_and(|after| after <= self.applied_bytes);
                 if is_due || !self.wanted.is_empty() || !self.asked.is_empty() {
                     self.take();
@@ -240,7 +246,7 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
-    /// There is a new snapshot: whoever waited for one like it gets it.
+    /// Records a new snapshot, and serves the followers and manual requests that it satisfies.
     fn on_newer(&mut self, meta: &SnapshotMeta) {
         let last = meta.last;
         self.keep(meta.clone());
@@ -291,7 +297,7 @@ mod tests {
         SnapshotScheduler::new(true, after_bytes, None, Index(0))
     }
 
-    /// What comes of this alone.
+    /// Returns only the orders that `f` causes.
     fn orders(scheduler: &mut Scheduler, f: impl FnOnce(&mut Scheduler)) -> Vec<Order> {
         scheduler.take_orders();
         f(scheduler);
@@ -306,7 +312,7 @@ mod tests {
         let due = orders(&mut scheduler, |it| it.on_applied(now, Index(2), 1));
         assert!(matches!(due[..], [Order::Take]), "{due:?}");
         assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(3), 500)).is_empty());
-        // What came meanwhile is enough for another, even if nothing more comes.
+        // The entries applied during the write trigger another snapshot, even if no more follow.
         let due = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(2))));
         assert!(matches!(due[..], [Order::Take]), "{due:?}");
         assert_eq!(scheduler.durable_index(), Index(2));
@@ -322,7 +328,7 @@ mod tests {
         let sent = orders(&mut scheduler, |it| it.send(to, session, Index(5)));
         assert!(matches!(sent[..], [Order::Take]), "{sent:?}");
         let sent = orders(&mut scheduler, |it| it.send(NodeId(3), session, Index(9)));
-        assert!(sent.is_empty(), "the same one serves both");
+        assert!(sent.is_empty(), "one snapshot serves both requests");
         let sent = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(9))));
         assert!(matches!(sent[..], [Order::Send { .. }, Order::Send { .. }]), "{sent:?}");
         let sent = orders(&mut scheduler, |it| it.send(to, session, Index(9)));
@@ -341,7 +347,7 @@ mod tests {
         assert!(orders(&mut scheduler, |it| it.send(to, session, Index(8))).is_empty());
         let next = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(5))));
         assert!(matches!(next[..], [Order::Answer { .. }, Order::Take]), "{next:?}");
-        assert!(answer.try_recv().is_err(), "the host tells it");
+        assert!(answer.try_recv().is_err(), "the driver sends the reply");
         let sent = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(8))));
         assert!(matches!(sent[..], [Order::Send { .. }]), "{sent:?}");
     }

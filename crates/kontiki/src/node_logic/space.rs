@@ -2,7 +2,7 @@
 
 /// A component that can report a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "each has its place in `SpaceSources`")]
+#[expect(clippy::exhaustive_enums, reason = "`SpaceSources` tracks every variant")]
 pub enum SpaceSource {
     /// The log cannot write entries.
     Log,

@@ -9,7 +9,7 @@ use crate::{LogFailure, LogReader, targets, with_causes};
 
 /// A range of entries to read, and the message that will carry them.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_structs, reason = "only the simulator has a use for it, too")]
+#[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
 pub struct StoredRead {
     pub envelope: Envelope,
     pub range: RangeInclusive<Index>,
@@ -20,7 +20,7 @@ pub struct StoredRead {
 
 /// The result of a [`StoredRead`]: the completed message, or the reason for the failure.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an event must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every event")]
 pub enum StoredEvent {
     Send(Envelope),
     Unavailable { to: NodeId, session: Session, why: Unavailable },

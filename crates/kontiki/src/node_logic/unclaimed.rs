@@ -25,7 +25,7 @@ impl<R> Unclaimed<R> {
         Self(BTreeMap::new())
     }
 
-    /// Keeps a response until `deadline`: the requests that may claim it have ended by then.
+    /// Caches a response until `deadline`, by which time any request that could claim it has ended.
     pub(crate) fn keep(&mut self, deadline: Timestamp, at: EntryId, response: R) {
         self.0.insert((at.index, at.term), (deadline, response));
         if RESPONSES_MAX < self.0.len() {
@@ -33,7 +33,7 @@ impl<R> Unclaimed<R> {
         }
     }
 
-    /// The response to the entry at `at`, if it was kept.
+    /// Removes and returns the cached response to the entry `at`.
     pub(crate) fn take(&mut self, at: EntryId) -> Option<R> {
         self.0.remove(&(at.index, at.term)).map(|(_, response)| response)
     }
@@ -70,7 +70,7 @@ mod tests {
         }
         assert_eq!(unclaimed.take(at(0)), None);
         assert_eq!(unclaimed.take(at(1)), Some(1));
-        assert_eq!(unclaimed.take(at(1)), None, "an entry answers one client");
+        assert_eq!(unclaimed.take(at(1)), None, "a response can be claimed only once");
         assert_eq!(unclaimed.take(at(RESPONSES_MAX)), Some(RESPONSES_MAX));
     }
 

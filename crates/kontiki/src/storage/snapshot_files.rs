@@ -9,7 +9,7 @@ use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStor
 
 /// A [`SnapshotStore`] backed by the `snapshot` subdirectory of the data directory.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_structs, reason = "the simulator makes it from its own files")]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
 pub struct DirSnapshots(pub kontiki_log::Snapshots);
 
 impl SnapshotStore for DirSnapshots {

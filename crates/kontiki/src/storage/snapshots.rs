@@ -45,7 +45,7 @@ impl<R> Copy for SessionCodec<R> {}
 
 impl<R: SessionResponse> SessionCodec<R> {
     /// Creates a codec from the [`SessionResponse`] implementation.
-    #[expect(clippy::new_without_default, reason = "nobody has a use for a default")]
+    #[expect(clippy::new_without_default, reason = "no caller needs a default")]
     #[must_use]
     pub fn new() -> Self {
         Self { to_bytes: R::to_bytes, from_bytes: R::from_bytes }
@@ -95,7 +95,7 @@ impl<R> Sessions<R> {
 pub struct Frozen<W> {
     /// The snapshot's metadata.
     pub meta: SnapshotMeta,
-    /// The table of sessions, encoded. Empty if there is none.
+    /// The encoded session table. Empty if sessions are disabled.
     pub(crate) sessions: Vec<u8>,
     pub(crate) state: W,
 }
@@ -147,7 +147,7 @@ pub(crate) fn write<W: SnapshotWriter>(
 /// Buffer size for coalescing the state machine's small writes.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Replaces the state of `machine`, and of its sessions, by that of a snapshot.
+/// Restores `machine` and its session table from a snapshot.
 pub(crate) fn restore<S: StateMachine>(
     machine: &mut S,
     sessions: Option<&mut Sessions<S::Response>>,

@@ -213,7 +213,7 @@ enum Registry {
 
 /// The result of [`KnownStores::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a transport that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a transport must handle every variant")]
 pub enum StoreCheck {
     /// The store ID matches, or the peer is new.
     Same,

@@ -43,7 +43,7 @@ pub struct SnapshotOffer {
 
 /// A store's response to a snapshot offer.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a transport that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a transport must handle every variant")]
 pub enum Reception {
     /// The store already has a verified, durable copy.
     Here,

@@ -95,8 +95,8 @@ impl<A: Application> Raft<Typed<A>> {
     ///
     /// # Errors
     ///
-    /// After an error, the command is applied at most once. [`ExecuteError::retry`] tells whether it
-    /// may have been applied.
+    /// After an error, the command is applied at most once. [`ExecuteError::retry`] reports whether
+    /// it may have been applied.
     ///
     /// # Cancel safety
     ///
@@ -223,8 +223,8 @@ impl<A: Application> Leadership<Typed<A>> {
     ///
     /// # Errors
     ///
-    /// Fails if the leadership has ended. [`ExecuteError::retry`] tells whether the command may have
-    /// been applied.
+    /// Fails if the leadership has ended. [`ExecuteError::retry`] reports whether the command may
+    /// have been applied.
     ///
     /// # Cancel safety
     ///

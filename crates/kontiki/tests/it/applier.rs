@@ -1,4 +1,4 @@
-//! The worker around the state machine, driven step by step: no thread, no clock.
+//! Tests the apply worker step by step, without threads or clocks.
 
 use std::{ops::RangeInclusive, sync::Arc, sync::atomic::Ordering, time::Duration};
 
@@ -12,7 +12,7 @@ use kontiki_raft::Apply;
 
 use crate::faults::Durable;
 
-/// Nothing here reads old entries.
+/// A log reader for tests that read no stored entries.
 #[derive(Debug)]
 struct NoLog;
 
@@ -42,7 +42,8 @@ fn entries(range: RangeInclusive<u64>) -> ApplyJob<Durable> {
     ApplyJob::Apply { what: Apply::Entries(range.map(command).collect()), waiters: Vec::new() }
 }
 
-/// Five entries are applied and saved; another node is sent the snapshot, and has no space.
+/// One node applies five entries and takes a snapshot. Another node receives the snapshot while its
+/// disk is full.
 #[test]
 fn a_snapshot_without_space_waits_and_what_follows_waits_behind_it() {
     let (dir, mut events) = (tempfile::tempdir().unwrap(), Vec::new());
@@ -66,7 +67,7 @@ fn a_snapshot_without_space_waits_and_what_follows_waits_behind_it() {
     target.flush(&mut events);
     assert!(events.is_empty(), "{events:?}");
     assert!(target.is_storage_full());
-    // Reads go on, of the state that was.
+    // Reads are still served from the old state.
     let (tell, told) = std::sync::mpsc::channel();
     let read = move |machine: Result<&Durable, _>| {
         tell.send(machine.map(|machine| machine.0.lock().unwrap().1.len())).unwrap();
@@ -90,7 +91,7 @@ fn a_snapshot_without_space_waits_and_what_follows_waits_behind_it() {
     assert_eq!((target.retry_after(), machine.0.lock().unwrap().1.len()), (None, 7));
 }
 
-/// Who the members are comes with an entry, with a snapshot, or from a repaired log.
+/// The membership is learned from an entry, a snapshot or a repaired log.
 #[test]
 fn a_state_whose_members_are_not_known_is_not_saved() {
     let (dir, mut events) = (tempfile::tempdir().unwrap(), Vec::new());
@@ -109,7 +110,7 @@ fn a_state_whose_members_are_not_known_is_not_saved() {
     applier.step(ApplyJob::Membership(EntryId::new(1, 1), members(4)), &mut events);
     applier.step(ApplyJob::Freeze, &mut events);
     assert_eq!(applier.take_frozen().unwrap().meta.membership, members(4));
-    // What was applied since is newer than what the log tells late.
+    // A late report from the log must not replace a newer applied membership.
     applier.step(ApplyJob::Membership(EntryId::ZERO, members(3)), &mut events);
     assert_eq!(applier.position().membership, Some(members(4)));
 }

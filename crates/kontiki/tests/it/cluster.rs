@@ -44,7 +44,7 @@ async fn a_leader_that_is_killed_is_replaced_and_catches_up_when_it_is_back() {
     assert_eq!(count, 3);
 }
 
-/// What a leader takes that nobody hears gives way to what the others decide.
+/// The entries that a partitioned leader appends are overwritten by those of the new leader.
 #[tokio::test]
 async fn a_leader_that_is_cut_off_is_replaced_and_its_last_entries_are_cut() {
     let cluster = Cluster::new(3);

@@ -1,4 +1,4 @@
-//! The peers' codec: what is encoded decodes to itself, and nothing else does any harm.
+//! Tests that peer messages round-trip, and that invalid input is rejected safely.
 
 use std::sync::Arc;
 
@@ -222,15 +222,15 @@ proptest! {
         prop_assert_eq!(decode(encoded(&message)), Ok(message));
     }
 
-    /// Pitfall D15.
-    /// Queues are bounded by what messages take, frames by what they are encoded to.
+    /// Pitfall D15. Queue limits use the estimated size of a message, and frame limits its encoded
+    /// size.
     #[test]
     fn what_a_message_takes_is_not_far_below_its_encoded_size(message in message()) {
         let (bytes, taken) = (encoded(&message).len(), message_bytes(&message));
-        prop_assert!(bytes <= 2 * taken, "{bytes} bytes take {taken}");
+        prop_assert!(bytes <= 2 * taken, "encoded size {bytes}, estimated size {taken}");
     }
 
-    /// For transports that carry snapshots themselves.
+    /// Custom transports use this encoding to transfer snapshots.
     #[test]
     fn an_offer_of_a_snapshot_decodes_to_itself_and_a_part_of_it_to_nothing(
         (last, membership, checksum) in (entry_id(), membership(), any::<u32>()),
@@ -247,7 +247,7 @@ proptest! {
         prop_assert_eq!(decode_offer(encoded), Ok(offer));
     }
 
-    /// A length that its chunks cannot have: nobody is to reserve room for it.
+    /// A size that is inconsistent with the chunk count is rejected before any space is reserved.
     #[test]
     fn an_impossible_offer_is_refused(chunk_count in 0..100u64) {
         let meta = SnapshotMeta { last: EntryId::ZERO, membership: Arc::default() };
@@ -259,12 +259,13 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_do_no_harm(bytes in vec(any::<u8>(), 0..300)) {
-        // The result does not matter; that there is one does.
+        // Any result is acceptable, as long as decoding does not panic.
         drop(decode(bytes.clone().into()));
         drop(decode_offer(bytes.into()));
     }
 
-    /// Arbitrary bytes rarely get beyond the first few; damaged messages do. Pitfall D15.
+    /// Pitfall D15. Arbitrary input usually fails in the first few bytes, so corrupt messages reach
+    /// more of the decoder.
     #[test]
     fn damaged_messages_do_no_harm(
         message in message(),
@@ -299,7 +300,7 @@ fn message_with(command: &'static [u8]) -> Message {
     Message { term: Term(3), body: Body::AppendEntries(append) }
 }
 
-/// The bytes are a contract between versions: a change of them needs a new version number.
+/// The encoding is a contract between releases. Changing it requires a new protocol version.
 #[test]
 fn the_bytes_of_a_message_are_these() {
     let hex: Vec<String> =
@@ -323,8 +324,10 @@ fn a_command_that_was_damaged_on_its_way_is_refused() {
 fn commands_are_not_copied() {
     let bytes = encoded(&message_with(b"hello"));
     let message = decode(bytes.clone()).unwrap();
-    let Body::AppendEntries(append) = message.body else { panic!("not what was sent") };
-    let Payload::Command(command) = &append.entries[0].payload else { panic!("not a command") };
+    let Body::AppendEntries(append) = message.body else { panic!("expected AppendEntries") };
+    let Payload::Command(command) = &append.entries[0].payload else {
+        panic!("expected a command")
+    };
     assert!(bytes.as_ptr_range().contains(&command.as_ptr()));
 }
 

@@ -15,10 +15,10 @@ use kontiki::{
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-/// Nothing in these tests takes nearly as long, however busy the machine.
+/// Far longer than any step takes, even on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A list of what was proposed. The response is the length of the list.
+/// A list of the applied commands. The response is the length of the list.
 #[derive(Debug, Default)]
 pub(crate) struct List(pub(crate) Vec<Vec<u8>>);
 
@@ -55,7 +55,7 @@ impl StateMachine for List {
     }
 }
 
-/// Three nodes that are started and stopped one by one.
+/// Three nodes that can be started and stopped individually.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) dir: TempDir,
@@ -65,7 +65,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(count: u64) -> Self {
         let members = (1..=count).map(|id| (id, free_address())).collect();
-        Self { dir: tempfile::tempdir().expect("there is room for test data"), members }
+        Self { dir: tempfile::tempdir().expect("cannot create a temporary directory"), members }
     }
 
     pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
@@ -80,13 +80,14 @@ impl Cluster {
             .tune(quick)
     }
 
-    /// Starts a node. An earlier life of it may be about to let go of its directory and port.
+    /// Starts a node. Retries while a previous incarnation still holds the data directory or the
+    /// port.
     pub(crate) async fn start(&self, id: u64) -> Raft<List> {
         eventually("the node starts", || async {
             match self.builder(id).start().await {
                 Ok(raft) => Some(raft),
                 Err(StartError::Log(_) | StartError::Listen { .. }) => None,
-                Err(error) => panic!("node {id} does not start: {error:?}"),
+                Err(error) => panic!("cannot start node {id}: {error:?}"),
             }
         })
         .await
@@ -101,8 +102,8 @@ impl Cluster {
     }
 }
 
-/// Times short enough for tests to be quick, and long enough for a busy machine: a leader that
-/// loses its quorum for a moment leaves its proposals without a certain outcome.
+/// Sets timeouts that keep tests fast but tolerate a busy machine. A leader that briefly loses its
+/// quorum would leave proposals with an unknown outcome.
 pub(crate) fn quick(config: &mut Config) {
     config.heartbeat_interval = Duration::from_millis(25);
     config.election_timeout = Duration::from_millis(500);
@@ -113,7 +114,7 @@ pub(crate) fn small_log() -> LogOptions {
     LogOptions { segment_bytes: 256 << 10, spares: 1, ..LogOptions::default() }
 }
 
-/// Polls until `attempt` returns something.
+/// Polls until `attempt` returns `Some`.
 pub(crate) async fn eventually<T, F>(what: &str, mut attempt: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
@@ -123,12 +124,12 @@ where
         if let Some(value) = attempt().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "in vain waited until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// The position of the node that leads, as soon as there is one.
+/// Waits for a leader, and returns its position in `nodes`.
 pub(crate) async fn leader<S: StateMachine>(nodes: &[Raft<S>]) -> usize {
     eventually("there is a leader", || async {
         nodes.iter().position(|node| node.watch().borrow().role == Role::Leader)
@@ -136,13 +137,13 @@ pub(crate) async fn leader<S: StateMachine>(nodes: &[Raft<S>]) -> usize {
     .await
 }
 
-/// An address that nobody uses, below the range from which the kernel takes the other ends of
-/// connections: there it could be taken while its node is down.
+/// Returns an unused address. Its port is below the ephemeral range, so an outgoing connection
+/// cannot take it while the node is down.
 pub(crate) fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
-/// As [`free_address`].
+/// Returns an unused port. See [`free_address`].
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let spread = u16::try_from(std::process::id() % 200).expect("below 200") * 100;

@@ -1,4 +1,4 @@
-//! A log that was damaged has forgotten who the members are, and its state machine has not.
+//! Tests nodes whose corrupt log has lost a membership that the state machine has already applied.
 
 use std::{
     fs, io,
@@ -15,7 +15,7 @@ use crate::{
     faults::Durable,
 };
 
-/// One bit of the entry that holds the needle flips.
+/// Flips one bit in the entry that contains `needle`.
 pub(crate) fn flip(cluster: &Cluster, id: u64, needle: &[u8]) {
     for file in fs::read_dir(cluster.data_dir(id).join("wal")).unwrap() {
         let path = file.unwrap().path();
@@ -26,11 +26,11 @@ pub(crate) fn flip(cluster: &Cluster, id: u64, needle: &[u8]) {
             return fs::write(&path, bytes).unwrap();
         }
     }
-    panic!("no segment holds it");
+    panic!("no segment contains the needle");
 }
 
-/// Its peers were removed, so nobody is left to give back what it has lost: it says so, and does not
-/// wait for them.
+/// All peers were removed, so none can restore the lost entries. The node reports an error instead
+/// of waiting for them.
 #[tokio::test]
 async fn a_node_that_is_alone_again_does_not_wait_for_those_that_were_removed() {
     let cluster = Cluster::new(1);
@@ -80,9 +80,10 @@ pub(crate) async fn is_repaired<S: StateMachine>(node: &Raft<S>) {
     .await;
 }
 
-/// n1 holds `1..=30` and a snapshot of it; the fourth member is from entry 20 or so. Its log is
-/// damaged at 10 and cut there, where three members are. The next snapshot is not of three:
-/// whoever got it could be elected by two of them.
+/// n1 has entries `1..=30` and a snapshot of them. The fourth member was added around entry 20. The
+/// log is corrupted and truncated at entry 10, where the cluster has three members. The next
+/// snapshot must not record three members, or a node that installs it could be elected with two
+/// votes.
 #[tokio::test]
 async fn a_snapshot_after_a_repair_names_the_members_of_its_state() {
     let cluster = Cluster::new(3);
@@ -104,7 +105,7 @@ async fn a_snapshot_after_a_repair_names_the_members_of_its_state() {
     assert_eq!(after.membership.members.len(), 4, "{after:?}");
 }
 
-/// A state machine on disk, and how many members it was told of each time.
+/// A persistent state machine that records the size of each membership that it is notified of.
 #[derive(Clone, Default)]
 struct Told(Durable, Arc<Mutex<Vec<usize>>>);
 
@@ -113,7 +114,7 @@ impl StateMachine for Told {
     type Snapshot = Vec<u8>;
 
     fn apply(&mut self, _: Command<'_>) -> usize {
-        unreachable!("it applies batches")
+        unreachable!("commands are only applied in batches")
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
@@ -137,9 +138,8 @@ impl StateMachine for Told {
     }
 }
 
-/// While its log is damaged a node says of no members that they are those of its state, neither
-/// to the state machine nor in a snapshot. When the entries are back it knows, though nothing new
-/// is written.
+/// While its log is corrupt, a node reports no membership to the state machine and records none in
+/// a snapshot. It learns the membership once the entries are repaired, even without new writes.
 #[tokio::test]
 async fn who_the_members_are_is_not_known_until_a_damaged_log_is_repaired() {
     let cluster = Cluster::new(3);

@@ -1,4 +1,4 @@
-//! A state machine that has come to another state than the others is found, and its node repaired.
+//! Tests that a diverged state machine is detected and its node is repaired.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::common::{Cluster, PATIENCE, eventually, quick, small_log};
 
-/// The length of all that was applied. Skips one command if it is told to.
+/// Sums the lengths of all applied commands. Skips one command on request.
 #[derive(Clone, Debug, Default)]
 struct Length(u64, Arc<AtomicBool>);
 
@@ -70,8 +70,8 @@ async fn start_all(cluster: &Cluster) -> (Vec<Raft<Length>>, Vec<Arc<AtomicBool>
     (nodes, skips)
 }
 
-/// n3 skips a command, and has a snapshot of what came of that. It stops, is started anew, and has
-/// the state of the others.
+/// n3 skips a command and takes a snapshot of the diverged state. It stops, and has the same state
+/// as its peers after a restart.
 #[tokio::test]
 async fn a_node_that_differs_from_a_quorum_stops_and_is_refilled() {
     let cluster = Cluster::new(3);
@@ -80,11 +80,11 @@ async fn a_node_that_differs_from_a_quorum_stops_and_is_refilled() {
     nodes[2].read(|_| ()).await.unwrap();
     skips[2].store(true, Ordering::Relaxed);
     nodes[0].propose("two").await.unwrap();
-    assert_eq!(nodes[2].read(|length| length.0).await.unwrap(), 3, "it has skipped one");
+    assert_eq!(nodes[2].read(|length| length.0).await.unwrap(), 3, "n3 has skipped a command");
     nodes[2].snapshot_now().await.unwrap();
 
     let third = nodes.pop().unwrap();
-    let fault = timeout(PATIENCE, third.stopped()).await.expect("it finds that it differs");
+    let fault = timeout(PATIENCE, third.stopped()).await.expect("n3 detects the divergence");
     assert!(matches!(fault, Fault::Diverged { .. }), "{fault:?}");
     let third = start(&cluster, 3, Length::default()).await;
     assert_eq!(third.read(|length| length.0).await.unwrap(), 6);
@@ -92,7 +92,7 @@ async fn a_node_that_differs_from_a_quorum_stops_and_is_refilled() {
     assert_eq!(nodes[1].status().await.unwrap().conflict, None);
 }
 
-/// Nobody knows which of two is right: both say so, and go on.
+/// With two members, neither state has a quorum. Both report the conflict and keep running.
 #[tokio::test]
 async fn two_members_that_differ_say_so_and_go_on() {
     let cluster = Cluster::new(2);
@@ -115,7 +115,7 @@ impl LogReader for NoLog {
     }
 }
 
-/// The hashes of windows of four entries, of a node that is given these batches.
+/// Returns the hashes of a node that applies these batches, with windows of four entries.
 fn hashes(applied: u64, machine: Length, batches: &[RangeInclusive<u64>]) -> Vec<AppliedHash> {
     let position =
         Position { applied: EntryId::new(applied, 1), membership: None, has_state: true };
@@ -144,10 +144,11 @@ fn hashes_are_those_of_the_log_however_it_comes() {
     let all = hashes(0, Length::default(), &[1..=10]);
     assert_eq!(all.iter().map(|hash| hash.at.get()).collect::<Vec<_>>(), [4, 8, 10]);
     assert_eq!(hashes(0, Length::default(), &[1..=1, 2..=8, 9..=9, 10..=10]), all);
-    // From a snapshot at 6: it has not applied all of the second window.
+    // A node that starts from a snapshot at 6 has not applied the entire second window.
     let later = hashes(6, Length(21, Arc::default()), &[7..=10]);
     assert_eq!(later, [AppliedHash { history: None, ..all[1] }, all[2]]);
-    // At the end of a window: the window after it is empty, and says nothing.
+    // A node that starts at the end of a window reports no history for the empty window that
+    // follows.
     let still = hashes(8, Length(36, Arc::default()), &[]);
     assert_eq!(still, [AppliedHash { history: None, ..all[1] }]);
 }
@@ -169,7 +170,8 @@ fn voters(count: u64) -> Membership {
     Membership::of_voters((1..=count).map(|id| (NodeId(id), "x")))
 }
 
-/// What n1 finds, with a state of 7 at index 5, when the others say this.
+/// Returns the findings of n1, whose state hash at index 5 is 7, given these reports from its
+/// peers.
 fn finds(membership: &Membership, others: &[(u64, AppliedHash)]) -> (bool, bool) {
     let mut comparison = Comparison::new(NodeId(1));
     comparison.hear(NodeId(1), [hash(5, 7)]);
@@ -191,13 +193,13 @@ fn a_quorum_of_voters_is_right() {
     assert_eq!(finds(&voters(3), &[]), well);
     assert_eq!(finds(&voters(3), &[(2, same), (3, other)]), well);
     assert_eq!(finds(&voters(3), &[(2, other), (3, other)]), diverged);
-    assert_eq!(finds(&voters(3), &[(2, other)]), conflict, "the third is down");
+    assert_eq!(finds(&voters(3), &[(2, other)]), conflict, "n3 is down");
     assert_eq!(finds(&voters(3), &[(2, other), (3, third)]), conflict);
     assert_eq!(finds(&voters(2), &[(2, other)]), conflict);
-    assert_eq!(finds(&voters(3), &[(2, other), (4, other)]), conflict, "the fourth was removed");
+    assert_eq!(finds(&voters(3), &[(2, other), (4, other)]), conflict, "n4 was removed");
     let unlike = AppliedHash { scheme: 2, ..other };
-    assert_eq!(finds(&voters(3), &[(2, unlike), (3, unlike)]), well, "another version");
-    assert_eq!(finds(&voters(3), &[(2, hash(4, 8)), (3, hash(6, 8))]), well, "other places");
+    assert_eq!(finds(&voters(3), &[(2, unlike), (3, unlike)]), well, "different hash schemes");
+    assert_eq!(finds(&voters(3), &[(2, hash(4, 8)), (3, hash(6, 8))]), well, "different indexes");
 
     let mut learners = voters(4);
     for member in &mut learners.members[2..] {
@@ -205,10 +207,14 @@ fn a_quorum_of_voters_is_right() {
     }
     assert_eq!(finds(&learners, &[(3, other), (4, other)]), conflict, "learners do not count");
     let of_past = |history| AppliedHash { history: Some(history), ..same };
-    assert_eq!(finds(&voters(3), &[(2, of_past(1)), (3, of_past(1))]), well, "ours is not whole");
+    assert_eq!(
+        finds(&voters(3), &[(2, of_past(1)), (3, of_past(1))]),
+        well,
+        "the local window is incomplete"
+    );
 }
 
-/// n3 was down when n1 and n2 were found to differ. It is back, and has the state of n1.
+/// n3 was down when n1 and n2 detected their conflict. It returns with the same state as n1.
 #[test]
 fn a_conflict_ends_when_a_quorum_agrees_later() {
     let (voters, mut comparison) = (voters(3), Comparison::new(NodeId(1)));
@@ -225,7 +231,8 @@ fn a_conflict_ends_when_a_quorum_agrees_later() {
     assert_eq!(comparison.conflict(), None);
 }
 
-/// All rest at the same place, and tell; what may have been lost is told again.
+/// Idle members hash the same index and broadcast the result. The broadcast is repeated in case it
+/// was lost.
 #[test]
 fn members_compare_where_they_rest() {
     let (voters, mut comparison) = (voters(3), Comparison::new(NodeId(1)));
@@ -236,5 +243,5 @@ fn members_compare_where_they_rest() {
     assert_eq!(comparison.turn(Index(5), &voters), tell);
     let later: Vec<_> = (0..20).map(|_| comparison.turn(Index(5), &voters)).collect();
     assert_eq!(later.iter().filter(|findings| **findings == tell).count(), 2, "{later:?}");
-    assert_eq!(comparison.turn(Index(6), &voters), [], "there is more to come");
+    assert_eq!(comparison.turn(Index(6), &voters), [], "the applied index is still advancing");
 }

@@ -1,4 +1,4 @@
-//! Client sessions over real sockets: what is tried twice is applied once.
+//! Tests client sessions over real sockets: a retried command is applied once.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {
         .compaction(Compaction { snapshot_after_bytes: 50_000, ..Compaction::default() })
 }
 
-/// The leader is killed again and again under a client that tries until it has an answer.
+/// The leader is killed repeatedly while a client retries until it gets a response.
 #[tokio::test]
 async fn a_command_of_a_session_is_applied_once_whoever_leads() {
     let cluster = Cluster::new(3);
@@ -30,14 +30,14 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
     leader(&nodes).await;
     let session = nodes[0].session().await.unwrap().with_patience(Duration::from_secs(60));
     let client = {
-        // It talks to whichever node is there.
+        // The client uses any running node.
         let through = nodes.iter().map(|node| session.through(node.clone())).collect::<Vec<_>>();
         drop(session);
         tokio::spawn(async move {
             let mut at = 0;
             for count in 0..300u32 {
                 let command = format!("{count:06} {}", "x".repeat(1000));
-                // The command has one number, so it is tried through one node only.
+                // The command has one sequence number, so it is retried through a single node.
                 loop {
                     match through[at % 3].propose(command.clone()).await {
                         Ok(_) => break,
@@ -64,7 +64,8 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
     }
 }
 
-/// They are a part of what the cluster is: a node with others would forget other sessions.
+/// The limits are part of the cluster's identity, because a node with different limits would evict
+/// different sessions.
 #[tokio::test]
 async fn the_limits_of_sessions_can_be_chosen_once() {
     let cluster = Cluster::new(1);
@@ -81,8 +82,8 @@ async fn the_limits_of_sessions_can_be_chosen_once() {
     assert!(matches!(other, Err(StartError::Log(_))), "{other:?}");
 }
 
-/// The table is the same on every node, so a joiner has no say in its limits: neither one that
-/// applies the log from its beginning, nor one that begins with a snapshot.
+/// The session table is replicated, so a joining node's own limits are ignored. This holds whether
+/// it replays the entire log or starts from a snapshot.
 #[tokio::test]
 async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
     let cluster = Cluster::new(1);
@@ -116,10 +117,10 @@ async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
     }
 }
 
-/// More than any cluster here has.
+/// Higher than the limits of any cluster in these tests.
 const LARGE: SessionLimits = SessionLimits { session_count_max: 9, answer_bytes_max: 1 << 30 };
 
-/// What was answered before the restart is known after it: the table is a part of the snapshot.
+/// Cached responses survive a restart, because snapshots include the session table.
 #[tokio::test]
 async fn the_table_of_sessions_survives_in_the_snapshot() {
     let cluster = Cluster::new(1);
@@ -154,7 +155,7 @@ async fn sessions_are_refused_where_they_cannot_be_kept() {
     assert!(error.to_string().contains("in-memory"), "{error}");
 }
 
-/// Many commands at once, each with its own number.
+/// Proposes many commands concurrently, each with its own sequence number.
 #[tokio::test]
 async fn commands_of_one_session_may_overtake_each_other() {
     let cluster = Cluster::new(3);
@@ -179,7 +180,8 @@ async fn commands_of_one_session_may_overtake_each_other() {
     .await;
 }
 
-/// A node that was started otherwise than the rest is told so, and stops nobody.
+/// A node whose session setting differs from the cluster's gets an error, and does not stop the
+/// other nodes.
 #[tokio::test]
 async fn a_leader_that_keeps_no_sessions_takes_none_from_others() {
     let cluster = Cluster::new(3);

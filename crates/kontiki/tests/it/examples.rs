@@ -1,4 +1,4 @@
-//! The examples, run as their users run them.
+//! Runs the examples as separate processes.
 
 use std::{
     collections::BTreeSet,
@@ -10,25 +10,25 @@ use std::{
 
 use crate::common::{PATIENCE, free_port};
 
-/// A process that does not outlive its test.
+/// A process that is killed when this is dropped.
 struct Killed(Child);
 
 impl Drop for Killed {
-    /// `kill -9`, and wait until it is gone with its locks and ports.
+    /// Sends `SIGKILL`, and waits until the process has released its locks and ports.
     fn drop(&mut self) {
-        // It may be dead already.
+        // The process may have exited already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// Cargo builds the examples along with the tests, next to them.
+/// Returns the path of an example. Cargo builds the examples together with the tests.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("examples").join(name)
 }
 
-/// The three ports after it are unused.
+/// Returns a port that is followed by three unused ones.
 fn base_port() -> u16 {
     let ports = std::iter::repeat_with(|| [free_port(), free_port(), free_port()]);
     ports.filter(|[first, _, last]| first + 2 == *last).map(|[first, ..]| first - 1).next().unwrap()
@@ -114,7 +114,7 @@ fn the_counter_survives_kill_9_of_any_node() {
         nodes[at] = None;
         while printed.try_recv().is_ok() {} // from before
         nodes[at] = start(victim);
-        // It counts from where the others are, and so it has what was counted before.
+        // The restarted node continues from the cluster's count, which shows that it has caught up.
         last = loop {
             let (id, count) = printed.recv_timeout(PATIENCE).unwrap();
             if id == victim && last < count {
@@ -130,7 +130,7 @@ fn the_other_examples_end_well() {
     for name in ["three_nodes", "custom_log", "tour"] {
         let output = Command::new(example(name)).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");
-        assert!(!output.stdout.is_empty(), "{name} says nothing");
+        assert!(!output.stdout.is_empty(), "{name} printed nothing");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What fails, fails with a reason, and never in silence.
+//! Tests that every failure is reported with its cause.
 
 use std::{
     fs, io,
@@ -17,7 +17,7 @@ use kontiki::{
 
 use crate::common::{Cluster, List, eventually, leader, quick, small_log};
 
-/// The real disk, until it fails.
+/// The real disk, with injectable I/O errors.
 #[derive(Debug, Default)]
 struct FailingDisk(Arc<AtomicBool>);
 
@@ -108,7 +108,7 @@ async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
     let Fault::Log(cause) = &fault else { panic!("{fault:?}") };
     assert!(cause.to_string().contains("input/output error"), "{cause}");
 
-    // The disk may say what it likes: nothing is tried again.
+    // The node does not retry, even if the disk recovers.
     fails.store(false, Ordering::Relaxed);
     let error = node.propose("later").await.unwrap_err();
     assert!(matches!(error, ProposeError::Stopped(Fault::Log(_))), "{error:?}");
@@ -116,7 +116,8 @@ async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
     assert!(matches!(error, ReadError::Stopped(Fault::Log(_))), "{error:?}");
     assert!(matches!(node.shutdown().await, Err(Fault::Log(_))));
 
-    // Started anew, it has what it had acknowledged, whatever became of the rest.
+    // After a restart, all acknowledged commands are present. Unacknowledged ones may or may not
+    // be.
     let node = cluster.start(1).await;
     let list = node.read(|list| list.0.clone()).await.unwrap();
     assert_eq!(list[0], b"on a sound disk");
@@ -179,7 +180,7 @@ async fn a_builder_that_contradicts_itself_says_what_is_wrong() {
     }
 }
 
-/// Otherwise it would keep the members that it was told then, whatever it is told later.
+/// Otherwise, the membership of the failed start would persist and override later configurations.
 #[tokio::test]
 async fn a_start_without_its_port_makes_no_cluster() {
     let cluster = Cluster::new(1);
@@ -203,7 +204,7 @@ async fn a_full_inbox_answers_busy_at_once() {
         .await
         .unwrap();
     node.propose("warm").await.unwrap();
-    // The node loop has no chance to run while these are made.
+    // The event loop cannot run while these requests are submitted.
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..50 {
         let node = node.clone();
@@ -220,7 +221,7 @@ async fn a_full_inbox_answers_busy_at_once() {
     }
     assert!(0 < busy && 0 < taken, "{busy} busy, {taken} taken");
     assert_eq!(node.read(|list| list.0.len()).await.unwrap(), taken + 1);
-    // And there is room again.
+    // The queue has capacity again.
     node.propose("and on").await.unwrap();
 }
 
@@ -242,7 +243,7 @@ async fn reads_that_wait_for_the_state_machine_are_bounded() {
     });
     in_machine.await.unwrap();
     eventually("there is no room", || async {
-        // One that is given up takes its room until its turn comes.
+        // A cancelled read occupies its queue slot until it is dequeued.
         let read = tokio::time::timeout(Duration::from_millis(10), node.read_stale(|_| ())).await;
         matches!(read, Ok(Err(ReadError::Rejected(Rejection::Busy)))).then_some(())
     })
@@ -262,7 +263,7 @@ async fn a_command_that_is_too_large_is_refused() {
     assert!(matches!(&error, ProposeError::Rejected(why) if *why == expected), "{error:?}");
 }
 
-/// A state machine that does as it is told, on its own thread or on that of the node.
+/// A state machine that fails on command, either on its own thread or inline on the event loop.
 struct Faulty {
     is_brief: bool,
 }
@@ -289,7 +290,7 @@ impl StateMachine for Faulty {
         for command in batch.commands {
             match &command.data[..] {
                 b"error" => return Err(io::Error::other("no room")),
-                b"panic" => panic!("as it was told"),
+                b"panic" => panic!("injected panic"),
                 b"silence" => {}
                 _ => respond(()),
             }
@@ -325,7 +326,7 @@ async fn a_state_machine_that_fails_stops_the_node() {
     }
 }
 
-/// Whoever asked hears of it, and nobody else.
+/// Only the caller of the read receives the error.
 #[tokio::test]
 async fn a_read_that_panics_fails_alone() {
     let cluster = Cluster::new(1);
@@ -333,17 +334,17 @@ async fn a_read_that_panics_fails_alone() {
     node.propose("one").await.unwrap();
     let error = node.read(|list| list.0[7].len()).await.unwrap_err();
     assert!(matches!(error, ReadError::Panicked), "{error:?}");
-    let error = node.read_stale(|_| -> usize { panic!("as it was told") }).await.unwrap_err();
+    let error = node.read_stale(|_| -> usize { panic!("injected panic") }).await.unwrap_err();
     assert!(matches!(error, ReadError::Panicked), "{error:?}");
     assert_eq!(node.propose("two").await.unwrap().response, 2);
     assert_eq!(node.read(|list| list.0.len()).await.unwrap(), 2);
 }
 
-/// A state machine on a disk that loses nothing: it is there before and after the node.
+/// A persistent state machine whose storage outlives the node and never loses writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Durable(
     pub(crate) Arc<Mutex<(u64, Vec<Vec<u8>>)>>,
-    /// Its disk is full.
+    /// Whether its disk is full.
     pub(crate) Arc<AtomicBool>,
 );
 
@@ -352,7 +353,7 @@ impl StateMachine for Durable {
     type Snapshot = Vec<u8>;
 
     fn apply(&mut self, _command: Command<'_>) -> usize {
-        unreachable!("it applies batches")
+        unreachable!("commands are only applied in batches")
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
@@ -401,7 +402,8 @@ async fn start_durable(cluster: &Cluster, machine: &Durable) -> Raft<Durable> {
         .unwrap()
 }
 
-/// The machine cannot write: no proposals are taken, and reads go on. It is noticed without any.
+/// While the state machine's disk is full, proposals are rejected and reads are served. The node
+/// detects this without any proposal.
 #[tokio::test]
 async fn a_state_machine_whose_disk_is_full_holds_proposals_back() {
     let cluster = Cluster::new(1);
@@ -447,7 +449,7 @@ async fn a_durable_state_machine_goes_on_where_it_was_and_its_log_is_purged() {
     assert!(100 < log_start.index.get(), "{log_start}");
     node.shutdown().await.unwrap();
 
-    // What was purged is gone for ever: a machine that forgot it cannot be served.
+    // Purged entries cannot be replayed, so a state machine that has lost them cannot start.
     let forgetful = Raft::builder(1, List::default())
         .data_dir(cluster.data_dir(1))
         .bootstrap(cluster.members.clone())

@@ -1,4 +1,4 @@
-//! How a node comes, leads, hands over, and goes.
+//! Tests node startup, leadership, leadership transfer and shutdown.
 
 use std::{
     fs, io,
@@ -22,7 +22,7 @@ fn runtime() -> tokio::runtime::Runtime {
 fn threads_of(id: u64) -> Vec<String> {
     let prefix = format!("kontiki-n{id}-");
     let threads = fs::read_dir("/proc/self/task").unwrap().flatten();
-    // A thread that ends while we look is gone, which is what we want to know.
+    // Ignore threads that exit during the scan.
     threads
         .filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok())
         .filter(|name| name.starts_with(&prefix))
@@ -45,7 +45,7 @@ async fn a_shutdown_leaves_nothing_behind() {
         node.shutdown().await.unwrap();
     }
     for (id, address) in &cluster.members {
-        // Joined, so they are gone already.
+        // The threads were joined, so they have already exited.
         assert_eq!(threads_of(*id), Vec::<String>::new());
         TcpListener::bind(address).unwrap();
         fs::File::open(cluster.data_dir(*id).join("LOCK")).unwrap().try_lock().unwrap();
@@ -80,7 +80,7 @@ async fn after_a_shutdown_every_handle_says_so() {
     other.shutdown().await.unwrap();
 }
 
-/// As in a test that shares a node with another one: each has a runtime of its own.
+/// This happens if tests share a node, because each test has its own runtime.
 #[test]
 fn a_node_whose_runtime_has_ended_says_so() {
     let cluster = Cluster::new(1);
@@ -92,7 +92,7 @@ fn a_node_whose_runtime_has_ended_says_so() {
     assert!(matches!(runtime().block_on(node.stopped()), Fault::RuntimeEnded));
 }
 
-/// A machine that asks its own node while it applies, and waits for the answer.
+/// A state machine that sends a request to its own node from `apply`, and waits for the response.
 #[derive(Debug, Default)]
 struct Introspective(Arc<OnceLock<Raft<Self>>>);
 
@@ -121,7 +121,7 @@ impl StateMachine for Introspective {
     }
 }
 
-/// It would wait for itself.
+/// The request would deadlock.
 #[tokio::test]
 async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
     let cluster = Cluster::new(1);
@@ -141,7 +141,7 @@ async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
     }
 }
 
-/// The ports are known before any node is.
+/// The ports are allocated before any node starts.
 #[tokio::test]
 async fn nodes_take_sockets_that_are_bound_already() {
     let mut cluster = Cluster::new(3);
@@ -160,7 +160,8 @@ async fn nodes_take_sockets_that_are_bound_already() {
     }
 }
 
-/// With an election timeout of minutes nobody would lead in time, were it not handed over.
+/// The election timeout is minutes long, so only a leadership transfer can produce a leader in
+/// time.
 #[tokio::test]
 async fn a_leader_that_is_shut_down_hands_its_leadership_over() {
     let cluster = Cluster::new(3);
@@ -220,7 +221,7 @@ async fn a_node_tells_about_itself() {
     assert_eq!(status.identity, nodes[at].identity());
 }
 
-/// A follower that was away gets what the leader does not hold in memory any more: from the log.
+/// Entries that are no longer in the leader's cache are read from its log.
 #[tokio::test]
 async fn a_follower_that_is_far_behind_is_fed_from_the_log() {
     let cluster = Cluster::new(3);
@@ -262,7 +263,7 @@ async fn many_proposals_at_once_are_all_answered_and_in_order() {
             let mut last = 0;
             for _ in 0..20 {
                 let applied = node.propose(client.to_string()).await.unwrap();
-                assert!(last < applied.response, "what comes later is applied later");
+                assert!(last < applied.response, "a later proposal must be applied later");
                 last = applied.response;
             }
         });
@@ -275,7 +276,7 @@ async fn many_proposals_at_once_are_all_answered_and_in_order() {
     }
 }
 
-/// Reads by barrier: the caller looks at its own structure, and must see what was acknowledged.
+/// After a read barrier, a direct read of the state must observe every acknowledged write.
 #[tokio::test]
 async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
     let cluster = Cluster::new(3);
@@ -287,11 +288,11 @@ async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
         let index = reader.read_barrier().await.unwrap();
         assert!(applied.at.index <= index);
         let count = reader.read_stale(|list| list.0.len()).await.unwrap();
-        assert!(round <= count, "{round} were acknowledged, {count} are seen");
+        assert!(round <= count, "{round} writes were acknowledged, but {count} are visible");
     }
 }
 
-/// Fails as its commands say, and reports the name of the thread that drops it.
+/// Fails on command, and reports the name of the thread that drops it.
 struct DropReporter {
     is_brief: bool,
     dropped_on: mpsc::Sender<String>,
@@ -313,7 +314,7 @@ impl StateMachine for DropReporter {
         for command in batch.commands {
             match &command.data[..] {
                 b"error" => return Err(io::Error::other("as it was told")),
-                b"panic" => panic!("as it was told"),
+                b"panic" => panic!("injected panic"),
                 _ => respond(()),
             }
         }

@@ -1,6 +1,6 @@
-//! Nodes as their users run them: real sockets, real disks, real threads.
+//! Integration tests of nodes with real sockets, disks and threads.
 
-#![expect(clippy::unwrap_used, reason = "in the helpers of tests, too, a panic is the verdict")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 mod applier;
 mod cluster;

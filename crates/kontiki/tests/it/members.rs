@@ -1,4 +1,4 @@
-//! Members come, go and are replaced, over real sockets and while the cluster is at work.
+//! Tests adding, removing and replacing members over real sockets and under load.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ fn learner(address: &str, auto_promote: bool) -> ChangeSet {
 
 fn at<'a>(membership: &'a Membership, address: &str) -> &'a Member {
     let member = membership.members.iter().find(|member| &*member.address == address);
-    member.unwrap_or_else(|| panic!("{address} is no member: {membership:?}"))
+    member.unwrap_or_else(|| panic!("{address} is not a member of {membership:?}"))
 }
 
 async fn holds(node: &Raft<List>, count: usize) {
@@ -73,11 +73,11 @@ async fn a_server_is_added_catches_up_and_becomes_a_voter_by_itself() {
     assert_eq!(second.identity().cluster, first.identity().cluster);
     voters(&first, 2).await;
     holds(&second, 50).await;
-    // It counts: without it nothing is acknowledged, with it everything is.
+    // The new voter is now required for a quorum.
     second.propose("from the new one").await.unwrap();
     holds(&first, 51).await;
 
-    // It knows who it is when it comes back, and needs to ask nobody.
+    // After a restart, the node knows its identity without discovery.
     second.shutdown().await.unwrap();
     let second = join(&cluster, "second", &address, &[]).await;
     assert_eq!(second.identity().id, id);
@@ -85,8 +85,8 @@ async fn a_server_is_added_catches_up_and_becomes_a_voter_by_itself() {
     holds(&first, 52).await;
 }
 
-/// What is left of its log says that the first server is alone. It has met the others since, and
-/// waits for them: to make a cluster of its own of what it holds would be a second one.
+/// According to its remaining log, the first node is the only member. It has had peers since then,
+/// so it must wait for them. Continuing alone would create a second cluster.
 #[tokio::test]
 async fn the_first_server_of_a_cluster_that_has_grown_is_refilled() {
     let cluster = Cluster::new(1);
@@ -125,7 +125,7 @@ async fn a_learner_is_promoted_by_hand_demoted_and_removed() {
 
     let second = join(&cluster, "second", &address, &addresses(&cluster)).await;
     holds(&second, 1).await;
-    // Asked on the learner: passed on to the leader.
+    // The learner forwards the request to the leader.
     let promote = || second.change_membership(ChangeSet::one(Change::Promote(id)));
     let membership = eventually("it is promoted", || async { promote().await.ok() }).await;
     assert_eq!(membership.voters().count(), 2);
@@ -141,7 +141,7 @@ async fn a_learner_is_promoted_by_hand_demoted_and_removed() {
     first.propose("alone again").await.unwrap();
 }
 
-/// Two quick changes are queued, not lost.
+/// Two concurrent changes are queued, and both take effect.
 #[tokio::test]
 async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
     let cluster = Cluster::new(3);
@@ -153,10 +153,10 @@ async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
         nodes[1].change_membership(learner(&b, false)),
     );
     assert_ne!(at(&first.unwrap(), &a).id, at(&second.unwrap(), &b).id);
-    let status = eventually("both are there", || async {
+    let status = eventually("both members are added", || async {
         let status = nodes[0].status().await.unwrap();
         let members = &status.membership.members;
-        // The leader records the data directories of its two peers by changes of its own.
+        // The leader records the store IDs of its two peers with its own membership changes.
         let recorded = members.iter().filter(|member| member.store.is_some()).count();
         (members.len() == 5 && 2 <= recorded).then_some(status)
     })
@@ -170,7 +170,7 @@ async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
     assert!(is_changed, "{error:?}");
 }
 
-/// A server is replaced under load in one request: at no time does the cluster tolerate less.
+/// One request replaces a member under load, without ever reducing fault tolerance.
 #[tokio::test]
 async fn a_server_is_replaced_under_load() {
     let cluster = Cluster::new(3);
@@ -182,7 +182,7 @@ async fn a_server_is_replaced_under_load() {
     let writes = tokio::spawn(async move {
         let mut count = 0usize;
         for number in 0..300u32 {
-            // What has no certain outcome during the change is not counted here.
+            // Proposals with an unknown outcome during the change are not counted.
             count += usize::from(writer.propose(number.to_string()).await.is_ok());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -195,7 +195,7 @@ async fn a_server_is_replaced_under_load() {
     let id = at(&membership, &address).id;
     let new = join(&cluster, "new", &address, &addresses(&cluster)).await;
     assert_eq!(new.identity().id, id);
-    eventually("the old one is gone", || async {
+    eventually("the old member is removed", || async {
         let membership = nodes[0].status().await.unwrap().membership;
         let is_replaced = membership.member(old_id).is_none() && !membership.is_joint();
         (is_replaced && membership.is_voter(id)).then_some(())
@@ -205,7 +205,7 @@ async fn a_server_is_replaced_under_load() {
     assert!(250 < count, "{count} of 300 writes");
     old.shutdown().await.unwrap();
     nodes.push(new);
-    let lens = eventually("all have the same", || async {
+    let lens = eventually("all nodes have the same state", || async {
         let mut lens = Vec::new();
         for node in &nodes {
             lens.push(node.read(|list| list.0.len()).await.ok()?);
@@ -216,21 +216,21 @@ async fn a_server_is_replaced_under_load() {
     assert!(count <= lens[0]);
 }
 
-/// The answer comes when the new one votes and the old one is out, whichever node was asked: the
-/// leader, a follower, or the one that goes.
+/// The request completes once the new member is a voter and the old one is removed. This holds on
+/// the leader, on a follower and on the member being replaced.
 #[tokio::test]
 async fn a_replacement_can_be_waited_for() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     for (number, (old, asked)) in [(1, 0), (0, 1), (0, 0), (1, 1)].into_iter().enumerate() {
-        // The leader is number 0.
+        // Number the nodes so that the leader is 0.
         let at_leader = leader(&nodes).await;
         nodes.rotate_left(at_leader);
         let (asked, old) = (nodes[asked].clone(), nodes.remove(old));
         let old_id = old.identity().id;
         let (address, context) = (free_address(), Bytes::new());
         let replace = Change::Replace { old: old_id, address: (*address).into(), context };
-        // All founders may have been replaced by now.
+        // All initial members may have been replaced by now.
         let members = asked.status().await.unwrap().membership;
         let peers: Vec<String> = members.members.iter().map(|it| it.address.to_string()).collect();
         let name = format!("new{number}");
@@ -247,7 +247,8 @@ async fn a_replacement_can_be_waited_for() {
     }
 }
 
-/// Its server never comes: the caller hears in time that the change goes on without it.
+/// The new node never starts. The request times out and reports that the change is still in
+/// progress.
 #[tokio::test]
 async fn a_replacement_that_does_not_come_is_unfinished() {
     let cluster = Cluster::new(1);
@@ -259,14 +260,14 @@ async fn a_replacement_that_does_not_come_is_unfinished() {
     let membership = node.status().await.unwrap().membership;
     let id = at(&membership, &address).id;
 
-    // One that nobody promotes is a learner for good, and a member that goes is not waited for.
+    // The request does not wait for a learner without automatic promotion, or for a removed member.
     let by_hand = learner(&free_address(), false);
     node.change_membership_and_wait(by_hand, PATIENCE).await.unwrap();
     let remove = ChangeSet::one(Change::Remove(id));
     node.change_membership_and_wait(remove, PATIENCE).await.unwrap();
 }
 
-/// Pitfall M6: the leader goes by the rules, and the others choose a new one.
+/// Pitfall M6: the removed leader steps down, and the remaining members elect a new one.
 #[tokio::test]
 async fn a_leader_that_is_removed_leaves_the_others_at_work() {
     let cluster = Cluster::new(3);

@@ -1,4 +1,5 @@
-//! A whole node, driven step by step: no thread, no clock, and its disk answers at once.
+//! Tests a complete node step by step, without threads or clocks. Its disk completes writes
+//! immediately.
 
 use std::{sync::Arc, sync::mpsc, time::Duration};
 
@@ -19,14 +20,14 @@ const SETTINGS: NodeSettings = NodeSettings {
     snapshot_after_bytes: u64::MAX,
 };
 
-/// The only server of its cluster.
+/// The only node of a cluster.
 struct Alone {
     node: Node<List, &'static str>,
     now: Timestamp,
 }
 
 impl Alone {
-    /// One that leads.
+    /// Creates a node and makes it the leader.
     fn new() -> Self {
         let now = Timestamp(1_000_000);
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "n1")]));
@@ -58,7 +59,7 @@ impl Alone {
         })
     }
 
-    /// What is to be done beside writing to the log.
+    /// Polls the node, and returns all actions other than log jobs.
     fn poll(&mut self) -> Vec<NodeAction<List, &'static str>> {
         let mut others = Vec::new();
         while self.node.next_deadline().is_some_and(|at| at <= self.now) {
@@ -83,7 +84,7 @@ impl Alone {
     }
 }
 
-/// The state machine takes longer than a client waits.
+/// The state machine responds after the request has timed out.
 #[test]
 fn a_request_has_one_answer_however_late_the_state_machine_is() {
     let mut alone = Alone::new();
@@ -105,10 +106,10 @@ fn a_request_has_one_answer_however_late_the_state_machine_is() {
     assert!(answers.iter().any(is_unknown));
     alone.apply(at.index, vec![(id, at, Reply::Response(1))]);
     let is_answer = |action: &NodeAction<_, _>| matches!(action, NodeAction::Respond { .. });
-    assert!(!alone.poll().iter().any(is_answer), "it has had its answer");
+    assert!(!alone.poll().iter().any(is_answer), "the request has already completed");
 }
 
-/// There is room for one read: the next is refused until that one was served.
+/// With a limit of one read, the next read is rejected until the first is served.
 #[test]
 fn reads_that_wait_for_the_state_machine_have_a_bound() {
     let mut alone = Alone::new();
@@ -126,13 +127,14 @@ fn reads_that_wait_for_the_state_machine_have_a_bound() {
     let first = read(&mut alone).unwrap();
     assert!(read(&mut alone).is_none());
     assert!(matches!(told.try_recv(), Ok(Err(ReadError::Rejected(Rejection::Busy)))));
-    let NodeAction::Apply(ApplyJob::Read(serve)) = first else { panic!("another action") };
+    let NodeAction::Apply(ApplyJob::Read(serve)) = first else { panic!("expected a read job") };
     serve(Ok(&List::default()));
     assert!(matches!(told.try_recv(), Ok(Ok(0))));
     assert!(read(&mut alone).is_some());
 }
 
-/// A leader's snapshot has come, and the log gets there by itself: it is as good as our own.
+/// A snapshot arrives from a leader, and the node reaches its last entry by applying the log. The
+/// node can then use it like one of its own.
 #[test]
 fn a_received_snapshot_that_the_log_has_reached_is_sent_on() {
     let mut alone = Alone::new();
@@ -148,5 +150,5 @@ fn a_received_snapshot_that_the_log_has_reached_is_sent_on() {
         matches!(action, NodeAction::SnapshotMade { waiter: "operator", result: Ok(made) }
             if *made == meta)
     };
-    assert!(alone.poll().iter().any(is_it), "no other is made");
+    assert!(alone.poll().iter().any(is_it), "no new snapshot is created");
 }

@@ -1,5 +1,5 @@
-//! Commands with a number outlive the node and the process of their session: what is tried again
-//! elsewhere is applied once.
+//! Tests that numbered commands outlive the node and the process of their session. A retry on
+//! another node is applied once.
 
 use std::{io, sync::mpsc};
 
@@ -9,7 +9,7 @@ use kontiki::{
 
 use crate::common::{Cluster, List, eventually, leader, quick, small_log};
 
-/// A list that stands still at the command `held`, if it has a gate, until the gate is dropped.
+/// A list that blocks at the command `held` until its gate, if any, is dropped.
 #[derive(Default)]
 struct Gated {
     list: List,
@@ -54,8 +54,8 @@ async fn list_of(node: &Raft<Gated>) -> Vec<Vec<u8>> {
     node.read(|gated| gated.list.0.clone()).await.unwrap()
 }
 
-/// The node of the session dies when the command is committed and applied by the others, and has
-/// not answered. What is left of the client is what it had written down.
+/// The session's node crashes after its peers have committed and applied the command, but before it
+/// responds. Only the client's persisted copy of the command remains.
 async fn retried_elsewhere(is_through_leader: bool) {
     let cluster = Cluster::new(3);
     let (mut nodes, mut gates) = (Vec::new(), Vec::new());
@@ -110,7 +110,7 @@ async fn a_command_is_applied_once_when_the_leader_that_took_it_dies_before_it_a
     retried_elsewhere(true).await;
 }
 
-/// Its node has died before it could say anything of it to the others.
+/// The node crashes before it sends the command to any peer.
 #[tokio::test]
 async fn a_command_that_never_left_its_node_is_applied_once_elsewhere() {
     let cluster = Cluster::new(3);
@@ -125,8 +125,8 @@ async fn a_command_that_never_left_its_node_is_applied_once_elsewhere() {
     let error = session.propose("to nobody").await.unwrap_err();
     assert!(matches!(error, SessionError::Stopped(_)), "{error:?}");
 
-    // The session lives on through another node, and so does what it has numbered. Both nodes
-    // try it at the same time.
+    // The session and its numbered command remain valid on another node. Two nodes retry the
+    // command concurrently.
     let session = session.through(nodes[0].clone());
     let (one, other) =
         tokio::join!(nodes[0].propose_numbered(&command), nodes[1].propose_numbered(&command));
@@ -136,7 +136,8 @@ async fn a_command_that_never_left_its_node_is_applied_once_elsewhere() {
     assert_eq!(list_of(&nodes[1]).await, [b"once", b"next"]);
 }
 
-/// Whether it was applied is not remembered, so it is refused by name and not applied.
+/// The cluster has no record of whether the command was applied, so it rejects the command with a
+/// specific error.
 #[tokio::test]
 async fn a_numbered_command_of_a_session_that_is_gone_is_refused() {
     let cluster = Cluster::new(1);
@@ -149,7 +150,8 @@ async fn a_numbered_command_of_a_session_that_is_gone_is_refused() {
     assert_eq!(list_of(&node).await, Vec::<Vec<u8>>::new());
 }
 
-/// A number that is kept may be asked about for ever; once it is dropped the session goes on.
+/// A numbered command can be retried for as long as it is kept. After it is dropped, the session
+/// releases its response.
 #[tokio::test]
 async fn a_numbered_command_is_refused_when_its_session_has_given_it_up() {
     let cluster = Cluster::new(1);
@@ -179,7 +181,7 @@ fn what_is_no_numbered_command_is_not_read_as_one() {
     }
 }
 
-/// A client elsewhere numbers its commands itself. All that it needs is the id of a session.
+/// A remote client assigns its own sequence numbers, and only needs a session ID.
 #[tokio::test]
 async fn a_client_in_another_process_has_its_commands_applied_once() {
     let cluster = Cluster::new(3);

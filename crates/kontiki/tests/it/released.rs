@@ -1,7 +1,7 @@
-//! What a program stored through the library opens in every later version, whole.
+//! Tests that data written by a released version of the library opens intact in every later one.
 //!
 //! `tests/released/program.rs` is the program that wrote it. `.ci/run` compiles it, unchanged,
-//! against today's library.
+//! against the current library.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::free_port;
 
-/// The state machine of the program: names with counts. A command is a name, its answer the new
+/// The program's state machine: a count per name. A command is a name, and its response is the new
 /// count.
 #[derive(Default)]
 struct Counts(BTreeMap<String, u64>);
@@ -86,7 +86,7 @@ async fn check_fixture(archive: &[u8]) {
     let pending = fs::read(dir.path().join("pending")).unwrap();
     let pending = NumberedCommand::from_bytes(pending).unwrap();
     let answer = raft.propose_numbered(&pending).await.unwrap();
-    assert_eq!(answer.response, 1, "it was applied a second time");
+    assert_eq!(answer.response, 1, "the command was applied twice");
 
     let counts = raft.read(|counts| counts.0.clone()).await.unwrap();
     let expected = [("after the snapshot", 30), ("before the snapshot", 50), ("numbered", 1)];

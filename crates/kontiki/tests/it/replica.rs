@@ -1,4 +1,4 @@
-//! What a replica owes those who ask: one answer to each request, and a true one.
+//! Tests that a replica gives each request exactly one outcome, and that the outcome is correct.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ fn a_proposal_that_another_leader_replaced_is_certainly_lost() {
     let winner = world.propose(new, "kept", LONG);
     world.run_for(HEARTBEAT);
     assert_applied(world.outcome(new, winner), "kept");
-    assert_eq!(world.outcomes(old, request), [], "nothing is certain while it is cut off");
+    assert_eq!(world.outcomes(old, request), [], "the outcome is unknown during the partition");
 
     world.cut.clear();
     world.run_for(3 * ELECTION_TIMEOUT);
@@ -107,8 +107,8 @@ fn what_becomes_of_an_appended_proposal_is_unknown_when_its_time_is_up() {
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
-/// Its transport says so: there was no connection to the leader yet. The client does not hear of
-/// it, and does not have to wait as long as for an answer that was lost.
+/// The transport reports the proposal as not sent, because it has no connection to the leader yet.
+/// The replica retries transparently, sooner than it would time out on a lost response.
 #[test]
 fn what_was_certainly_not_passed_on_is_tried_again() {
     let mut world = World::new(3);
@@ -125,8 +125,8 @@ fn what_was_certainly_not_passed_on_is_tried_again() {
     assert_eq!(world.times_in_log(leader, &Bytes::from_static(b"once")), 1);
 }
 
-/// Lets a follower propose, and delivers everything but the leader's reply, until nothing moves.
-/// Returns the follower, its request and the reply.
+/// Proposes on a follower, and delivers all messages except the leader's reply. Returns the
+/// follower, its request and the reply.
 fn overtake(world: &mut World, command: &'static str) -> (u64, RequestId, Flight) {
     let leader = world.elect();
     let follower = leader % 3 + 1;
@@ -148,8 +148,7 @@ fn overtake(world: &mut World, command: &'static str) -> (u64, RequestId, Flight
     (follower, request, held.expect("the leader has replied"))
 }
 
-/// The leader's reply is late: its entry was faster. The host has kept what the state machine said
-/// to it.
+/// The entry arrives before the leader's reply. The driver has cached the state machine's response.
 #[test]
 fn a_reply_that_was_overtaken_by_its_entry_finds_the_response() {
     let mut world = World::new(3);
@@ -160,7 +159,7 @@ fn a_reply_that_was_overtaken_by_its_entry_finds_the_response() {
     assert!(!world.host(follower).replica.has_forwarded());
 }
 
-/// The entry is with the state machine when the reply comes: neither has an answer yet.
+/// The reply arrives while the entry is being applied, so the response is not available yet.
 #[test]
 fn a_reply_between_the_entry_and_its_response_waits_for_the_response() {
     let mut world = World::new(3);
@@ -174,8 +173,8 @@ fn a_reply_between_the_entry_and_its_response_waits_for_the_response() {
     assert_applied(world.outcome(follower, request), "slow");
 }
 
-/// What the leader names is an entry that another leader has replaced: whatever was kept belongs to
-/// somebody else.
+/// The reply refers to an entry that another leader has overwritten. Any cached response belongs to
+/// a different request.
 #[test]
 fn a_reply_about_an_entry_that_was_replaced_claims_no_response() {
     let mut world = World::new(3);
@@ -189,8 +188,7 @@ fn a_reply_about_an_entry_that_was_replaced_claims_no_response() {
     assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
 }
 
-/// The answer of a host that forgets what it cannot place: to say anything but "unknown" would be a
-/// lie.
+/// If the driver discards unmatched responses, the only correct outcome is "unknown".
 #[test]
 fn a_host_that_keeps_no_responses_says_that_it_does_not_know() {
     let mut world = World::forgetful(3);
@@ -200,7 +198,7 @@ fn a_host_that_keeps_no_responses_says_that_it_does_not_know() {
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
-/// A state machine that does not go on, for want of space most often.
+/// The state machine makes no progress, typically because its disk is full.
 #[test]
 fn a_request_whose_state_machine_is_stuck_is_answered_in_time() {
     let mut world = World::new(3);
@@ -214,7 +212,7 @@ fn a_request_whose_state_machine_is_stuck_is_answered_in_time() {
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
     world.host(leader).is_machine_stalled = false;
     world.settle();
-    assert_eq!(world.outcome(leader, request), outcome, "it has had its answer");
+    assert_eq!(world.outcome(leader, request), outcome, "the request has already completed");
 }
 
 /// Pitfall R11.
@@ -227,7 +225,7 @@ fn a_read_is_served_only_when_enough_is_applied() {
     world.run_for(HEARTBEAT);
     let read = world.read(leader, LONG);
     world.run_for(HEARTBEAT);
-    assert_eq!(world.outcomes(leader, read), [], "committed, confirmed, and not applied");
+    assert_eq!(world.outcomes(leader, read), [], "the read must wait until its index is applied");
 
     world.host(leader).is_machine_stalled = false;
     world.run_for(HEARTBEAT);
@@ -236,7 +234,8 @@ fn a_read_is_served_only_when_enough_is_applied() {
     assert!(matches!(outcome, Outcome::Answer(Answer::ReadReady { .. })), "{outcome:?}");
 }
 
-/// Pitfall R11. As after a restart: entry by entry, and no read before all of them.
+/// Pitfall R11. The follower replays its log entry by entry, as after a restart, and serves no read
+/// until it has finished.
 #[test]
 fn a_follower_that_replays_its_log_serves_no_read_before_it_has() {
     let mut world = World::tuned(3, |config| config.unapplied_bytes_max = 1); // in small steps
@@ -270,7 +269,7 @@ fn a_follower_that_replays_its_log_serves_no_read_before_it_has() {
         world.poll(follower);
         steps += 1;
     }
-    assert!(1 < steps, "it was all or nothing");
+    assert!(1 < steps, "the replay must take several steps");
 }
 
 #[test]
@@ -312,7 +311,7 @@ fn a_node_whose_write_failed_answers_nobody_with_success() {
     world.elect();
     world.host(1).is_disk_stalled = true;
     let proposal = world.propose(1, "x", LONG);
-    let LogWrite { ticket, .. } = world.host(1).writes.pop_front().expect("it writes");
+    let LogWrite { ticket, .. } = world.host(1).writes.pop_front().expect("a write is pending");
     world.handle(1, Event::WriteFailed(ticket));
     world.poll(1);
     let outcome = world.outcome(1, proposal);
@@ -325,7 +324,7 @@ fn a_node_whose_write_failed_answers_nobody_with_success() {
     assert!(world.host(1).applies.is_empty());
 }
 
-/// What the network and the disks do while requests come in.
+/// A network or disk fault that is injected between requests.
 #[derive(Clone, Copy, Debug)]
 enum Mischief {
     Deliver,
@@ -359,8 +358,8 @@ fn mischief() -> impl Strategy<Value = Mischief> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever happens on the way, each request gets one answer, and the log bears it out: what
-    /// was applied is there once, what was certainly not taken or lost is not there.
+    /// Under any faults, each request gets exactly one outcome, which the log confirms. An applied
+    /// command occurs in it once, and a rejected or superseded one never.
     #[test]
     fn every_request_gets_exactly_one_answer_and_a_true_one(script in prop::collection::vec(mischief(), 100..600)) {
         let mut world = World::new(3);

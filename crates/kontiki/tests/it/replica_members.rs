@@ -1,5 +1,4 @@
-//! What a replica owes those who change the membership, and those whose entries a snapshot
-//! skips.
+//! Tests the outcomes of membership changes, and of proposals whose entries a snapshot skips.
 
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ fn changed(outcome: Outcome) -> (EntryId, Membership) {
         Outcome::Answer(Answer::MembershipChanged { at, membership }) => {
             (at, Membership::clone(&membership))
         }
-        outcome => panic!("not changed: {outcome:?}"),
+        outcome => panic!("the change failed: {outcome:?}"),
     }
 }
 
@@ -40,7 +39,7 @@ fn learner(address: &str) -> Change {
     Change::AddLearner { address, context, auto_promote: false }
 }
 
-/// Pitfall M1: the answer comes with the last step of the change, on whichever node was asked.
+/// Pitfall M1: the request completes with the final step of the change, on any node.
 #[test]
 fn a_change_is_answered_when_its_last_step_is_committed() {
     let mut world = World::new(3);
@@ -50,10 +49,10 @@ fn a_change_is_answered_when_its_last_step_is_committed() {
         let other = NodeId((follower % 3) + 1);
         let what = if number == 0 { Change::Demote(other) } else { Change::Promote(other) };
         let request = change(&mut world, id, number, what, LONG);
-        assert_eq!(world.outcomes(id, request), [], "not before it is committed");
+        assert_eq!(world.outcomes(id, request), [], "the change is not committed yet");
         world.run_for(5 * HEARTBEAT);
         let (at, membership) = changed(world.outcome(id, request));
-        assert!(!membership.is_joint(), "the joint one is a step on the way");
+        assert!(!membership.is_joint(), "the joint membership is only an intermediate step");
         assert_ne!(at, EntryId::ZERO);
         let is_voter = membership.member(other).unwrap().role == MemberRole::Voter;
         assert_eq!(is_voter, number == 1);
@@ -72,7 +71,7 @@ fn changes_that_come_together_are_carried_out_one_after_the_other() {
         requests.iter().map(|request| changed(world.outcome(leader, *request)).0).collect();
     ids.sort_unstable_by_key(|id| id.index);
     ids.dedup();
-    assert_eq!(ids.len(), 4, "each has an entry of its own");
+    assert_eq!(ids.len(), 4, "each change has its own entry");
     let members = world.host(leader).replica.status().membership.members.len();
     assert_eq!(members, 7);
 }
@@ -99,7 +98,8 @@ fn a_change_that_cannot_be_committed_in_time_may_take_place_yet() {
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
-/// Pitfall M19: who waits for an entry that a snapshot stands for is told what is certain.
+/// Pitfall M19: a request whose entry is skipped by a snapshot gets the most precise outcome that
+/// is known.
 #[test]
 fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
     let mut world = World::new(3);
@@ -111,7 +111,7 @@ fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
     let appended = world.host(old).log.last().unwrap().id;
     let new = world.elect();
     assert_ne!(old, new);
-    // Committed by the others, in the places of both.
+    // The other nodes commit entries at both indexes.
     while world.host(new).log.last().unwrap().id.index < appended.index {
         world.propose(new, "instead", LONG);
         world.settle();
@@ -125,13 +125,13 @@ fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
     world.settle();
     let outcome = world.outcome(old, lost);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
-    // The last entry of the snapshot is known, and it is another one.
+    // The snapshot's last entry is known, and differs from the proposal's.
     let expected = Outcome::Answer(Answer::Superseded { at: appended });
     assert_eq!(world.outcome(old, superseded), expected);
     let status = world.host(old).replica.status();
     assert_eq!((status.applied_index, status.log_start), (last.index, last));
 
-    // It goes on from there.
+    // The node continues from the snapshot.
     world.cut.clear();
     world.run_for(5 * HEARTBEAT);
     let request = world.propose(old, "after", LONG);
@@ -139,7 +139,7 @@ fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
     assert!(matches!(world.outcome(old, request), Outcome::Applied { .. }));
 }
 
-/// Whoever has more writes than the cluster can take may need another member.
+/// An overloaded cluster may need a membership change to recover.
 #[test]
 fn a_change_of_members_finds_room_beside_the_writes_that_wait() {
     let mut world = World::tuned(3, |config| {
@@ -153,7 +153,7 @@ fn a_change_of_members_finds_room_beside_the_writes_that_wait() {
     changed(world.outcome(1, request));
 }
 
-/// A full disk is told to the core, which takes no proposals then, and serves reads.
+/// Once the core is notified of a full disk, it rejects proposals and still serves reads.
 #[test]
 fn a_leader_alone_with_a_full_disk_refuses_writes_and_serves_reads() {
     let mut world = World::new(1);
@@ -171,8 +171,8 @@ fn a_leader_alone_with_a_full_disk_refuses_writes_and_serves_reads() {
     assert!(matches!(world.outcome(leader, taken), Outcome::Applied { .. }));
 }
 
-/// No leader listens to it any more: to pass a request on would only cost its client the time until
-/// nobody has answered, and the certainty.
+/// Leaders ignore a removed node. Forwarding a request would only make the client wait for a
+/// timeout, with an unknown outcome.
 #[test]
 fn a_node_that_was_removed_refuses_at_once_and_certainly() {
     let mut world = World::new(3);

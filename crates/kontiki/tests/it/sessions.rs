@@ -1,5 +1,5 @@
-//! The table of sessions: what is proposed twice is applied once, and what is forgotten is
-//! refused.
+//! Tests the session table: duplicates are applied once, and commands whose record was discarded
+//! are rejected.
 
 use kontiki::{
     Bytes, Index, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionStep,
@@ -12,7 +12,7 @@ fn command(session: SessionId, sequence: u64, lowest_unanswered: u64) -> Bytes {
     SessionCommand::Command { session, sequence, lowest_unanswered, command }.encode()
 }
 
-/// Takes a step, and answers a fresh command with itself in capitals.
+/// Applies a session entry. The response to a new command is the command in uppercase.
 fn step(table: &mut SessionTable, at: u64, content: &Bytes) -> SessionStep {
     let step = table.step(Index(at), content);
     if let SessionStep::Fresh { session, sequence, command } = &step {
@@ -24,7 +24,7 @@ fn step(table: &mut SessionTable, at: u64, content: &Bytes) -> SessionStep {
 fn open(table: &mut SessionTable, at: u64) -> SessionId {
     match step(table, at, &SessionCommand::Open.encode()) {
         SessionStep::Opened(session) => session,
-        other => panic!("not opened: {other:?}"),
+        other => panic!("the session was not opened: {other:?}"),
     }
 }
 
@@ -36,7 +36,7 @@ fn a_command_that_comes_again_gets_the_first_answer() {
     assert!(matches!(step(&mut table, 8, &command(session, 1, 1)), SessionStep::Fresh { .. }));
     let again = step(&mut table, 9, &command(session, 1, 1));
     assert_eq!(again, SessionStep::Repeated(Bytes::from_static(b"S7 1")));
-    // Out of order is fine: each number is its own.
+    // Sequence numbers may arrive out of order.
     assert!(matches!(step(&mut table, 10, &command(session, 3, 1)), SessionStep::Fresh { .. }));
     assert!(matches!(step(&mut table, 11, &command(session, 2, 1)), SessionStep::Fresh { .. }));
 }
@@ -83,8 +83,8 @@ fn answers_are_bounded_in_bytes() {
     assert!(table.answer_bytes() <= 200);
     let refused = SessionStep::Refused(SessionRefusal::Expired);
     assert_eq!(table.step(Index(6), &command(first, 1, 1)), refused);
-    // An answer that is larger than all there is ends its own session: it is told once, and the
-    // command is not applied again.
+    // A response that exceeds the entire cache evicts its own session. It is delivered once, and
+    // the command is not applied again.
     let third = open(&mut table, 7);
     assert!(matches!(table.step(Index(8), &command(third, 1, 1)), SessionStep::Fresh { .. }));
     table.record(third, 1, vec![0; 300].into());
@@ -106,13 +106,13 @@ fn a_closed_session_and_a_malformed_command_apply_nothing() {
     }
 }
 
-/// A session is opened, and from now on the table has these limits.
+/// Returns an entry that opens a session and sets the table's limits.
 fn open_with(session_count_max: u64, answer_bytes_max: u64) -> Bytes {
     let limits = [session_count_max, answer_bytes_max].map(u64::to_le_bytes);
     [&[4], limits.as_flattened()].concat().into()
 }
 
-/// They are a part of the state: all nodes go by them, whatever they were started with.
+/// The limits are replicated state, so they override each node's configuration.
 #[test]
 fn the_newest_limits_in_the_log_count() {
     let mut tables = [1, 100].map(|session_count_max| {
@@ -132,7 +132,7 @@ fn the_newest_limits_in_the_log_count() {
     assert_eq!(SessionTable::decode(&first.encode(), SessionLimits::default()), Some(first));
 }
 
-/// What may stand in a log, with few sessions and numbers so that they meet.
+/// Generates log entries with few sessions and sequence numbers, so that they collide.
 fn contents() -> impl Strategy<Value = Vec<Bytes>> {
     let numbers = (0..12u64, 0..6u64, 0..6u64);
     let content = (0..10u8, numbers).prop_map(|(kind, (id, sequence, lowest))| match kind {
@@ -145,7 +145,7 @@ fn contents() -> impl Strategy<Value = Vec<Bytes>> {
 }
 
 proptest! {
-    /// A node that was restored from a snapshot at any point goes on as one that was not.
+    /// A table that is restored from a snapshot at any point behaves like one that was not.
     #[test]
     fn a_table_in_a_snapshot_is_the_same_table(contents in contents(), cut in 0..60usize) {
         let limits = SessionLimits { session_count_max: 3, answer_bytes_max: 300 };
@@ -166,7 +166,7 @@ proptest! {
         }
     }
 
-    /// No command is applied twice while its session lives, whatever comes in whatever order.
+    /// No command is applied twice during its session, for any entries in any order.
     #[test]
     fn nothing_is_applied_twice(contents in contents()) {
         let mut table = SessionTable::new(SessionLimits { session_count_max: 3, answer_bytes_max: 300 });

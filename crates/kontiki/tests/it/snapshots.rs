@@ -1,4 +1,4 @@
-//! A state machine in memory is saved, its log is purged, and it comes back from both.
+//! Tests snapshots of an in-memory state machine, log purging, and recovery from both.
 
 use std::{fs, sync::atomic::Ordering, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     faults::Durable,
 };
 
-/// Saves often and keeps little: a segment holds 64 of the commands of these tests.
+/// Configures frequent snapshots and short retention. A segment holds 64 of these tests' commands.
 fn often(builder: Builder<List>) -> Builder<List> {
     builder
         .compaction(Compaction {
@@ -29,7 +29,7 @@ async fn fill(node: &Raft<List>, count: usize) {
     }
 }
 
-/// There is no leader yet, so there is nothing to save; and nothing is held up by that.
+/// Without a leader, nothing is applied, so the request fails. That must not delay later snapshots.
 #[tokio::test]
 async fn a_node_that_has_applied_nothing_has_nothing_to_save() {
     let cluster = Cluster::new(3);
@@ -73,14 +73,19 @@ async fn a_snapshot_by_hand_holds_all_that_was_applied() {
     let meta = node.snapshot_now().await.unwrap();
     assert!(applied.at.index <= meta.last.index);
     assert_eq!(meta.membership.members.len(), 1);
-    assert_eq!(node.snapshot_now().await.unwrap(), meta, "nothing is new");
+    assert_eq!(
+        node.snapshot_now().await.unwrap(),
+        meta,
+        "no entries were applied since the last snapshot"
+    );
     node.shutdown().await.unwrap();
-    // Without the log all of it is in there.
+    // The snapshot alone contains the entire state.
     let node = cluster.start(1).await;
     assert_eq!(node.read(|list| list.0.clone()).await.unwrap(), [b"x".to_vec()]);
 }
 
-/// The newest snapshot is damaged: the one before it will do, while the log reaches it.
+/// If the latest snapshot is corrupt, the previous one is used, provided that the log continues
+/// from it.
 #[tokio::test]
 async fn a_damaged_snapshot_is_passed_over_for_an_older_one() {
     let cluster = Cluster::new(1);
@@ -103,7 +108,8 @@ async fn a_damaged_snapshot_is_passed_over_for_an_older_one() {
     assert_eq!(list, [b"one".to_vec(), b"two".to_vec()]);
 }
 
-/// Pitfall D9: without the snapshot there is a gap that nothing fills, and that is said.
+/// Pitfall D9: without the snapshot, the purged entries cannot be recovered, and startup reports
+/// that.
 #[tokio::test]
 async fn a_log_that_starts_after_what_the_machine_holds_is_refused() {
     let cluster = Cluster::new(1);
@@ -116,8 +122,8 @@ async fn a_log_that_starts_after_what_the_machine_holds_is_refused() {
     assert!(matches!(error, StartError::NoSnapshot { .. }), "{error:?}");
 }
 
-/// The log of one node is whole and begins after what its state machine has lost. It takes part,
-/// and gets a snapshot although its log agrees with the leader's.
+/// One node has an intact log, but has lost the state before the log's start. It keeps
+/// participating, and receives a snapshot although its log matches the leader's.
 #[tokio::test]
 async fn a_node_that_lost_its_state_and_not_its_log_gets_a_snapshot() {
     let cluster = Cluster::new(3);
@@ -146,14 +152,14 @@ async fn a_node_that_lost_its_state_and_not_its_log_gets_a_snapshot() {
     for node in &nodes {
         assert_eq!(node.read(|list| list.0.len()).await.unwrap(), 201);
     }
-    // The snapshot is on its disk now.
+    // The received snapshot is now durable.
     let node = nodes.pop().unwrap();
     node.shutdown().await.unwrap();
     let node = often(cluster.builder(id)).start().await.unwrap();
     assert_eq!(node.status().await.unwrap().needs_snapshot, None);
 }
 
-/// What is in an empty state machine was never there.
+/// The empty state machine does not represent any past state, so it must not be read.
 #[tokio::test]
 async fn a_node_without_its_state_serves_nothing() {
     let cluster = Cluster::new(3);
@@ -197,8 +203,8 @@ async fn writes_go_on_while_a_snapshot_is_made() {
     }
 }
 
-/// Pitfalls M11 and M16: who was away for too long gets the snapshot, over a connection of its
-/// own, and then the log.
+/// Pitfalls M11 and M16: a follower that was down for too long receives the snapshot on a dedicated
+/// connection, and then the log.
 #[tokio::test]
 async fn a_follower_that_needs_what_is_purged_is_caught_up_by_a_snapshot() {
     let cluster = Cluster::new(3);
@@ -230,12 +236,12 @@ async fn a_follower_that_needs_what_is_purged_is_caught_up_by_a_snapshot() {
     let status = back.status().await.unwrap();
     assert!(start <= status.log_start.index, "{} after {start}", status.log_start);
 
-    // What came by snapshot survives the next start as anything else does.
+    // State installed from a snapshot survives a restart.
     back.shutdown().await.unwrap();
     let back = eventually("it starts", || async { short(id).start().await.ok() }).await;
     assert_eq!(back.read(|list| list.0.len()).await.unwrap(), 400);
     nodes[0].propose("and on").await.unwrap();
-    eventually("it follows", || async {
+    eventually("the follower has caught up", || async {
         let len = back.read_stale(|list| list.0.len()).await.unwrap();
         (len == 401).then_some(())
     })
@@ -292,8 +298,8 @@ async fn queued_snapshots_are_kept_until_they_are_restored() {
     .await;
 }
 
-/// A full disk puts the snapshot off: the node keeps the state that it has, serves stale reads
-/// from it, and takes the snapshot over when there is space.
+/// A full disk postpones the restore. The node keeps its old state and serves stale reads from it,
+/// and restores the snapshot once space is available.
 #[tokio::test]
 async fn a_snapshot_waits_for_space() {
     let cluster = Cluster::new(3);
@@ -335,26 +341,27 @@ async fn a_snapshot_waits_for_space() {
     })
     .await;
     let len = |machine: &Durable| machine.0.lock().unwrap().1.len();
-    assert!(back.read_stale(len).await.unwrap() < 400, "it serves what it has");
+    assert!(back.read_stale(len).await.unwrap() < 400, "stale reads use the old state");
     assert!(back.status().await.unwrap().is_storage_full);
-    // What is decided elsewhere and cannot be applied here keeps nobody waiting.
+    // A proposal that commits but cannot be applied locally must not block its caller indefinitely.
     let unknown = back.propose("x").await.unwrap_err();
     assert!(matches!(unknown, ProposeError::Unknown { .. }), "{unknown:?}");
 
-    // A restart finds a log after what the machine holds, and still no space.
+    // After a restart, the log starts after the state machine's applied index, and the disk is
+    // still full.
     back.shutdown().await.unwrap();
     let back = eventually("it starts", || start(id, machine)).await;
     assert!(back.status().await.unwrap().needs_snapshot.is_some());
     let refused = back.read_stale(len).await.unwrap_err();
     assert!(matches!(refused, ReadError::Rejected(Rejection::NoState)), "{refused}");
-    eventually("the snapshot has come again", || async {
+    eventually("the snapshot is received again", || async {
         back.status().await.unwrap().is_storage_full.then_some(())
     })
     .await;
     let refused = back.read_stale(len).await.unwrap_err();
     assert!(matches!(refused, ReadError::Rejected(Rejection::NoState)), "{refused}");
     machine.1.store(false, Ordering::Relaxed);
-    eventually("it has caught up", || async {
+    eventually("the follower has caught up", || async {
         (back.read_stale(len).await.ok() == Some(401)).then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! Old entries for a follower that is far behind, read without a thread.
+//! Tests reads of uncached entries for a lagging follower, without threads.
 
 use std::ops::RangeInclusive;
 
@@ -9,7 +9,7 @@ use kontiki::{
 };
 use kontiki_raft::{AppendEntries, Body, Round, Unavailable};
 
-/// A log that answers any question with the same entries, or with none at all.
+/// A log that returns the same entries for every read, or fails every read.
 #[derive(Debug)]
 struct Answers(Option<Vec<u64>>);
 
@@ -44,14 +44,16 @@ fn read_stored_of(log: &dyn LogReader) -> StoredEvent {
 #[test]
 fn entries_are_put_into_the_message_that_asked_for_them() {
     let StoredEvent::Send(envelope) = read_stored(Some(vec![5, 6, 7])) else {
-        panic!("they can be read")
+        panic!("the read must succeed")
     };
-    let Body::AppendEntries(append) = envelope.message.body else { panic!("another message") };
+    let Body::AppendEntries(append) = envelope.message.body else {
+        panic!("expected AppendEntries")
+    };
     assert_eq!(append.entries.len(), 3);
 }
 
-/// Pitfalls M13 and M14: what was purged in the meantime, and what is not what was asked
-/// for, never becomes a message.
+/// Pitfalls M13 and M14: no message is sent if the entries were purged in the meantime, or differ
+/// from those requested.
 #[test]
 fn what_cannot_be_read_is_not_sent() {
     for answers in [None, Some(vec![]), Some(vec![6]), Some(vec![5, 7])] {
@@ -61,7 +63,7 @@ fn what_cannot_be_read_is_not_sent() {
     }
 }
 
-/// A log with a damaged entry.
+/// A log with a corrupt entry.
 #[derive(Debug)]
 struct Damaged;
 

@@ -1,4 +1,4 @@
-//! What a node rests on can be swapped: here the network and the clock.
+//! Tests nodes with a custom transport and a custom clock.
 
 use std::{
     collections::BTreeMap,
@@ -17,18 +17,19 @@ use tokio::sync::watch;
 
 use crate::common::{Cluster, List, eventually, leader, quick, small_log};
 
-/// A network of channels: who has started can be reached.
+/// A network of channels in which every started node is reachable.
 #[derive(Clone, Debug, Default)]
 struct Channels {
     inboxes: Arc<Mutex<BTreeMap<NodeId, Inbox>>>,
-    /// The cluster, and its members as one of them knows them.
+    /// The cluster ID, and the membership known to one of the nodes.
     members: Arc<Mutex<(u64, Arc<Membership>)>>,
-    /// A reply to proposals reaches these nodes when their machine has applied what it speaks of.
+    /// Proposal replies to these nodes are delayed until their state machine has applied the
+    /// entries.
     late_replies: Arc<Mutex<BTreeMap<NodeId, watch::Receiver<Index>>>>,
 }
 
 impl Channels {
-    /// What the machine of `to` has to have applied before this message arrives.
+    /// Returns the index that `to` must have applied before this message is delivered.
     fn delay(&self, to: NodeId, message: &Message) -> Option<(watch::Receiver<Index>, Index)> {
         let Body::ProposeReply(results) = &message.body else { return None };
         let last =
@@ -72,10 +73,10 @@ impl Links for Ends {
         let inbox = self.network.inboxes.lock().unwrap().get(&to).cloned();
         if let Some(inbox) = inbox {
             let (from, delay) = (self.id, self.network.delay(to, &message));
-            // In no particular order: the protocol does not mind.
+            // The protocol tolerates reordered messages.
             tokio::spawn(async move {
                 if let Some((mut applied, last)) = delay {
-                    // A machine that is gone waits for nothing.
+                    // The wait also ends if the state machine is dropped.
                     drop(applied.wait_for(|applied| last <= *applied).await);
                 }
                 inbox.deliver(from, message).await
@@ -83,7 +84,7 @@ impl Links for Ends {
         }
     }
 
-    // Whoever has started can be reached, member or not.
+    // Every started node is reachable, whether or not it is a member.
     fn set_members(&mut self, membership: &Arc<Membership>) {
         self.network.members.lock().unwrap().1 = Arc::clone(membership);
     }
@@ -139,7 +140,7 @@ async fn a_cluster_runs_on_another_network_and_other_clocks() {
         assert_eq!(node.read(|list| list.0.len()).await.unwrap(), 3);
     }
 
-    // One that joins asks on the same network who it is.
+    // A joining node discovers its identity through the same transport.
     let joiner = || {
         let builder = Raft::joiner(List::default()).join(["anyone"]).listen("fourth");
         builder.data_dir(cluster.data_dir(4)).tune(quick).transport(network.clone())
@@ -155,7 +156,7 @@ async fn a_cluster_runs_on_another_network_and_other_clocks() {
     assert_eq!(fourth.read(|list| list.0.len()).await.unwrap(), 3);
 }
 
-/// A machine that answers each command with itself, and lets the network know how far it is.
+/// A state machine that echoes each command, and publishes its applied index to the network.
 #[derive(Debug)]
 struct Echo(watch::Sender<Index>);
 
@@ -177,9 +178,9 @@ impl StateMachine for Echo {
     }
 }
 
-/// A leader says where it has put a command in one message, and commits it with another. On this
-/// network the second always comes first: the follower has applied the command before it learns
-/// that it came from its own client.
+/// A leader reports a forwarded command's entry in one message, and commits it in another. This
+/// network always delivers the second one first, so the follower applies the command before it can
+/// match it to its own request.
 #[tokio::test]
 async fn a_follower_answers_though_the_leaders_reply_comes_after_the_entry() {
     let cluster = Cluster::new(3);
@@ -199,7 +200,7 @@ async fn a_follower_answers_though_the_leaders_reply_comes_after_the_entry() {
     }
     let leader = leader(&nodes).await;
     for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != leader) {
-        // The first two are the same: only the leader's reply tells them apart.
+        // The first two commands are identical, so only the leader's reply distinguishes them.
         let commands = ["same".to_owned(), "same".to_owned(), format!("of {at}")];
         let results = node.propose_many(commands.clone()).await;
         for (command, result) in commands.into_iter().zip(results) {

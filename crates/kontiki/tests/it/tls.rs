@@ -1,4 +1,4 @@
-//! Nodes that encrypt what they say to each other, and let in nobody without a certificate.
+//! Tests that nodes encrypt peer traffic and reject peers without a certificate.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -89,7 +89,7 @@ async fn nodes_with_certificates_agree_and_others_are_not_heard() {
     for id in 1..=2 {
         nodes.push(cluster.builder(id).tls(tls.clone()).start().await.unwrap());
     }
-    // It has no certificate, so these two are all there are.
+    // The third node has no certificate, so only the first two participate.
     nodes.push(cluster.start(3).await);
     let at = leader(&nodes[..2]).await;
     nodes[at].propose("secret").await.unwrap();

@@ -1,4 +1,4 @@
-//! Disks that are full or that lie, and clocks that are trusted.
+//! Tests full, corrupt and rolled-back disks, lease reads and batched proposals.
 
 use std::{
     fs, io,
@@ -17,7 +17,7 @@ use kontiki::{
 
 use crate::common::{Cluster, List, PATIENCE, eventually, leader};
 
-/// The real disk, and while it is full no file is made or grows.
+/// The real disk, except that no file can be created or extended while it is marked as full.
 #[derive(Clone, Debug, Default)]
 struct FullDisk(Arc<AtomicBool>);
 
@@ -91,8 +91,8 @@ impl DiskFile for FullFile {
     }
 }
 
-/// Pitfall D14: with a full disk writes are refused by name, reads go on, and when there is
-/// space again so do writes. Nothing that was acknowledged is lost.
+/// Pitfall D14: on a full disk, writes are rejected with a specific error and reads continue.
+/// Writes resume once space is available, and no acknowledged write is lost.
 #[tokio::test]
 async fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space() {
     let cluster = Cluster::new(1);
@@ -100,7 +100,7 @@ async fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space() {
     let node = cluster.builder(1).disk(Arc::new(disk.clone())).start().await.unwrap();
     node.propose("first").await.unwrap();
     disk.0.store(true, Ordering::Relaxed);
-    // What segments there are is used up first, and then a command waits for space.
+    // The existing segments fill up first, and then a command waits for space.
     eventually("the disk is full", || async {
         let attempt = node.propose(vec![1; 50_000]);
         let answer = tokio::time::timeout(Duration::from_millis(500), attempt).await;
@@ -141,7 +141,7 @@ async fn start_three(cluster: &Cluster) -> (Vec<Raft<List>>, Vec<FullDisk>) {
     (nodes, disks)
 }
 
-/// A leader whose disk is full hands over to a node that has space.
+/// A leader with a full disk transfers leadership to a node that has space.
 #[tokio::test]
 async fn a_leader_without_space_hands_over() {
     let cluster = Cluster::new(3);
@@ -152,7 +152,7 @@ async fn a_leader_without_space_hands_over() {
     let id = nodes[old].identity().id;
     let other = nodes[(old + 1) % 3].clone();
     eventually("another one leads", || async {
-        // Until then some wait and some are refused.
+        // Until the transfer, proposals either wait or are rejected.
         let attempt = other.propose(vec![1; 50_000]);
         drop(tokio::time::timeout(Duration::from_millis(200), attempt).await);
         let leader = other.watch().borrow().leader;
@@ -162,8 +162,8 @@ async fn a_leader_without_space_hands_over() {
     other.propose("after").await.unwrap();
 }
 
-/// A follower has no room for entries when the leader dies. Its vote needs no room, and without it
-/// nobody leads until somebody frees space.
+/// A follower has no space for entries when the leader crashes. Its vote needs no space, and
+/// without it no leader could be elected until space is freed.
 #[tokio::test]
 async fn a_full_disk_delays_no_vote() {
     let cluster = Cluster::new(3);
@@ -187,7 +187,7 @@ async fn a_full_disk_delays_no_vote() {
     let rest = nodes;
     let full = rest.iter().position(|node| node.identity().id.get() == full as u64 + 1).unwrap();
     let new = 1 - full;
-    // On a busy machine the full one may be first: it hands over.
+    // On a busy machine, the node with the full disk may win first. It then transfers leadership.
     eventually("the one that has room leads", || async {
         (rest[new].watch().borrow().role == Role::Leader).then_some(())
     })
@@ -204,8 +204,8 @@ async fn a_full_disk_delays_no_vote() {
     .await;
 }
 
-/// The segment of the log of a node that holds this, and where. A few records are written masked, and
-/// then nothing of them is found.
+/// Returns the log segment that contains `needle`, and the offset. A few records are written
+/// masked, and cannot be found.
 fn segment(cluster: &Cluster, id: u64, needle: &[u8]) -> Option<(PathBuf, usize)> {
     for file in fs::read_dir(cluster.data_dir(id).join("wal")).unwrap() {
         let path = file.unwrap().path();
@@ -218,8 +218,8 @@ fn segment(cluster: &Cluster, id: u64, needle: &[u8]) -> Option<(PathBuf, usize)
     None
 }
 
-/// A byte flips in what a follower has acknowledged: it says so, takes no part in decisions, is
-/// given the entries back, and takes part again.
+/// A byte is corrupted in an entry that a follower has acknowledged. The follower reports this, and
+/// does not count toward quorums until the leader has restored the entries.
 #[tokio::test]
 async fn a_damaged_log_is_repaired_from_the_peers() {
     let cluster = Cluster::new(3);
@@ -239,7 +239,7 @@ async fn a_damaged_log_is_repaired_from_the_peers() {
 
     let needles = (50..60).map(|count| format!("number {count:04} of them"));
     let mut found = needles.filter_map(|needle| segment(&cluster, id, needle.as_bytes()));
-    let (path, at) = found.next().expect("a segment holds it");
+    let (path, at) = found.next().expect("a segment contains the needle");
     let mut bytes = fs::read(&path).unwrap();
     bytes[at] ^= 0x10;
     fs::write(&path, bytes).unwrap();
@@ -248,26 +248,28 @@ async fn a_damaged_log_is_repaired_from_the_peers() {
     let mut files = fs::read_dir(cluster.data_dir(id).join("wal")).unwrap();
     let is_aside = |name: String| name.contains("damaged");
     assert!(files.any(|file| is_aside(file.unwrap().file_name().into_string().unwrap())));
-    eventually("it is repaired", || async {
+    eventually("the log is repaired", || async {
         let status = victim.status().await.unwrap();
         let len = victim.read_stale(|list| list.0.len()).await.unwrap();
         (status.damaged.is_none() && len == 100).then_some(())
     })
     .await;
-    // It counts again: with one of the others gone, it is needed for each write.
+    // The repaired node counts toward the quorum again. With one peer stopped, every write needs
+    // it.
     let gone = nodes.remove((leader(&nodes).await + 1) % 2);
     gone.shutdown().await.unwrap();
     eventually("there is a quorum with it", || async { victim.propose("more").await.ok() }).await;
     victim.shutdown().await.unwrap();
-    // And nothing of the damage is left.
+    // No corruption remains after a restart.
     let victim = cluster.start(id).await;
     assert_eq!(victim.status().await.unwrap().damaged, None);
     let list = victim.read(|list| list.0.clone()).await.unwrap();
     assert_eq!(list[50], b"number 0050 of them");
 }
 
-/// An older copy of its data directory is put back at a follower, as by the snapshot of a virtual
-/// machine. The leader knows what it had acknowledged, and refills it as any damaged log.
+/// A follower's data directory is rolled back to an older copy, as by restoring a virtual machine
+/// snapshot. The leader knows what the follower had acknowledged, and repairs it like a corrupt
+/// log.
 #[tokio::test]
 async fn a_data_directory_that_was_set_back_is_refilled() {
     let cluster = Cluster::new(3);
@@ -294,15 +296,15 @@ async fn a_data_directory_that_was_set_back_is_refilled() {
     eventually("it is refilled", || async {
         let status = victim.status().await.unwrap();
         let len = victim.read_stale(|list| list.0.len()).await.unwrap();
-        // Only for the sake of a damaged log does a leader skip a million terms.
+        // A leader skips a million terms only to readmit a node with a corrupt log.
         let is_readmitted = 1 << 20 < status.soft_state.term.get() && status.damaged.is_none();
         (is_readmitted && len == 51).then_some(())
     })
     .await;
 }
 
-/// Two of three are set back to an older copy, which is more than a cluster can stand: they lead each
-/// other on without what was acknowledged. The third one still has it, and stops.
+/// Two of three nodes are rolled back, which exceeds the cluster's fault tolerance. They elect a
+/// leader that lacks acknowledged entries. The third node still has those entries, and stops.
 #[tokio::test]
 async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
     let cluster = Cluster::new(3);
@@ -325,8 +327,8 @@ async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
         fs::remove_dir_all(dir(id)).unwrap();
         fs::rename(copy(id), dir(id)).unwrap();
     }
-    // They may take the same terms again. In a later one the entries have other ids for certain, and
-    // the first node cannot win an election.
+    // The two nodes may reuse the same terms. In a later term, the entries are guaranteed to have
+    // different IDs, and the first node cannot win an election.
     let _others = loop {
         let others = vec![cluster.start(2).await, cluster.start(3).await];
         if lost_term < others[0].propose("after").await.unwrap().at.term {
@@ -335,7 +337,7 @@ async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
         shut_down(others).await;
     };
     let node = cluster.start(1).await;
-    let fault = tokio::time::timeout(PATIENCE, node.stopped()).await.expect("it stops");
+    let fault = tokio::time::timeout(PATIENCE, node.stopped()).await.expect("the node stops");
     assert!(matches!(fault, Fault::Contradicted { .. }), "{fault}");
     assert!(fault.to_string().contains("back up its data directory first"), "{fault}");
 }
@@ -382,7 +384,7 @@ async fn lease_reads_are_current_and_the_status_tells_of_the_lease() {
         assert_eq!(len, count);
     }
     let status = nodes[at].status().await.unwrap();
-    let lease = status.lease_until.expect("a leader that is followed has a lease");
+    let lease = status.lease_until.expect("a leader with a quorum holds a lease");
     assert!(status.now < lease);
     nodes[at].read_barrier_with(ReadMode::Lease).await.unwrap();
     let mut watch = nodes[at].watch_status().await.unwrap();
@@ -398,7 +400,7 @@ async fn lease_reads_are_current_and_the_status_tells_of_the_lease() {
     }
 }
 
-/// Many commands in one message, each with its own result.
+/// A batch of commands uses one message, and each command has its own result.
 #[tokio::test]
 async fn many_commands_are_proposed_at_once() {
     let cluster = Cluster::new(3);

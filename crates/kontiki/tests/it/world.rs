@@ -1,4 +1,5 @@
-//! Three replicas and what they ask for, carried out by hand: no clock, no thread, no socket.
+//! A test harness that executes the actions of replicas manually, without clocks, threads or
+//! sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,14 +14,14 @@ use kontiki::{
 };
 use kontiki_raft::{Apply, Body, HardState, LogWrite};
 
-/// What became of a request: the answer, or the entry that answers it.
+/// The outcome of a request: an answer, or the applied entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Answer(Answer),
     Applied { at: EntryId, command: Bytes },
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Flight {
     pub(crate) from: NodeId,
@@ -33,7 +34,7 @@ pub(crate) struct World {
     pub(crate) now: Timestamp,
     pub(crate) nodes: Vec<Host>,
     pub(crate) flights: VecDeque<Flight>,
-    /// Nothing reaches or leaves these.
+    /// The partitioned nodes.
     pub(crate) cut: BTreeSet<NodeId>,
     genesis: Arc<Membership>,
     next_request: u64,
@@ -48,13 +49,13 @@ pub(crate) struct Host {
     pub(crate) writes: VecDeque<LogWrite>,
     pub(crate) applies: VecDeque<(Apply, Vec<(Index, RequestId)>)>,
     pub(crate) outcomes: BTreeMap<RequestId, Vec<Outcome>>,
-    /// The commands of entries that may answer a request here, by place.
+    /// The commands of entries that may belong to local requests, by entry ID.
     unclaimed: BTreeMap<(Index, Term), Bytes>,
-    /// It keeps them.
+    /// Whether the driver caches those commands as responses.
     keeps_responses: bool,
-    /// The disk does not answer.
+    /// Writes do not complete.
     pub(crate) is_disk_stalled: bool,
-    /// The state machine does not answer.
+    /// Applies do not complete.
     pub(crate) is_machine_stalled: bool,
 }
 
@@ -82,7 +83,7 @@ impl World {
             };
             Host {
                 replica: Replica::new(config.clone(), recovered, now)
-                    .expect("the settings are sound"),
+                    .expect("the configuration is valid"),
                 config,
                 hard_state: HardState::default(),
                 log: Vec::new(),
@@ -102,7 +103,7 @@ impl World {
         world
     }
 
-    /// Hosts that keep no response whose client they do not know.
+    /// Creates nodes whose drivers do not cache unclaimed responses.
     pub(crate) fn forgetful(count: u64) -> Self {
         let mut world = Self::new(count);
         for host in &mut world.nodes {
@@ -120,11 +121,10 @@ impl World {
     }
 
     pub(crate) fn host(&mut self, id: u64) -> &mut Host {
-        &mut self.nodes[usize::try_from(id - 1).expect("a small id")]
+        &mut self.nodes[usize::try_from(id - 1).expect("the ID fits in a usize")]
     }
 
-    /// The process of a node dies and comes back: the log is there and the state is not, as of a
-    /// machine in memory.
+    /// Restarts a node. Its log survives and its state is lost, as with an in-memory state machine.
     pub(crate) fn restart(&mut self, id: u64) {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
         let host = self.host(id);
@@ -142,7 +142,8 @@ impl World {
             applied: Index::ZERO,
             ..Recovered::default()
         };
-        host.replica = Replica::new(host.config.clone(), recovered, now).expect("it was sound");
+        host.replica = Replica::new(host.config.clone(), recovered, now)
+            .expect("the recovered state is valid");
         if host.keeps_responses {
             host.replica.keep_responses();
         }
@@ -184,19 +185,19 @@ impl World {
         RequestId(self.next_request)
     }
 
-    /// Everything that this request was told.
+    /// Returns all outcomes of a request.
     pub(crate) fn outcomes(&mut self, id: u64, request: RequestId) -> Vec<Outcome> {
         self.host(id).outcomes.get(&request).cloned().unwrap_or_default()
     }
 
-    /// The one thing that this request was told.
+    /// Returns the only outcome of a request.
     pub(crate) fn outcome(&mut self, id: u64, request: RequestId) -> Outcome {
         let mut outcomes = self.outcomes(id, request);
-        assert_eq!(outcomes.len(), 1, "one answer for each request: {outcomes:?}");
+        assert_eq!(outcomes.len(), 1, "expected exactly one outcome: {outcomes:?}");
         outcomes.remove(0)
     }
 
-    /// Polls a node and takes in what it asks for.
+    /// Polls a node and executes or queues its actions.
     pub(crate) fn poll(&mut self, id: u64) {
         let (now, mut actions) = (self.now, Vec::new());
         self.host(id).replica.poll(now, &mut actions);
@@ -236,10 +237,10 @@ impl World {
         self.flights.push_back(Flight { from: NodeId(from), to, message });
     }
 
-    /// Delivers one message, unless its sender or receiver is cut off.
+    /// Delivers one message, unless its sender or receiver is partitioned.
     pub(crate) fn deliver(&mut self, flight: Flight) {
         let Flight { from, to, message } = flight;
-        // Who was added is not started.
+        // Added members are never started.
         let is_there = to.get() <= self.count();
         if is_there && !self.cut.contains(&from) && !self.cut.contains(&to) {
             self.handle(to.get(), Event::Message { from, message });
@@ -247,7 +248,7 @@ impl World {
         }
     }
 
-    /// Lets the disk and the state machine of a node finish what they have.
+    /// Completes a node's pending writes and applies.
     pub(crate) fn work(&mut self, id: u64) -> bool {
         let mut has_worked = false;
         while let Some(write) = self.host(id).next_write() {
@@ -265,7 +266,7 @@ impl World {
         has_worked
     }
 
-    /// Delivers and works until there is nothing left to do at this moment.
+    /// Delivers messages and completes work until all nodes are idle, without advancing time.
     pub(crate) fn settle(&mut self) {
         loop {
             let mut is_quiet = true;
@@ -280,7 +281,7 @@ impl World {
         }
     }
 
-    /// Lets time pass, with everything that falls due in it.
+    /// Advances time, and handles everything that becomes due.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         self.settle();
@@ -304,11 +305,11 @@ impl World {
         deadlines.filter_map(|(node, id)| Some((node.replica.next_deadline()?, id))).min()
     }
 
-    /// Lets time pass until a node that is not cut off leads, and returns it.
+    /// Advances time until a connected node is the leader, and returns its ID.
     pub(crate) fn elect(&mut self) -> u64 {
         for _ in 0..100 {
             let leads = |id: &u64| {
-                let host = &self.nodes[usize::try_from(*id - 1).expect("a small id")];
+                let host = &self.nodes[usize::try_from(*id - 1).expect("the ID fits in a usize")];
                 let soft_state = host.replica.status().soft_state;
                 soft_state.role == Role::Leader && !self.cut.contains(&NodeId(*id))
             };
@@ -318,17 +319,17 @@ impl World {
             }
             self.run_for(ELECTION_TIMEOUT / 2);
         }
-        panic!("nobody leads");
+        panic!("no leader was elected");
     }
 
-    /// How often `command` stands in the log of a node.
+    /// Returns the number of times that `command` occurs in a node's log.
     pub(crate) fn times_in_log(&mut self, id: u64, command: &Bytes) -> usize {
         let is_it = |entry: &&Entry| entry.payload == Payload::Command(command.clone());
         self.host(id).log.iter().filter(is_it).count()
     }
 
     pub(crate) fn count(&self) -> u64 {
-        u64::try_from(self.nodes.len()).expect("a small count")
+        u64::try_from(self.nodes.len()).expect("the count fits in a u64")
     }
 }
 
@@ -339,30 +340,31 @@ impl Host {
 
     fn write(&mut self, batch: WriteBatch) {
         if let Some(SnapshotMeta { last, .. }) = batch.reset_to {
-            // Nobody reads what the snapshot stands for: anything may stand there.
+            // Entries that the snapshot covers are never read, so placeholders suffice.
             let blank = |index| Entry::new(EntryId { index: Index(index), ..last }, Payload::Blank);
             self.log = (1..=last.index.get()).map(blank).collect();
         }
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         for entry in batch.entries {
-            let position = usize::try_from(entry.id.index.prev().get()).expect("a small index");
+            let position =
+                usize::try_from(entry.id.index.prev().get()).expect("the index fits in a usize");
             self.log.truncate(position);
             self.log.push(entry);
         }
     }
 
     fn stored(&self, first: u64, last: u64) -> Vec<Entry> {
-        let at = |index: u64| usize::try_from(index).expect("a small index");
+        let at = |index: u64| usize::try_from(index).expect("the index fits in a usize");
         self.log[at(first - 1)..at(last)].to_vec()
     }
 
-    /// What the state machine said to the entry at `at`, if that was kept.
+    /// Returns the cached response to the entry `at`, if any.
     fn claim(&mut self, at: EntryId) -> Option<Outcome> {
         let command = self.unclaimed.remove(&(at.index, at.term))?;
         Some(Outcome::Applied { at, command })
     }
 
-    /// Applies what was handed out next. Returns how far it goes.
+    /// Applies the next queued batch. Returns its last index.
     pub(crate) fn apply(&mut self) -> Option<Index> {
         if self.is_machine_stalled {
             return None;
@@ -371,7 +373,7 @@ impl Host {
         let entries = match what {
             Apply::Entries(entries) => entries,
             Apply::Snapshot(meta) => {
-                assert!(waiters.is_empty(), "a snapshot answers nobody");
+                assert!(waiters.is_empty(), "a snapshot has no waiters");
                 return Some(meta.last.index);
             }
             Apply::Stored(range) => self.stored(range.start().get(), range.end().get()),
@@ -379,9 +381,9 @@ impl Host {
         for (index, request) in waiters {
             assert!(self.keeps_responses || request != RequestId::UNCLAIMED);
             let entry = entries.iter().find(|entry| entry.id.index == index);
-            let entry = entry.expect("who waits, waits for one of these entries");
+            let entry = entry.expect("each waiter refers to an entry in the batch");
             let Payload::Command(command) = &entry.payload else {
-                panic!("{} answers a request, and has no command", entry.id);
+                panic!("entry {} has a waiter but no command", entry.id);
             };
             if request == RequestId::UNCLAIMED {
                 self.unclaimed.insert((entry.id.index, entry.id.term), command.clone());

@@ -9,19 +9,19 @@
 //!
 //! | invariant | where |
 //! | --- | --- |
-//! | at most one leader in a term (§5.2) | [`InvariantChecker::observe`] |
-//! | one durable vote a term over all lives (§5.2) | [`InvariantChecker::on_durable`] |
+//! | at most one leader per term (§5.2) | [`InvariantChecker::observe`] |
+//! | one durable vote per term, across restarts (§5.2) | [`InvariantChecker::on_durable`] |
 //! | a leader has a quorum of durable votes (§5.2) | [`InvariantChecker::observe`] |
-//! | same index and term, same entry and same prefix (§5.3) | [`InvariantChecker::on_write`] |
+//! | same index and term imply the same entry and prefix (§5.3) | [`InvariantChecker::on_write`] |
 //! | a leader does not truncate its log (§5.3) | [`InvariantChecker::on_write`] |
-//! | an elected leader holds all that is committed (§5.4) | [`InvariantChecker::observe`] |
+//! | an elected leader has all committed entries (§5.4) | [`InvariantChecker::observe`] |
 //! | committed on a quorum of disks, in the leader's term (§5.4.2) | [`InvariantChecker::observe`] |
-//! | committed entries never change; indexes never fall | [`InvariantChecker::observe`] |
-//! | applied is committed and durable here, in order (§5.4.3) | [`InvariantChecker::on_apply`] |
-//! | nothing is claimed that is not durable (thesis §3.8) | [`InvariantChecker::on_send`] |
-//! | a disk keeps what it has acknowledged, unless it was damaged on purpose | [`InvariantChecker::on_restart`] |
-//! | memberships follow each other by the rules, one at a time (§6) | [`InvariantChecker::observe`] |
-//! | a log is dropped only for a snapshot that it does not hold (§7) | [`InvariantChecker::on_write`] |
+//! | committed entries never change; indexes never decrease | [`InvariantChecker::observe`] |
+//! | entries are applied in order, once committed and locally durable (§5.4.3) | [`InvariantChecker::on_apply`] |
+//! | messages report only durable state (thesis §3.8) | [`InvariantChecker::on_send`] |
+//! | a disk retains acknowledged writes, unless corruption was injected | [`InvariantChecker::on_restart`] |
+//! | membership changes are valid and occur one at a time (§6) | [`InvariantChecker::observe`] |
+//! | a log is reset only to a snapshot whose last entry it lacks (§7) | [`InvariantChecker::on_write`] |
 
 mod reopen;
 mod rules;
@@ -45,13 +45,13 @@ pub(crate) type Violation = String;
 /// The externally observed history of all nodes.
 #[derive(Debug)]
 pub(crate) struct InvariantChecker {
-    /// By index, from 1: every entry that was ever written there, one for each term.
+    /// Every entry that was ever written at each index, one per term. Starts at index 1.
     entries: Vec<Vec<Known>>,
-    /// By index, from 1: the terms of the committed entries. Only grows.
+    /// The term of each committed entry, starting at index 1. Append-only.
     committed: Vec<Term>,
     /// For each committed entry, the term of the leader that committed it.
     committed_in: Vec<Term>,
-    /// Who was elected.
+    /// The elected leader of each term.
     leaders: BTreeMap<Term, NodeId>,
     histories: Vec<NodeHistory>,
     /// Every membership in any log, with its entry. The first is the initial one.
@@ -73,17 +73,17 @@ pub(crate) struct InvariantChecker {
     pub(crate) told_lost: u64,
 }
 
-/// One entry, as it was first written by anyone.
+/// An entry as it was first written by any node.
 #[derive(Clone, Debug)]
 struct Known {
     entry: Entry,
-    /// The term of the entry before it. With it, an id stands for a whole prefix.
+    /// The term of the preceding entry. With it, an entry ID identifies the entire prefix.
     prev_term: Term,
-    /// The request whose command this is.
+    /// The request that proposed this entry's command.
     request: Option<u64>,
     /// The number of commands up to here. The labs do not count no-op entries.
     commands: u64,
-    /// The membership in force from here on.
+    /// The membership in effect from this entry on.
     membership: usize,
 }
 
@@ -109,7 +109,7 @@ impl InvariantChecker {
         }
     }
 
-    /// A node that has never run.
+    /// Registers a node that has never run.
     pub(crate) fn add(&mut self, id: NodeId) {
         self.histories.push(NodeHistory::new(id));
     }
@@ -148,12 +148,12 @@ impl InvariantChecker {
         index_of(self.committed.len())
     }
 
-    /// What was committed since the last call, in order.
+    /// Returns the entries committed since the last call, in order.
     pub(crate) fn take_newly_committed(&mut self) -> Vec<Entry> {
         std::mem::take(&mut self.newly_committed)
     }
 
-    /// How many commands a log holds up to this entry, itself included.
+    /// Returns the number of commands in a log up to and including this entry.
     pub(crate) fn commands_upto(&self, id: EntryId) -> Option<u64> {
         if id == EntryId::ZERO {
             return Some(0);
@@ -161,7 +161,7 @@ impl InvariantChecker {
         self.known(id).map(|known| known.commands)
     }
 
-    /// How many commands a state machine has applied that is at this committed index.
+    /// Returns the number of commands up to this committed index.
     pub(crate) fn commands_at(&self, index: Index) -> u64 {
         let term = position(index).and_then(|at| self.committed.get(at));
         let id = term.map(|&term| EntryId { index, term });
@@ -173,7 +173,7 @@ impl InvariantChecker {
         self.known(id)?.request
     }
 
-    /// The newest membership that is committed, and its entry.
+    /// Returns the latest committed membership and its entry.
     pub(crate) fn committed_membership(&self) -> &(EntryId, Arc<Membership>) {
         let last =
             self.committed.last().map(|&term| EntryId { index: self.committed_index(), term });
@@ -216,7 +216,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// The membership in force after this entry.
+    /// The membership in effect after this entry.
     fn membership_at(&self, id: EntryId) -> usize {
         self.known(id).map_or(0, |known| known.membership)
     }
@@ -248,7 +248,7 @@ impl InvariantChecker {
         found
     }
 
-    /// The bytes of the entries of a node's log after this index.
+    /// Returns the size of the entries after `index` in a node's log.
     pub(crate) fn bytes_after(&self, id: NodeId, index: Index) -> usize {
         let view = &self.history(id).view;
         let from = index.max(view.start().index).get() + 1;
@@ -266,7 +266,7 @@ impl InvariantChecker {
         self.history(id).view.last()
     }
 
-    /// What this node's disk has acknowledged.
+    /// The last entry that this node's disk has acknowledged.
     pub(crate) fn durable_last(&self, id: NodeId) -> EntryId {
         self.history(id).durable.last()
     }
@@ -287,7 +287,7 @@ impl InvariantChecker {
         }
         for entry in &batch.entries {
             self.learn(id, entry, leads)?;
-            // The next entry is learned on top of this one.
+            // Add the entry to the view now, because the next one is checked against it.
             let terms = vec![entry.id.term];
             let delta = Delta { reset_to: None, first: entry.id.index, terms };
             let history = self.history_mut(id);
@@ -379,7 +379,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// The first `count` queued writes go to the disk as one record.
+    /// Records that the first `count` queued writes were written as one record.
     pub(crate) fn on_record(&mut self, id: NodeId, count: usize) {
         let history = self.history_mut(id);
         let count = count.min(history.waiting.len());
@@ -410,7 +410,7 @@ impl InvariantChecker {
         history.tried = history.hard_states_of(count);
     }
 
-    /// The record is durable.
+    /// Marks the written record as durable.
     pub(crate) fn on_durable(&mut self, id: NodeId) -> Result<EntryId, Violation> {
         let history = self.history_mut(id);
         history.tried.clear();
@@ -424,7 +424,7 @@ impl InvariantChecker {
         Ok(last)
     }
 
-    /// The log is about to be purged. If that fails half way, it may start anywhere before.
+    /// Records the start of a purge. If it fails partway, the log may start anywhere up to `upto`.
     pub(crate) fn on_purge(&mut self, id: NodeId, upto: EntryId) -> Result<(), Violation> {
         if self.committed.get(position(upto.index).unwrap_or(usize::MAX)) != Some(&upto.term) {
             return Err(format!("{id} purged up to uncommitted entry {upto}"));
@@ -434,7 +434,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// The log was purged. True if it starts later than before.
+    /// Records a completed purge. Returns whether the start of the log has advanced.
     pub(crate) fn on_purged(&mut self, id: NodeId, upto: EntryId) -> Result<bool, Violation> {
         let history = self.history_mut(id);
         if history.purged < upto.index {
@@ -475,7 +475,7 @@ impl InvariantChecker {
         *goes_by == self.committed_membership().0 && self.history(id).can_roll_back(copy, others)
     }
 
-    /// Puts it back.
+    /// Rolls the node's history back to `copy`.
     pub(crate) fn set_back(&mut self, id: NodeId, copy: NodeHistory) {
         self.history_mut(id).set_back(copy);
     }
@@ -491,7 +491,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Whether the node has lost acknowledged entries and not got them back.
+    /// Whether the node has lost acknowledged entries that are not repaired yet.
     pub(crate) fn is_damaged(&self, id: NodeId) -> bool {
         self.history(id).is_damaged || self.history(id).may_be_damaged
     }
@@ -501,7 +501,7 @@ impl InvariantChecker {
         self.history(id).lacks_entries()
     }
 
-    /// A new process has opened the log.
+    /// Checks the log that a restarted process has recovered.
     pub(crate) fn on_restart(
         &mut self,
         id: NodeId,
@@ -522,7 +522,7 @@ fn place_of(index: Index) -> usize {
     position(index).unwrap_or(usize::MAX)
 }
 
-/// Where an index stands in a vector that begins with index 1.
+/// Returns the position of `index` in a vector that starts at index 1.
 fn position(index: Index) -> Option<usize> {
     usize::try_from(index.get().checked_sub(1)?).ok()
 }

@@ -43,7 +43,7 @@ pub struct Operation<K, V> {
 
 /// A register read or write. `None` means that the register has no value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a register can do nothing else")]
+#[expect(clippy::exhaustive_enums, reason = "a register has only these operations")]
 pub enum Action<V> {
     /// Writes this value.
     Write(Option<V>),
@@ -234,7 +234,7 @@ mod tests {
         let early = [write(1, 0, 1), read(2, 3, 4), write(2, 5, None)];
         assert!(check(&early).is_err(), "a write cannot precede its call");
         let back = [write(1, 0, 1), write(2, 2, None), read(2, 3, 4), read(1, 5, 6)];
-        assert!(check(&back).is_err(), "and only once");
+        assert!(check(&back).is_err(), "an unknown write takes effect at most once");
     }
 
     #[test]

@@ -86,12 +86,12 @@ impl LogView {
         Ok(())
     }
 
-    /// Drops the whole log, which starts again after `last`.
+    /// Discards the entire log, which restarts after `last`.
     pub(crate) fn reset(&mut self, last: EntryId) {
         *self = Self { start: last, terms: Vec::new() };
     }
 
-    /// Whether it holds this committed entry, or begins after it.
+    /// Whether the log contains this committed entry, or starts after it.
     pub(crate) fn covers(&self, id: EntryId) -> bool {
         id.index < self.start.index || self.holds(id)
     }

@@ -28,7 +28,7 @@ pub(crate) struct ReferenceModel {
     machine: Machine,
     /// The client sessions, as replicated in the state machines.
     sessions: SessionTable,
-    /// By index, from 1: the digests of the machine and of the sessions after that entry.
+    /// The digests of the state machine and of the sessions after each entry, starting at index 1.
     digests: Vec<(u64, u64)>,
     /// The values of each key, with the index at which each was set.
     versions: BTreeMap<u64, Vec<(Index, Option<u64>)>>,
@@ -210,7 +210,7 @@ impl ReferenceModel {
         Ok(())
     }
 
-    /// How many locks clients have taken.
+    /// The number of locks that clients have acquired.
     pub(crate) const fn locks(&self) -> u64 {
         self.locks
     }

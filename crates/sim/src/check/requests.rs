@@ -49,7 +49,7 @@ pub struct Request {
 /// The operation that a client requests.
 #[doc(alias = "Operation", alias = "RequestKind")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a checker that overlooks a kind must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a checker must handle every variant")]
 pub enum Ask {
     /// Proposes a command.
     Write {
@@ -77,7 +77,7 @@ pub enum Ask {
 
 /// The outcome reported to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a checker that overlooks an outcome must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a checker must handle every outcome")]
 pub enum Outcome {
     /// The command was applied as this entry.
     Applied(EntryId),
@@ -136,7 +136,7 @@ impl Request {
     }
 }
 
-/// All requests of a world.
+/// All requests of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     all: Vec<Request>,

@@ -130,7 +130,10 @@ mod tests {
                 let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$');
                 if matches!(words.next(), Some("const" | "let" | "function" | "class")) {
                     let name = words.next().unwrap_or_default();
-                    assert!(name.is_empty() || names.insert(name), "{module} has another {name}");
+                    assert!(
+                        name.is_empty() || names.insert(name),
+                        "{module} defines a duplicate name {name}"
+                    );
                 }
             }
         }

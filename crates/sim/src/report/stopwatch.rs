@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(crate) struct Stopwatch(std::time::Instant);
 
 impl Stopwatch {
-    #[expect(clippy::disallowed_methods, reason = "how long a run took is told, never used")]
+    #[expect(clippy::disallowed_methods, reason = "the duration is only reported")]
     pub(crate) fn start() -> Self {
         Self(std::time::Instant::now())
     }

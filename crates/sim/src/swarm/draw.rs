@@ -195,12 +195,12 @@ fn draw_setup(seed: u64, shape: &mut Draws) -> Setup {
     setup
 }
 
-/// Draws further settings from a separate stream, so that they do not change the rest of a seed's
-/// scenario. About a third of the runs use the store.
+/// Generates further settings from a separate stream, so that they do not change the rest of a
+/// seed's scenario. About a third of the runs use the store.
 fn draw_more(setup: &mut Setup) {
     let mut shape = Draws::new(Dice::new(setup.seed), Stream::Shape, 1);
     setup.given_back = if shape.percent(50) { shape.log_uniform(10_000..=1_000_000) } else { 0 };
-    // Without the `store` feature, the seed keeps the machine kind that it has already drawn.
+    // Without the `store` feature, the seed keeps the machine kind that it already has.
     if !shape.percent(35) || cfg!(not(feature = "store")) {
         return;
     }

@@ -1,4 +1,4 @@
-//! Plays a scenario: first everything goes wrong, then enough of it ends.
+//! Runs a scenario: the safety phase injects faults, and the liveness phase ends them for a quorum.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use crate::{
     world::{World, disk, network::NetworkSettings},
 };
 
-/// A scenario that is being played.
+/// A scenario in progress.
 pub(crate) struct Play {
     pub(crate) world: World,
     pub(super) seen: Seen,
     pub(super) scenario: Scenario,
     clients: Vec<Client>,
-    /// Writes to a disk that will fail, and have not yet.
+    /// The nodes with a scheduled disk failure.
     failing: Vec<NodeId>,
-    /// The committed membership that was looked at last.
+    /// The entry of the last committed membership that was observed.
     pub(super) membership_at: EntryId,
-    /// How many addresses were given to servers that join.
+    /// The number of addresses assigned to joining servers.
     pub(super) addresses: u64,
-    /// When a change of the membership was last asked for.
+    /// The time of the last membership change request.
     pub(super) last_change: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Play {
         }
     }
 
-    /// Plays a scenario in a prepared world, without the built-in clients.
+    /// Prepares to run a scenario on an existing cluster, without the built-in clients.
     pub(crate) fn with_world(scenario: &Scenario, world: World) -> Self {
         Self {
             world,
@@ -55,7 +55,7 @@ impl Play {
         }
     }
 
-    /// The whole run. What it has seen, and the digest of all that happened.
+    /// Runs all phases. Returns the event counts and the digest of the run.
     pub(super) fn run(mut self) -> Result<(Seen, u64), Failure> {
         let mut core = self.inject_faults()?;
         self.check_liveness(&mut core)?;
@@ -65,7 +65,7 @@ impl Play {
         self.finish()
     }
 
-    /// Plays all steps, and then ends the faults for a quorum. Returns its nodes.
+    /// Runs all steps, and then ends the faults for a quorum. Returns the nodes of that quorum.
     pub(crate) fn inject_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
         self.world.start_all()?;
         for step in self.scenario.steps.clone() {
@@ -104,7 +104,7 @@ impl Play {
 
     // ------------------------------------------------------------------------- faults
 
-    /// The node that an argument means.
+    /// Maps a step's argument to a node.
     fn node(&self, arg: u64) -> NodeId {
         let count = u64::try_from(self.world.node_ids().count()).unwrap_or(1).max(1);
         let any = NodeId((arg.wrapping_sub(1)) % count + 1);
@@ -165,8 +165,8 @@ impl Play {
             | What::Remove
             | What::Replace
             | What::Update => {
-                // What is asked for is decided before the faults end: nobody takes away a server
-                // that the others cannot do without any more.
+                // The change must be decided before the faults end. Otherwise, it could remove a
+                // server that the liveness phase needs for its quorum.
                 let decided = step.at + self.world.setup.request_timeout + Duration::from_secs(2);
                 if decided < self.scenario.end {
                     self.change_members(step.what, first)?;
@@ -176,7 +176,7 @@ impl Play {
         Ok(())
     }
 
-    /// A process or a machine stands still, or its clock jumps.
+    /// Pauses a process, suspends a machine or advances its clock.
     fn hold(&mut self, what: What, id: NodeId, millis: u64) {
         match what {
             What::Pause => {
@@ -224,7 +224,7 @@ impl Play {
         }
     }
 
-    /// The links of a node get worse, and are not cut.
+    /// Limits the bandwidth or the packet size of a node's links.
     fn hamper(&mut self, what: What, id: NodeId, arg: u64) {
         let is_narrow = what == What::Narrow;
         self.seen.narrow_links += u64::from(is_narrow);
@@ -256,7 +256,7 @@ impl Play {
     }
 
     pub(super) fn kill(&mut self, id: NodeId) {
-        // A fault that is still to come must not hit the next process while it recovers.
+        // A pending disk fault must not hit the next process during recovery.
         if self.failing.contains(&id) {
             return self.crash(id);
         }
@@ -290,7 +290,7 @@ impl Play {
         }
     }
 
-    /// What is on a disk is damaged, goes back to what it was, or is gone.
+    /// Corrupts, backs up, rolls back or destroys a disk.
     fn harm_disk(&mut self, what: What, id: NodeId, luck: u64) -> Result<(), Failure> {
         match what {
             What::Rot => self.rot(id, luck, self.world.can_lose(id) && !self.is_changing()),
@@ -312,7 +312,7 @@ impl Play {
         Ok(())
     }
 
-    /// A bit flips on a disk, if the others can do without what it held.
+    /// Flips a bit on a disk, if the cluster can tolerate the loss of its data.
     fn rot(&mut self, id: NodeId, luck: u64, can_lose: bool) {
         if self.world.is_set_up(id) && can_lose {
             self.crash(id);
@@ -328,13 +328,13 @@ impl Play {
         }
     }
 
-    /// A node whose disk has failed takes part no more; its process exits, as the real one does.
+    /// Ends the processes whose disk has failed, as a real server would exit.
     fn bury_the_dead(&mut self) {
         for id in self.world.node_ids() {
             if self.world.has_failed(id) {
                 self.seen.disk_failures += 1;
-                // With the machine, or alone: then the next process may read back what the disk
-                // has never got (fsyncgate).
+                // Either the machine crashes, or only the process exits. In the second case, the
+                // next process may read data that never reached the disk (fsyncgate).
                 self.failing.retain(|&other| other != id);
                 if (self.world.event_count() + id.get()).is_multiple_of(2) {
                     self.crash(id);
@@ -347,7 +347,8 @@ impl Play {
 
     // ------------------------------------------------------------------------ liveness
 
-    /// The faults end for a quorum; the others are healed, down or cut off, as the scenario says.
+    /// Ends the faults for a quorum. Depending on the scenario, the other nodes are healthy, down
+    /// or partitioned.
     fn end_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
         self.bury_the_dead();
         for &id in &self.failing.clone() {
@@ -379,14 +380,15 @@ impl Play {
         Ok(core)
     }
 
-    /// Clients that try again are served soon, and all that run catch up.
+    /// Checks that a retrying client is served in bounded time, and that the nodes in `core` catch
+    /// up.
     pub(crate) fn check_liveness(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         const WIDEN_INTERVAL: Duration = Duration::from_secs(3);
         let mut patience = Patience::new(&self.world);
         for is_read in [false, true] {
             loop {
                 self.widen(core)?;
-                // A change that was under way may have removed whoever was asked last.
+                // A change in flight may have removed the node that received the last request.
                 let Some(id) = self.world.any_member(core) else { return Ok(()) };
                 let number = if is_read {
                     self.world.read(id, 0)?
@@ -423,13 +425,14 @@ impl Play {
                 return Err(self.world.failure(format!("some nodes did not catch up: {states}")));
             }
         }
-        // Whatever is still open is answered by its deadline.
+        // Every pending request must complete by its deadline.
         self.world.run_for(Duration::from_secs(9))?;
         self.world.finish_leases()?;
         self.world.finish_watchers()
     }
 
-    /// A change that was on its way when the nodes were chosen may ask for more of them.
+    /// Adds nodes to `core` if a change that was in flight when it was chosen requires a different
+    /// quorum.
     fn widen(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         let needed = self.world.choose_core(self.scenario.first, false);
         if needed.iter().all(|id| core.contains(id)) || self.world.is_quorum(core) {
@@ -509,9 +512,8 @@ impl Play {
     }
 }
 
-/// Whether all members among these nodes have applied what is committed.
-/// How long all may take to be well after the faults. With one small message in flight a long log
-/// takes its time: whoever is on its way through it is waited for.
+/// The deadline for recovery after the faults end. With only one small message in flight, a long
+/// log takes a long time to replicate, so the deadline is extended while nodes make progress.
 struct Patience {
     end: Duration,
     last_end: Duration,
@@ -519,10 +521,11 @@ struct Patience {
 }
 
 impl Patience {
-    /// An election or two, with timeouts of up to two seconds each, slow disks, a snapshot.
+    /// Allows for one or two elections with timeouts of up to two seconds, slow disks and a
+    /// snapshot.
     const LIMIT: Duration = Duration::from_secs(30);
     const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
-    /// Whoever applies fewer in a second or three is not on its way.
+    /// The number of newly applied entries that counts as progress and extends the deadline.
     const ENTRIES_MIN: u64 = 100;
 
     fn new(world: &World) -> Self {
@@ -531,7 +534,8 @@ impl Patience {
         Self { end, last_end, applied: Index::ZERO }
     }
 
-    /// Whether these have had their time.
+    /// Whether the deadline has passed. Extends it first if the slowest member in `core` has made
+    /// progress.
     fn is_over(&mut self, world: &World, core: &[NodeId]) -> bool {
         let (_, membership) = world.committed_membership();
         let members = core.iter().filter(|&&id| membership.member(id).is_some());
@@ -548,7 +552,7 @@ impl Patience {
 fn is_caught_up(world: &World, core: &[NodeId]) -> bool {
     let (_, membership) = world.committed_membership();
     let counts = |id| membership.member(id).is_some() && !world.is_dead(id);
-    // Who has lost something is let in when every other voter was heard of.
+    // A node that has lost data is only guaranteed to be readmitted if every voter is reachable.
     let can_repair = membership.voters().all(|id| core.contains(&id) && world.is_up(id));
     core.iter().all(|&id| !world.is_unaware_of_removal(id))
         && core.iter().filter(|&&id| counts(id)).all(|&id| {

@@ -1,8 +1,8 @@
-//! Makes a failing scenario smaller, as long as it fails in the same way.
+//! Minimizes a failing scenario while preserving its failure.
 //!
-//! First everything after the failure goes, then faults by halves, quarters and so on (delta
-//! debugging), then clients, then whole classes of weather. What remains is what a person has to
-//! understand.
+//! The search first removes the steps after the failure. It then removes halves, quarters and ever
+//! smaller runs of the remaining steps (delta debugging), then clients, and finally whole classes
+//! of background faults. The result contains only what is needed to understand the failure.
 
 use std::{ops::Range, time::Duration};
 
@@ -138,7 +138,7 @@ mod tests {
             (has(What::Destroy) && has(What::Rot))
                 .then(|| (at, format!("n{} fails", scenario.clients)))
         };
-        let shrunk = shrink(&scenario, 500, &mut fails).expect("it fails");
+        let shrunk = shrink(&scenario, 500, &mut fails).expect("the scenario fails");
         assert_eq!(shrunk.scenario.steps.len(), 2, "{}", shrunk.scenario);
         assert_eq!(shrunk.scenario.clients, 1);
         assert_eq!(shrunk.what, "n1 fails");

@@ -1,4 +1,4 @@
-//! The commands of simulated clients: each is unique, so that the checker can follow it.
+//! The commands of simulated clients. Each is unique, so that the checker can track it.
 
 use kontiki_raft::Bytes;
 #[cfg(feature = "store")]
@@ -28,7 +28,7 @@ pub struct Stamp {
 
 /// The effect of a command on the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a machine that overlooks an action must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a state machine must handle every action")]
 pub enum Action {
     /// A no-op with a value and padding.
     Note {

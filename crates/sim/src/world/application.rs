@@ -22,7 +22,7 @@ use crate::{
 /// The value of a note that carries a command.
 pub(crate) const ENVELOPE: u64 = u64::MAX;
 
-/// The same for a command that is accepted on a full disk.
+/// Like [`ENVELOPE`], for a command that is accepted on a full disk.
 pub(crate) const ENVELOPE_WITHOUT_SPACE: u64 = u64::MAX - 1;
 
 /// Returns the request number and the application's command, if `data` carries one.

@@ -84,7 +84,7 @@ impl Kv {
         &self.store
     }
 
-    /// Index and term of the last entry that is applied.
+    /// The last applied entry.
     pub(crate) fn applied(&self) -> EntryId {
         let (index, term) = self.store.applied();
         EntryId::new(index, term)

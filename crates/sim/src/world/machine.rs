@@ -2,7 +2,7 @@
 //!
 //! [`Machine`] holds the data and a digest, so that nodes can be compared after each entry (State
 //! Machine Safety, §5.4.3). After a restore, the digest is recomputed from the data. [`SimMachine`]
-//! is the state machine that the host drives.
+//! is the state machine that each node runs.
 
 #[cfg(feature = "store")]
 mod leases;
@@ -32,7 +32,7 @@ use leases::Granted;
 
 /// The type of state machine that the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "there is no third way to start")]
+#[expect(clippy::exhaustive_enums, reason = "the set of recovery methods is complete")]
 pub enum MachineKind {
     /// An in-memory state machine, rebuilt from the latest snapshot and the log on every start.
     Memory,
@@ -47,7 +47,7 @@ pub enum MachineKind {
 pub(crate) struct Machine {
     pub(crate) applied: Index,
     store: BTreeMap<u64, Bytes>,
-    /// The newest guarded operation of each client, and where it took effect.
+    /// The latest guarded operation of each client, and the index at which it took effect.
     guards: BTreeMap<u64, (u64, Index)>,
     leases: BTreeMap<i64, Granted>,
     /// The lease of each key that has one.
@@ -60,28 +60,29 @@ pub(crate) struct Machine {
 /// The effect of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// It was carried out.
+    /// The command was executed.
     Done,
     /// An earlier attempt executed the operation, at this index.
     Repeated(Index),
     /// The client has abandoned this operation.
     Stale,
-    /// A lease does not exist that should, or exists that should not. Nothing else has changed.
+    /// A required lease is missing, or a lease to be granted already exists. The command had no
+    /// effect.
     Refused,
 }
 
 impl Machine {
-    /// A machine that is at this entry and holds nothing yet.
+    /// Creates an empty state machine with this applied index.
     pub(crate) fn at(applied: Index) -> Self {
         Self { applied, ..Self::default() }
     }
 
-    /// A key has this value.
+    /// Restores the value of a key.
     pub(crate) fn restore_value(&mut self, key: u64, value: Bytes) {
         self.put(key, value);
     }
 
-    /// The newest guarded operation of a client, and where it took effect.
+    /// Restores a client's latest guarded operation, and the index at which it took effect.
     #[cfg(feature = "store")]
     pub(crate) fn restore_guard(&mut self, client: u64, newest: (u64, Index)) {
         self.set_guard(client, newest);
@@ -121,7 +122,7 @@ impl Machine {
         Some(Effect::Done)
     }
 
-    /// Whether the operation was seen before; remembers it otherwise.
+    /// Returns the effect of a duplicate or stale operation. Otherwise, records the operation.
     fn on_guard(&mut self, stamp: Stamp) -> Option<Effect> {
         match self.guards.get(&stamp.session) {
             Some(&(newest, at)) if newest == stamp.sequence => return Some(Effect::Repeated(at)),
@@ -186,8 +187,8 @@ impl Machine {
         self.digest ^ splitmix(self.applied.get())
     }
 
-    /// The content as bytes, to be read back by [`decode`](Self::decode). Only a store has guards,
-    /// and it writes itself.
+    /// Encodes the contents for [`decode`](Self::decode). Guards are omitted, because only a store
+    /// has them, and it persists its own state.
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for word in [self.applied.get(), count(self.store.len())] {
@@ -238,7 +239,7 @@ pub(crate) fn bytes_digest(bytes: &[u8]) -> u64 {
     digest
 }
 
-/// The state machine that the host of a node drives.
+/// The state machine of a simulated node.
 #[derive(Debug)]
 pub(crate) struct SimMachine {
     /// The expected state, also if a store is used.
@@ -247,9 +248,9 @@ pub(crate) struct SimMachine {
     pub(crate) kv: Option<Kv>,
     /// If present, only this writes to the store, and `content` stays empty.
     pub(crate) application: Option<Box<dyn ApplicationMachine>>,
-    /// Saved up to here, if it is saved.
+    /// The last persisted index, if the state machine is persistent.
     pub(crate) saved: Option<Index>,
-    /// The client sessions of a state machine that is saved.
+    /// The client sessions of a persistent state machine.
     pub(crate) session_rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Applied commands that are not checked yet.
     pub(crate) steps: Vec<Step>,
@@ -261,16 +262,16 @@ pub(crate) struct SimMachine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flip {
     No,
-    /// The next one.
+    /// The next command will be misapplied.
     Next,
     /// The state has diverged.
     Done,
 }
 
-/// The key that is written then. No client reads it.
+/// The key that a misapplied command writes. No client reads it.
 const FLIPPED_KEY: u64 = u64::MAX;
 
-/// A command that a state machine was given, and the digest of what it holds after that.
+/// An applied command, and the digest of the state after it.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) at: EntryId,
@@ -303,7 +304,7 @@ impl SimMachine {
         self.flip != Flip::Done || self.kv.is_some()
     }
 
-    /// The command that is applied instead of the first of these, if one is to be.
+    /// Returns the command to apply instead of the first of `commands`, if a divergence is pending.
     fn take_flip(&mut self, commands: &[kontiki::Command<'_>]) -> Option<Bytes> {
         if self.flip != Flip::Next || commands.is_empty() {
             return None;
@@ -489,7 +490,7 @@ fn decode_rows(bytes: &mut &[u8]) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
     (0..rows).map(|_| Some((part()?, part()?))).collect()
 }
 
-/// The state at one moment.
+/// A point-in-time view of the state.
 #[derive(Debug)]
 pub(crate) enum SimSnapshot {
     Content(Vec<u8>),
@@ -541,12 +542,12 @@ mod tests {
             machine.apply(at, &data);
         }
         let bytes = machine.encode();
-        let restored = Machine::decode(&bytes).expect("its own bytes");
+        let restored = Machine::decode(&bytes).expect("an encoded machine must decode");
         assert_eq!((restored.digest(), restored.applied), (machine.digest(), Index(2)));
         let mut other = restored;
         let (at, data) = command(3, None, Action::Note { value: 1, padding: 0 });
         other.apply(at, &data);
-        assert_ne!(other.digest(), machine.digest(), "the index counts, too");
+        assert_ne!(other.digest(), machine.digest(), "the digest includes the applied index");
         assert!(Machine::decode(&bytes[..bytes.len() - 1]).is_none());
     }
 }

@@ -60,7 +60,7 @@ impl NetworkSettings {
     }
 }
 
-/// All links of a world.
+/// All links of a simulated cluster.
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(crate) settings: NetworkSettings,

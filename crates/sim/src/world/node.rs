@@ -73,7 +73,7 @@ pub(crate) struct Node {
     pub(crate) other_count: u64,
 }
 
-/// What a durable state machine has saved.
+/// The state that a durable state machine has persisted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Saved {
     pub(crate) content: Machine,

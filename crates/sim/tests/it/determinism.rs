@@ -1,4 +1,4 @@
-//! The same seed gives the same run: every event, every action, every byte on every disk.
+//! The same seed must produce the same events, actions and disk contents.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ fn a_seed_is_a_run() {
         assert_eq!(first, second, "seed {seed}");
         digests.insert(first.1);
     }
-    assert_eq!(digests.len(), 30, "different seeds are different runs");
+    assert_eq!(digests.len(), 30, "different seeds must produce different runs");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Regression tests. Each file in `found` is a shrunk scenario that a randomized run once failed
+//! Regression tests. Each file in `found` is a minimized scenario that a randomized run once failed
 //! on.
 
 use std::{fs, path::Path};

@@ -143,7 +143,7 @@ fn a_listener_hears_all_events_and_changes_none() {
     listeners.add(Rc::new(RefCell::new(trace)));
     let told = labs::run_told(&options, &listeners).expect("a scenario");
     let alone = labs::run(&options, &|_| ()).expect("a scenario");
-    // The first line names the run, the last one says how it ended.
+    // The first line names the run, and the last one reports its result.
     assert_eq!(heard.get(), alone.total().events + 2);
     assert_eq!(told.total().events, alone.total().events);
     assert_eq!(told.total().bytes, alone.total().bytes);

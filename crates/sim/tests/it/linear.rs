@@ -153,7 +153,7 @@ fn a_lie_in_a_long_history_is_found() {
             }
         }
     }
-    assert!(100 < lies, "only {lies} lies were found");
+    assert!(100 < lies, "only {lies} altered histories were rejected");
 }
 
 /// An outage leaves hundreds of requests without a response, and a few of them took effect. The

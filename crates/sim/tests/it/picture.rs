@@ -53,7 +53,7 @@ fn small_run(listener: impl Listener + 'static) -> Result<u64, Failure> {
 
 fn trace() -> String {
     let written = Written::default();
-    small_run(JsonTrace::new(written.clone())).expect("nothing breaks");
+    small_run(JsonTrace::new(written.clone())).expect("the run passes");
     written.text()
 }
 
@@ -80,7 +80,7 @@ fn what_was_stored_is_text_in_the_trace_and_in_the_page() {
     assert!(!trace.contains('<'), "{trace}");
 
     let written = Written::default();
-    small_run(Picture::new(written.clone())).expect("nothing breaks");
+    small_run(Picture::new(written.clone())).expect("the run passes");
     let page = written.text();
     assert_eq!(page.matches("</script").count(), 2, "one for the viewer, one for the trace");
     // The page embeds exactly the trace.
@@ -90,8 +90,8 @@ fn what_was_stored_is_text_in_the_trace_and_in_the_page() {
 
 #[test]
 fn a_run_is_the_same_with_and_without_listeners() {
-    let digest = small_run(Picture::new(io::sink())).expect("nothing breaks");
-    assert_eq!(small_run(JsonTrace::new(io::sink())).expect("nothing breaks"), digest);
+    let digest = small_run(Picture::new(io::sink())).expect("the run passes");
+    assert_eq!(small_run(JsonTrace::new(io::sink())).expect("the run passes"), digest);
 
     let names = vec!["figure_8_2c".to_owned()];
     let options = Options { seed: Some(3), names, ..Options::default() };
@@ -106,7 +106,7 @@ fn a_run_is_the_same_with_and_without_listeners() {
 #[test]
 fn clocks_for_shiviz_follow_the_messages() {
     let written = Written::default();
-    small_run(ShivizLog::new(written.clone())).expect("nothing breaks");
+    small_run(ShivizLog::new(written.clone())).expect("the run passes");
     let log = written.text();
     let events: Vec<(&str, &str)> = log.lines().zip(log.lines().skip(1)).step_by(2).collect();
     assert!(20 < events.len(), "{log}");

@@ -105,7 +105,7 @@ fn a_leader_that_has_handed_over_serves_no_stale_read() {
     assert!(20 < handed_over, "only {handed_over} of 40 transfers succeeded");
 }
 
-/// Every node serves reads, and each sees what was written before.
+/// Every node serves reads, and each read observes all earlier writes.
 #[test]
 fn a_read_sees_the_newest_write_on_every_node() {
     for seed in 1..=20 {

@@ -33,7 +33,7 @@ fn random_worlds_are_safe_and_come_round() {
     }
     // The runs prove nothing about a case that they never reached.
     for (what, count) in report.seen.rows() {
-        assert!(0 < count || RARE.contains(&what), "{SEEDS} seeds have seen no {what}");
+        assert!(0 < count || RARE.contains(&what), "no {what} occurred in {SEEDS} seeds");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Mutants of damaged logs, snapshots, leases and full disks.
+//! Mutants of corruption repair, snapshots, leases and full disks.
 
 use super::Mutant;
 

@@ -26,8 +26,8 @@ pub struct Status {
     pub durable_index: Index,
     /// The entry that precedes the first retained entry.
     pub log_start: EntryId,
-    /// The last log entry. Pass it as [`ChangeSet::expect`] to make a change conditional on the
-    /// current [`membership`](Self::membership).
+    /// The last log entry. Pass it as [`ChangeSet::expect`](crate::ChangeSet::expect) to make a
+    /// change conditional on the current [`membership`](Self::membership).
     pub last: EntryId,
     /// The most recent range of uncommitted entries that was truncated because it conflicted with
     /// the leader's log (§5.3). Reset on restart.

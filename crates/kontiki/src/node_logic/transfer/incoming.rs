@@ -31,7 +31,7 @@ pub struct IncomingTransfer {
 
 /// A blocking operation on the snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks one must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
 pub enum SinkJob {
     /// Write a chunk, then call [`IncomingTransfer::on_put`].
     Put {

@@ -221,7 +221,7 @@ mod tests {
     fn damage(frame: &[u8], is_message: impl Fn(Bytes) -> bool) {
         let whole = payload(frame);
         for len in 0..whole.len() {
-            assert!(!is_message(whole.slice(..len)), "cut to {len} of {whole:?}");
+            assert!(!is_message(whole.slice(..len)), "accepted {whole:?} truncated to {len} bytes");
         }
         for bit in 0..whole.len() * 8 {
             let mut flipped = whole.to_vec();

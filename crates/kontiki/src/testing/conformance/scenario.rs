@@ -79,7 +79,7 @@ impl Scenario<'_> {
         self.write(3).await
     }
 
-    /// The others purge their logs while a node is down.
+    /// The other nodes purge their logs while one node is down.
     async fn catch_up(&mut self, purges: bool) -> Checked {
         self.stop(3).await;
         for _ in 0..2 {

@@ -333,7 +333,7 @@ impl Incoming {
         Ok(Registration { serial, last_active_ms, replaced })
     }
 
-    /// Whether this node is connected to us.
+    /// Whether node `id` has an inbound connection.
     pub(super) fn has(&self, id: NodeId) -> bool {
         self.of(id).next().is_some()
     }
@@ -376,7 +376,7 @@ mod tests {
         let mut new = incoming.register(&hello(7, Lane::Control), 10).unwrap();
         assert_eq!(old.replaced.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(new.replaced.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        // The old one ends late and must not take the new one with it.
+        // Closing the old connection late must not unregister the new one.
         incoming.remove(NodeId(2), Channel::Messages(Lane::Control), old.serial);
         assert_eq!(new.replaced.try_recv(), Err(oneshot::error::TryRecvError::Empty));
     }
@@ -388,7 +388,7 @@ mod tests {
         first.last_active_ms.store(5_000, Ordering::Relaxed);
         let refusal = incoming.register(&hello(8, Lane::Append), 5_500).unwrap_err();
         assert_eq!(refusal, Refusal::AlreadyConnected { id: NodeId(2) });
-        // It has fallen silent: a host that died takes no leave.
+        // The first process has become idle. A machine that crashes does not close its connections.
         incoming.register(&hello(8, Lane::Append), 6_000).unwrap();
     }
 }

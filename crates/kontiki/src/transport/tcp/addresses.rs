@@ -241,7 +241,8 @@ mod tests {
 
     use super::*;
 
-    /// A place that neither accepts nor refuses, as behind a firewall that drops packets.
+    /// An address that neither accepts nor rejects connections, as if a firewall dropped the
+    /// packets.
     struct Silent {
         at: SocketAddr,
         _keep: (Socket, Vec<Socket>),
@@ -270,7 +271,7 @@ mod tests {
         (listener, at)
     }
 
-    /// A name whose look-up is under way.
+    /// Returns a name with a DNS lookup in flight.
     fn sought(resolved: Vec<SocketAddr>) -> Arc<PeerAddresses> {
         let name = Name { resolved, is_resolving: true, ..Name::new("peer.test:1") };
         Arc::new(PeerAddresses {
@@ -296,7 +297,7 @@ mod tests {
         let began = Instant::now();
         assert_eq!(next(&mut addresses.race()).await.unwrap(), good);
         assert!(began.elapsed() < CONNECT_TIMEOUT);
-        // It is the first to be tried from now on.
+        // Later attempts try this address first.
         addresses.found(good);
         assert_eq!(addresses.known.borrow().next(&[]), Some(good));
     }
@@ -307,14 +308,14 @@ mod tests {
         let addresses = sought(Vec::new());
         let mut race = addresses.race();
         let waits = timeout(Duration::from_millis(10), race.next()).await;
-        assert!(waits.is_err(), "there is no address yet");
+        assert!(waits.is_err(), "the lookup has not returned an address yet");
         drop(race);
         answer(&addresses, vec![good]);
         let mut race = addresses.race();
-        assert_eq!(next(&mut race).await.unwrap(), good, "what was found is kept");
+        assert_eq!(next(&mut race).await.unwrap(), good, "the resolved address is cached");
     }
 
-    /// The host has moved, and another one has its address now.
+    /// The peer has moved, and another machine now has its old address.
     #[tokio::test]
     async fn whoever_is_not_the_peer_is_followed_by_the_next_place() {
         let ((_other, stale), (_listener, good)) = (listener().await, listener().await);

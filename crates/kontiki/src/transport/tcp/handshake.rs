@@ -253,7 +253,7 @@ where
     stream.flush().await
 }
 
-/// Reads one frame and returns what follows magic number and version.
+/// Reads one frame and returns the payload after the magic number and the version.
 async fn read_handshake<S>(
     stream: &mut S,
     received: &mut BytesMut,
@@ -464,7 +464,8 @@ mod tests {
         }
     }
 
-    /// What a dialer is told when the acceptor answers `reply`, and what the acceptor heard.
+    /// Runs a handshake in which the acceptor sends `reply`. Returns the dialer's result and the
+    /// request that the acceptor received.
     async fn run_connection(
         reply: &Reply,
     ) -> (Result<(StoreId, u64), HandshakeError>, HandshakeRequest) {
@@ -507,7 +508,7 @@ mod tests {
         }
     }
 
-    /// Pitfall D15: whatever arrives in the place of a word, it is an error and never a panic.
+    /// Pitfall D15: a corrupt handshake message causes an error, never a panic.
     #[test]
     fn damaged_words_are_refused() {
         for channel in [Channel::Messages(Lane::Control), Channel::Snapshot] {
@@ -532,7 +533,7 @@ mod tests {
             |bytes: &[u8]| check_preamble(Bytes::copy_from_slice(bytes)).is_ok_and(&is_word);
         assert!(is_word(&word));
         for len in 0..word.len() {
-            assert!(!is_word(&word[..len]), "cut to {len}");
+            assert!(!is_word(&word[..len]), "accepted a message truncated to {len} bytes");
         }
         for bit in 0..word.len() * 8 {
             let mut flipped = word.clone();
@@ -562,7 +563,7 @@ mod tests {
         }
     }
 
-    /// Both ends of two versions learn that there are two.
+    /// Both sides detect a version mismatch.
     #[tokio::test]
     async fn another_version_is_told_so_on_both_sides() {
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
@@ -575,7 +576,7 @@ mod tests {
         let heard = listen(&mut acceptor, &mut BytesMut::new()).await;
         assert!(matches!(heard, Err(HandshakeError::Version { theirs: 9 })), "{heard:?}");
 
-        // Read as version nine would: magic number, then the version.
+        // Read the reply as version 9 would: the magic number, then the version.
         let mut told = [0; 17];
         dialer.read_exact(&mut told).await.unwrap();
         assert_eq!(told[8..16], MAGIC);

@@ -249,7 +249,7 @@ impl Shared {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Every change of the table is one call, so a panic elsewhere has left nothing half done.
+        // Each update of the table is a single call, so a panic cannot leave it inconsistent.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,6 +1,6 @@
 //! The peer table shared by all tasks of the transport.
 //!
-//! Members keep their lanes until shortly after their removal. A *stranger* is a node of this
+//! Members keep their lanes until shortly after their removal. A *non-member* is a node of this
 //! cluster that is missing from the local membership, such as a new member or a leader with a newer
 //! membership. Its messages are delivered, and it has lanes to its advertised address while it
 //! stays connected.
@@ -34,7 +34,7 @@ pub(super) struct Table {
 /// A node that we send to.
 #[derive(Debug)]
 struct Peer {
-    /// From the membership, or from a stranger's handshake.
+    /// From the membership, or from a non-member's handshake.
     address: String,
     addresses: Arc<PeerAddresses>,
     standing: PeerState,
@@ -199,7 +199,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Unregisters a connection. A stranger is removed with its last connection.
+    /// Unregisters a connection. A non-member is removed with its last connection.
     pub(super) fn part(&self, hello: &Hello, serial: u64) {
         let mut table = self.table();
         table.incoming.remove(hello.from, hello.channel, serial);
@@ -277,8 +277,8 @@ mod tests {
         assert_eq!(advertised("10.0.0.9:0"), None);
     }
 
-    /// While a member is replaced at its own address there are two of them, and the one that
-    /// asks is the new one.
+    /// While a member is replaced, two members share its address. A discovery request comes from
+    /// the new one.
     #[test]
     fn the_newest_member_without_a_store_is_who_asks() {
         let voters = [(NodeId(1), "a"), (NodeId(2), "b"), (NodeId(4), "b")];

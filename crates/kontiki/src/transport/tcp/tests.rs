@@ -1,5 +1,5 @@
-//! The transport against strangers, liars and the dead: real sockets, and a test that says the
-//! words of the handshake by hand.
+//! Tests the transport against unknown, misbehaving and unresponsive peers, with real sockets and
+//! manual handshakes.
 
 use std::time::Duration;
 
@@ -87,18 +87,18 @@ fn start_hinted(
 }
 
 impl Subject {
-    /// The next notice that `pick` is interested in.
+    /// Returns the next notice that `pick` selects.
     async fn notice<T>(&mut self, mut pick: impl FnMut(Notice) -> Option<T>) -> T {
         loop {
             let notice = timeout(PATIENCE, self.outlet.notices.recv()).await;
-            if let Some(picked) = pick(notice.expect("nothing was said in time").unwrap()) {
+            if let Some(picked) = pick(notice.expect("timed out waiting for a notice").unwrap()) {
                 return picked;
             }
         }
     }
 }
 
-/// What `n2` says when all is well.
+/// Returns a valid handshake request from `n2`.
 fn hello() -> Hello {
     Hello {
         cluster: CLUSTER,
@@ -120,7 +120,7 @@ async fn greet(subject: &Subject, hello: &Hello) -> Result<TcpStream, HandshakeE
 async fn refusal(subject: &Subject, hello: Hello) -> Refusal {
     match greet(subject, &hello).await {
         Err(HandshakeError::Refused(refusal)) => refusal,
-        other => panic!("{hello:?} is not refused: {other:?}"),
+        other => panic!("{hello:?} was not rejected: {other:?}"),
     }
 }
 
@@ -155,7 +155,7 @@ async fn a_peer_is_welcome_and_what_it_says_arrives() {
     assert!(is_closed(&mut stream).await);
 }
 
-/// Pitfall M7 is the last of these.
+/// The last case covers pitfall M7.
 #[tokio::test]
 async fn who_does_not_belong_here_is_told_why() {
     let subject = subject("127.0.0.1:1").await;
@@ -217,10 +217,10 @@ async fn strangers_and_liars_do_no_harm() {
     let mut stream = greet(&subject, &hello()).await.unwrap();
     stream.write_all(&framed(&message(5))).await.unwrap();
     let delivery = subject.outlet.control.recv().await.unwrap();
-    assert_eq!(delivery.message, message(5), "nothing of the noise came through");
+    assert_eq!(delivery.message, message(5), "invalid input must not be delivered");
 }
 
-/// The acceptor of the test, in the place of `n2`.
+/// A listener that impersonates `n2`.
 struct Peer(TcpListener);
 
 impl Peer {
@@ -230,7 +230,7 @@ impl Peer {
         (Self(listener), address)
     }
 
-    /// Accepts the next connection of `lane` and answers it.
+    /// Accepts the next connection for `lane` and replies to its handshake.
     async fn accept(&self, lane: Lane, reply: &handshake::Reply) -> (TcpStream, Hello) {
         self.accept_channel(Channel::Messages(lane), reply).await
     }
@@ -255,7 +255,7 @@ impl Peer {
 const WELCOME: handshake::Reply =
     handshake::Reply::Welcome { store: StoreId(1002), level: handshake::LEVEL };
 
-/// Sends until something arrives: what is sent before the lane is connected is dropped.
+/// Sends until a message arrives, because messages are dropped until the lane is connected.
 async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Message) -> Message {
     let mut received = bytes::BytesMut::new();
     loop {
@@ -302,7 +302,7 @@ async fn bulk_takes_another_connection_than_what_is_urgent() {
     assert_eq!(receive(&mut subject, &mut stream, &bulk).await, bulk);
 }
 
-/// Pitfall M7: the wiped node itself learns it and stops.
+/// Pitfall M7: a wiped node learns of the mismatch and stops.
 #[tokio::test]
 async fn a_node_that_is_known_by_another_store_is_told_to_stop() {
     let (peer, address) = Peer::new().await;
@@ -318,7 +318,8 @@ async fn a_node_that_is_known_by_another_store_is_told_to_stop() {
     assert_eq!(fault.await, (NodeId(2), known, found));
 }
 
-/// A wiped peer is not sent to either: it would be given a log that it has lost before.
+/// Nothing is sent to a wiped peer either, because it would receive a log that it has already lost
+/// once.
 #[tokio::test]
 async fn a_wiped_peer_gets_no_messages() {
     let (peer, address) = Peer::new().await;
@@ -357,9 +358,9 @@ async fn what_has_no_room_is_dropped_and_reported() {
     }
     match subject.outlet.notices.try_recv() {
         Ok(Notice::Unreachable(id)) => assert_eq!(id, NodeId(2)),
-        other => panic!("nothing was said: {other:?}"),
+        other => panic!("the dropped message was not reported: {other:?}"),
     }
-    // What had room arrives.
+    // The messages that fit in the queue are delivered.
     let mut received = bytes::BytesMut::new();
     let mut count = 0;
     while count < 2 {
@@ -405,8 +406,8 @@ async fn what_waits_in_a_lane_is_told_and_what_is_on_its_way_is_not() {
     timeout(PATIENCE, taken).await.unwrap();
 }
 
-/// Each lane is connected by itself. A follower that hears its leader over one of them may pass
-/// something on, and the answer must not be lost because the other has no connection yet.
+/// Lanes connect independently. A follower that receives from its leader on one lane may forward a
+/// request, and the response must not be lost because the other lane is not connected yet.
 #[tokio::test]
 async fn what_is_urgent_takes_the_other_lane_while_its_own_has_no_connection() {
     let (peer, address) = Peer::new().await;
@@ -431,8 +432,8 @@ async fn what_is_urgent_takes_the_other_lane_while_its_own_has_no_connection() {
     assert_eq!(receive(&mut subject, &mut stream, &answer).await, answer);
 }
 
-/// A server before level 1 cannot answer its client if the entry is committed there first, and that
-/// is told over either lane.
+/// A peer below level 1 cannot respond to its client if it learns of the commit before it receives
+/// the reply. The commit index update may arrive on either lane.
 #[tokio::test]
 async fn the_reply_to_a_proposal_of_an_older_server_goes_ahead_in_both_lanes() {
     assert_eq!(lanes_of_a_reply(0).await, Lane::ALL);
@@ -443,7 +444,7 @@ async fn the_reply_to_a_proposal_is_sent_once() {
     assert_eq!(lanes_of_a_reply(handshake::LEVEL).await, [Lane::Control]);
 }
 
-/// Where the reply to a proposal of a peer of this level is sent.
+/// Returns the lanes that carry a proposal reply to a peer at `level`.
 async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
     let (peer, address) = Peer::new().await;
     let welcome = handshake::Reply::Welcome { store: StoreId(1002), level };
@@ -472,7 +473,7 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
     subject.links.send(Envelope { to: NodeId(2), message: answer.clone() });
     let mut lanes = Vec::new();
     for (lane, stream) in &mut streams {
-        // Behind the reply, if it is here.
+        // This marker follows the reply, if the reply uses this lane.
         let end = Message { term: Term(2), ..last(*lane) };
         subject.links.send(Envelope { to: NodeId(2), message: end.clone() });
         let mut received = bytes::BytesMut::new();
@@ -491,7 +492,8 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
     lanes
 }
 
-/// A follower that has just started hears its leader before its own connection to it is made.
+/// A follower that has just started receives from its leader before its own connection to the
+/// leader is established.
 #[tokio::test]
 async fn a_proposal_for_which_there_is_no_connection_is_given_back() {
     let (peer, address) = Peer::new().await;
@@ -505,12 +507,12 @@ async fn a_proposal_for_which_there_is_no_connection_is_given_back() {
         subject.links.send(Envelope { to, message: message(1) }); // it is repeated anyway
         match subject.outlet.notices.try_recv() {
             Ok(Notice::NotSent(unsent)) => assert_eq!(unsent, envelope),
-            other => panic!("it is not given back: {other:?}"),
+            other => panic!("the proposal was not returned: {other:?}"),
         }
         assert!(subject.outlet.notices.try_recv().is_err());
     }
 
-    // The same when the connection is known to be broken.
+    // The proposal is also returned if the connection is known to be broken.
     let (mut stream, _) = peer.accept(Lane::Append, &WELCOME).await;
     receive(&mut subject, &mut stream, &forward).await;
     while subject.outlet.notices.try_recv().is_ok() {}

@@ -36,7 +36,7 @@ pub trait Model {
 
 /// An operation in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct histories")]
 pub struct Call<A> {
     /// The request and its response.
     pub action: A,
@@ -48,7 +48,7 @@ pub struct Call<A> {
 
 /// The result of a [`search`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "nothing else can come of it")]
+#[expect(clippy::exhaustive_enums, reason = "the set of results is complete")]
 pub enum Verdict {
     /// A valid order exists.
     Linearizable,

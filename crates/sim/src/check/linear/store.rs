@@ -22,7 +22,7 @@ const STEPS_MAX: u64 = 1_000_000;
 
 /// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a checker that overlooks a kind must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a checker must handle every variant")]
 pub enum Request {
     /// Sets the value of a key.
     Put {
@@ -83,7 +83,7 @@ impl Request {
 /// A key-value pair returned by a range request.
 #[doc(alias = "KeyValue")]
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct histories")]
 pub struct Found {
     /// The key.
     pub key: String,
@@ -96,7 +96,7 @@ pub struct Found {
 /// A response from the store.
 #[doc(alias = "Response")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct histories")]
 pub struct Answer {
     /// The revision in the response header. This is the revision of the write, or the store's
     /// current revision if nothing was modified.
@@ -109,7 +109,7 @@ pub struct Answer {
 
 /// A request and its response, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers build histories of it")]
+#[expect(clippy::exhaustive_structs, reason = "callers construct histories")]
 pub struct Exchange {
     /// The request.
     pub request: Request,

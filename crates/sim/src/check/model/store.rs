@@ -23,9 +23,9 @@ use crate::{
 pub(super) struct History {
     /// Whether the history is recorded. It is only needed if the nodes run a store.
     pub(super) is_kept: bool,
-    /// By index, from 1: revision and compact revision after that entry.
+    /// The revision and the compact revision after each entry, starting at index 1.
     revisions: Vec<(i64, i64)>,
-    /// In the order of revisions.
+    /// Sorted by revision.
     events: Vec<KvEvent>,
     /// The version information of each event.
     lives: Vec<KeyVersion>,

@@ -1,4 +1,4 @@
-//! A run as lines of JSON, one event each: `docs/trace-format.md` describes them.
+//! Writes a run as JSON Lines, one event per line. See `docs/trace-format.md`.
 
 use std::{collections::BTreeSet, fmt, io, time::Duration};
 

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// How much of the log is read at once to be applied.
+/// The number of log bytes read at a time for applying.
 const APPLY_BYTES: usize = 64 * 1024;
 
 /// Reads the log for the state machine, and retains the entries for checking.
@@ -80,7 +80,7 @@ impl World {
         Ok(())
     }
 
-    /// Gives the apply thread a job.
+    /// Submits a job to the apply worker.
     pub(super) fn submit_apply(&mut self, id: NodeId, job: ApplyJob<SimMachine>) -> Checked {
         let process = self.process(id)?;
         process.to_apply.push_back(job);
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    /// The whole state was replaced by that of a snapshot.
+    /// Checks and records the restore of a snapshot.
     fn on_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
         let last = meta.last;
         self.node_mut(id).kv_is_lost = false;

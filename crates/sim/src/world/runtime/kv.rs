@@ -253,7 +253,7 @@ impl World {
     }
 
     pub(super) fn audit_running(&mut self, id: NodeId) -> Checked {
-        // Moved out to allow borrowing the world.
+        // Moved out to allow borrowing `self`.
         let machine = self.process(id)?.applier.machine_mut();
         if machine.flip == Flip::Done {
             return Ok(());

@@ -68,7 +68,7 @@ impl World {
     }
 }
 
-/// The voters as bits, incoming and outgoing.
+/// The incoming and outgoing voters, as bit masks.
 fn voters(membership: &Membership) -> [u64; 2] {
     let bits = |ids: &mut dyn Iterator<Item = NodeId>| {
         ids.fold(0, |bits, id| {

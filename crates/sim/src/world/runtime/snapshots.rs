@@ -1,4 +1,4 @@
-//! Snapshots: the transfers that production runs, over the world's disks and links.
+//! Runs the production snapshot transfer protocol over simulated disks and links.
 //!
 //! A transfer uses an ordered connection on which nothing arrives after a loss. Both ends close it
 //! after an idle timeout.

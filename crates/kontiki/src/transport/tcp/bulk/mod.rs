@@ -53,7 +53,7 @@ enum Broken {
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
     slot: Mutex<Slot>,
-    /// Held for as long as anything of a transfer may still touch the disk.
+    /// Held while a transfer may still have disk I/O in flight.
     files: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -109,7 +109,8 @@ fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Joi
     tokio::task::spawn_blocking(work)
 }
 
-/// Takes the next message from a connection. Cancel safe: what was read stays in `received`.
+/// Reads the next message from a connection. Cancel safe, because partial input stays in
+/// `received`.
 async fn read_message<R>(
     reader: &mut R,
     received: &mut BytesMut,

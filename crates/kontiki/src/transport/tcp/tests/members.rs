@@ -1,4 +1,4 @@
-//! Members that come and go, strangers, and nodes that ask who they are.
+//! Tests of membership changes, connections from non-members, and discovery.
 
 use std::slice::from_ref;
 
@@ -15,7 +15,7 @@ fn envelope(to: u64, batch: u64) -> Envelope {
     Envelope { to: NodeId(to), message: message(batch) }
 }
 
-/// Sends until the other node has it: what is sent before there is a connection is dropped.
+/// Sends until the message is received, because messages are dropped until the lane is connected.
 async fn sends(from: &mut Subject, to: u64, receiver: &mut Subject, batch: u64) -> NodeId {
     timeout(PATIENCE, async {
         loop {
@@ -28,7 +28,7 @@ async fn sends(from: &mut Subject, to: u64, receiver: &mut Subject, batch: u64) 
         }
     })
     .await
-    .expect("nothing arrives")
+    .expect("timed out waiting for the message")
 }
 
 async fn listener() -> (TcpListener, String) {
@@ -37,8 +37,8 @@ async fn listener() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// A node that has been added knows of an older membership at first, so to it the leader is a
-/// stranger. It is heard, and it is answered.
+/// A newly added node starts with an older membership, which may not include the leader. It must
+/// still receive the leader's messages and respond to them.
 #[tokio::test]
 async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
@@ -47,17 +47,18 @@ async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
     assert_eq!(sends(&mut leader, 4, &mut joiner, 1).await, NodeId(1));
     assert_eq!(sends(&mut joiner, 1, &mut leader, 2).await, NodeId(4));
 
-    // The stranger becomes a member, and nothing has to be made anew for it.
+    // The non-member becomes a member and keeps its lanes.
     joiner.links.set_members(&membership(&[(1, &at_1), (4, &at_4)]));
     assert_eq!(sends(&mut joiner, 1, &mut leader, 3).await, NodeId(4));
 
-    // It is not one any more, and is gone.
+    // The peer leaves the membership and shuts down.
     joiner.links.set_members(&membership(&[(4, &at_4)]));
     leader.links.close().await;
     wait_for(|| joiner.links.shared.table().addresses(NodeId(1)).is_none()).await;
 }
 
-/// It was started at another address than the membership has. Only it can tell the others.
+/// The member was started at an address that differs from the one in the membership. Its peers can
+/// only learn the new address from it.
 #[tokio::test]
 async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     let ((listener_1, at_1), (listener_2, at_2)) = (listener().await, listener().await);
@@ -70,7 +71,7 @@ async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     drop(other);
 }
 
-/// A firewall lets `n2` reach the others, and nobody reach it.
+/// A firewall allows outgoing connections from `n2`, and blocks incoming ones.
 #[tokio::test]
 async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
     let (listener_1, at_1) = listener().await;
@@ -86,7 +87,7 @@ async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
     }
 }
 
-/// Neither is where the membership says, but one was told where there are others.
+/// Neither node is at its membership address, but one is configured with fallback addresses.
 #[tokio::test]
 async fn members_that_have_all_moved_find_each_other() {
     let ((listener_1, at_1), (listener_2, at_2)) = (listener().await, listener().await);
@@ -109,7 +110,7 @@ async fn wait_for(mut is_so: impl FnMut() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.expect("it does not come about");
+    timeout(PATIENCE, poll).await.expect("timed out waiting for the condition");
 }
 
 /// Pitfall D15.
@@ -128,9 +129,9 @@ async fn strangers_are_not_let_in_without_a_bound() {
     };
     let id = NodeId(100 + guests.len() as u64);
     assert_eq!(refused, Refusal::TooManyStrangers { id });
-    greet(&subject, &hello()).await.expect("a member has room");
+    greet(&subject, &hello()).await.expect("the limit does not apply to members");
 
-    // When one goes there is room for another.
+    // A disconnect frees capacity for another non-member.
     let (gone, stream) = guests.pop().unwrap();
     drop(stream);
     wait_for(|| subject.links.shared.table().addresses(gone).is_none()).await;
@@ -147,14 +148,14 @@ async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_a
     assert_eq!((hello.to, &*hello.listen), (NodeId(2), at.as_str()));
     receive(&mut subject, &mut stream, &message(1)).await;
 
-    // What was said before it was removed gets out.
+    // Messages queued before the removal are still delivered.
     subject.links.send(envelope(2, 2));
     subject.links.set_members(&membership(&[(1, &at)]));
     let mut rest = Vec::new();
     timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
     assert!(rest.ends_with(&framed(&message(2))), "{rest:?}");
 
-    // One that comes back in time is not parted from.
+    // A member that is added again within the grace period keeps its connection.
     subject.links.set_members(&membership(&[(1, &at), (2, &address)]));
     let (mut stream, _) = peer.accept(Lane::Control, &WELCOME).await;
     receive(&mut subject, &mut stream, &message(3)).await;
@@ -164,7 +165,7 @@ async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_a
     subject.links.send(envelope(2, 4));
     let mut received = bytes::BytesMut::new();
     while !received.ends_with(&framed(&message(4))) {
-        assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "it was parted from");
+        assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "the connection was closed");
     }
 }
 
@@ -181,7 +182,7 @@ async fn a_member_that_has_moved_is_found() {
     assert_eq!(receive(&mut subject, &mut stream, &message(2)).await, message(2));
 }
 
-/// Pitfall M7: what stands in the membership counts, whatever was seen or not seen before.
+/// Pitfall M7: the store ID in the membership takes precedence over any that was seen earlier.
 #[tokio::test]
 async fn a_member_with_another_store_than_the_membership_says_is_refused() {
     let mut subject = subject("127.0.0.1:1").await;
@@ -196,7 +197,7 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
     );
     let rightful = Hello { store: known, incarnation: 8, ..hello() };
     timeout(PATIENCE, async {
-        // Refused for a while: another process was heard of a moment ago.
+        // This is rejected at first, because another process with the same ID was recently active.
         while greet(&subject, &rightful).await.is_err() {
             tokio::task::yield_now().await;
         }
@@ -205,7 +206,7 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
     .unwrap();
 }
 
-/// Pitfall M7: the node learns the stores of those that have none in the membership.
+/// Pitfall M7: the transport reports the store IDs that the membership does not record yet.
 #[tokio::test]
 async fn the_node_is_told_with_which_store_a_peer_came() {
     let (peer, address) = Peer::new().await;
@@ -221,8 +222,8 @@ async fn the_node_is_told_with_which_store_a_peer_came() {
     assert_eq!(told.await, (NodeId(3), StoreId(1002)));
 }
 
-/// While a member is replaced by a new one at the same address, the old one is looked for where
-/// the new one is.
+/// While a member is replaced at the same address, connections meant for the old member reach the
+/// new one.
 #[tokio::test]
 async fn who_is_at_the_address_of_another_is_not_taken_for_it() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
@@ -231,7 +232,11 @@ async fn who_is_at_the_address_of_another_is_not_taken_for_it() {
     let mut new = start(listener_4, 4, &both, None);
     assert_eq!(sends(&mut leader, 4, &mut new, 1).await, NodeId(1));
     leader.links.send(envelope(2, 2));
-    assert_eq!(sends(&mut leader, 4, &mut new, 3).await, NodeId(1), "and nothing for n2 came");
+    assert_eq!(
+        sends(&mut leader, 4, &mut new, 3).await,
+        NodeId(1),
+        "messages for n2 must not be delivered"
+    );
 }
 
 #[tokio::test]
@@ -250,7 +255,7 @@ async fn a_node_that_was_added_learns_who_it_is() {
     members.members[2].role =
         MemberRole::Learner { promotion: kontiki_raft::Promotion::Replacing(NodeId(4)) };
     let members = Arc::new(members);
-    // It is asked before the membership is there, and goes on to ask.
+    // Discovery starts before the membership includes the node, and retries.
     let (discovered, ()) = tokio::join!(discover(&peers, "n4:1", patience), async {
         tokio::task::yield_now().await;
         subject.links.set_members(&members);
@@ -259,7 +264,7 @@ async fn a_node_that_was_added_learns_who_it_is() {
     assert_eq!(discovered.unwrap(), expected);
 }
 
-/// The membership does not say yet which directory it has, but it was seen with one.
+/// The membership does not record the member's store ID yet, but the member has connected with one.
 #[tokio::test]
 async fn a_member_that_was_seen_has_a_data_directory() {
     let subject = subject("n2:1").await;

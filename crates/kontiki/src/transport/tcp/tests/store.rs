@@ -1,5 +1,5 @@
-//! Snapshots in memory with chunks of a few bytes, and a cable between two nodes that can be cut
-//! and that can damage what goes over it.
+//! Test fixtures: an in-memory snapshot store with tiny chunks, and a proxy that can break
+//! connections and corrupt data.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +19,10 @@ use tokio::{
 
 use crate::{Bytes, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
 
-/// Bytes of a chunk.
+/// The size of a chunk.
 pub(super) const CHUNK_BYTES: usize = 5;
 
-/// The snapshots of one node. Cloned: the same ones, as another process would find them.
+/// The snapshots of one node. Clones share them, which simulates a restart.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory(Arc<State>);
 
@@ -33,16 +33,16 @@ struct State {
     /// The numbers of all chunks that were read, in order.
     read: Mutex<Vec<u64>>,
     put_count: AtomicU64,
-    /// The next chunk that is put is found to be damaged.
+    /// The next chunk write fails as corrupt.
     is_next_damaged: AtomicBool,
-    /// Chunks that may be put before the disk is full.
+    /// The number of chunks that can be written before the disk is full.
     room: Mutex<Option<u64>>,
     sinks: AtomicU64,
     is_held: Mutex<bool>,
     is_let_go: Condvar,
 }
 
-/// While this is there no chunk is written.
+/// Blocks chunk writes until it is dropped.
 #[derive(Debug)]
 pub(super) struct Hold(Arc<State>);
 
@@ -72,13 +72,13 @@ pub(super) fn snapshot_in_chunks(
     }
 }
 
-/// All chunks but the last are as long.
+/// Returns the size of every chunk except the last.
 fn chunk_bytes(offer: &SnapshotOffer) -> usize {
     usize::try_from(offer.bytes.div_ceil(offer.chunk_count)).unwrap()
 }
 
 impl Memory {
-    /// The next chunk is not written before the hold is dropped.
+    /// Blocks the next chunk write until the returned guard is dropped.
     pub(super) fn hold(&self) -> Hold {
         *self.0.is_held.lock().unwrap() = true;
         Hold(Arc::clone(&self.0))
@@ -125,7 +125,11 @@ impl SnapshotStore for Memory {
         if partial.as_ref().is_none_or(|(other, _)| other != offer) {
             *partial = Some((offer.clone(), Vec::new()));
         }
-        assert_eq!(self.0.sinks.fetch_add(1, Ordering::Relaxed), 0, "two sinks at a time");
+        assert_eq!(
+            self.0.sinks.fetch_add(1, Ordering::Relaxed),
+            0,
+            "only one sink may be open at a time"
+        );
         Ok(Reception::Wanted(Box::new(Sink(Arc::clone(&self.0)))))
     }
 }
@@ -193,7 +197,8 @@ impl SnapshotSink for Sink {
     }
 }
 
-/// Forwards connections to a node. What flows towards it can be cut or damaged on the way.
+/// A proxy that forwards connections to a node. It can break them, or corrupt the data sent to the
+/// node.
 #[derive(Debug)]
 pub(super) struct Cable {
     pub(super) address: String,
@@ -203,14 +208,14 @@ pub(super) struct Cable {
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// Where the node is that this leads to.
+    /// The node's address.
     target: Mutex<String>,
-    /// Frames that carry a chunk are let through until this many have passed on a connection.
+    /// The number of chunk frames after which each connection is closed.
     cut_after: Mutex<Option<u64>>,
-    /// The chunk with this number is damaged, once.
+    /// The number of a chunk to corrupt once.
     damaged: Mutex<Option<u64>>,
     cuts: AtomicU64,
-    /// What came back from the node, on all connections.
+    /// The bytes that the node has sent back, across all connections.
     answered_bytes: AtomicU64,
 }
 
@@ -228,7 +233,7 @@ impl Cable {
                 let (inlet, _) = listener.accept().await.unwrap();
                 let target = shared.target.lock().unwrap().clone();
                 let Ok(outlet) = TcpStream::connect(target).await else { continue };
-                // What is said is passed on at once, and not when more has been said.
+                // Forward data immediately, without Nagle's algorithm.
                 inlet.set_nodelay(true).unwrap();
                 outlet.set_nodelay(true).unwrap();
                 connections.spawn(forward(inlet, outlet, Arc::clone(&shared)));
@@ -241,7 +246,7 @@ impl Cable {
         target.clone_into(&mut self.faults.target.lock().unwrap());
     }
 
-    /// Every connection is cut when it has carried this many chunks.
+    /// Closes each connection after it has carried this many chunks.
     pub(super) fn cut_after(&self, chunks: Option<u64>) {
         *self.faults.cut_after.lock().unwrap() = chunks;
     }
@@ -259,7 +264,7 @@ impl Cable {
     }
 }
 
-/// A frame of a chunk with a number below 128, of [`CHUNK_BYTES`].
+/// The frame size of a chunk of [`CHUNK_BYTES`] whose number is below 128.
 const CHUNK_FRAME_BYTES: usize = 8 + 3 + CHUNK_BYTES;
 
 async fn forward(mut inlet: TcpStream, mut outlet: TcpStream, faults: Arc<Faults>) {

@@ -1,4 +1,4 @@
-//! Snapshots between two transports, over a cable that breaks.
+//! Tests of snapshot transfers between two transports, through a faulty proxy.
 
 use kontiki_raft::{EntryId, Session};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{SnapshotOffer, SnapshotTransfer};
 
-/// `n1`, which sends, and `n2`, which receives, with a cable between.
+/// The sender `n1` and the receiver `n2`, connected through a proxy.
 struct Pair {
     sender: Subject,
     receiver: Subject,
@@ -58,7 +58,7 @@ impl Pair {
         told.await
     }
 
-    /// Waits until it has arrived, and looks at it.
+    /// Waits for the snapshot to arrive, and checks its contents.
     async fn assert_arrives(&mut self, offer: &SnapshotOffer, session: u64) {
         let last = offer.meta.last;
         assert_eq!(self.sent().await, (Session(session), Some(last)));
@@ -76,7 +76,7 @@ async fn received(receiver: &mut Subject) -> (NodeId, kontiki_raft::SnapshotMeta
     told.await
 }
 
-/// Pitfall M17: messages go on while a snapshot is under way.
+/// Pitfall M17: messages are delivered while a snapshot is in flight.
 #[tokio::test]
 async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
     let mut pair = pair().await;
@@ -98,7 +98,7 @@ async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
     assert_eq!(pair.sent.chunks_read(), (0..CHUNKS as u64).collect::<Vec<_>>());
 }
 
-/// A firewall lets the follower reach its leader, and not the leader the follower.
+/// A firewall allows connections from the follower to the leader, but not in the other direction.
 #[tokio::test]
 async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
     let listener_1 = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -113,19 +113,19 @@ async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
     let mut pair = Pair { sender, receiver, sent, received, cable, membership };
     let offer = pair.offer(9);
     for session in 1.. {
-        // Not before the follower has connected.
+        // The transfer fails until the follower has connected.
         pair.send(offer.meta.last, session);
         if pair.sent().await == (Session(session), Some(offer.meta.last)) {
             break;
         }
-        assert!(session < 10_000, "it is not sent");
+        assert!(session < 10_000, "the snapshot was never sent");
         tokio::task::yield_now().await;
     }
     assert_eq!(self::received(&mut pair.receiver).await, (NodeId(1), offer.meta.clone()));
     assert_eq!(pair.received.content(offer.meta.last), Some(content()));
 }
 
-/// Chunks as large as they come, so that bounds on frames are right.
+/// Uses the maximum chunk size, to check the frame size limits.
 #[tokio::test]
 async fn large_chunks_arrive_too() {
     let mut pair = pair().await;
@@ -138,7 +138,7 @@ async fn large_chunks_arrive_too() {
     assert!(pair.received.content(offer.meta.last) == Some(content));
 }
 
-/// A receiver whose disk is slow is not taken for dead: it says that it is alive.
+/// A receiver with a slow disk sends keepalives, so the transfer does not time out.
 #[tokio::test]
 async fn a_receiver_may_take_its_time() {
     let mut pair = pair().await;
@@ -153,20 +153,19 @@ async fn a_receiver_may_take_its_time() {
         }
     };
     timeout(PATIENCE, all_are_read).await.unwrap();
-    // The clock of both stands still but for the steps of this test, so neither waits for the
-    // other for longer than the test says, however busy the machine is.
+    // Only this test advances the clock, so neither side times out early on a busy machine.
     tokio::time::pause();
     for _ in 0..2 * TIMEOUTS.idle.as_secs() / TIMEOUTS.alive.as_secs() {
         let before = pair.cable.answered_bytes();
-        // A little more, for timers count in milliseconds.
+        // Advance slightly further, because timers have millisecond resolution.
         tokio::time::advance(TIMEOUTS.alive + Duration::from_millis(10)).await;
         let began = Instant::now();
         while pair.cable.answered_bytes() == before {
-            assert!(began.elapsed() < PATIENCE, "the receiver does not say that it is alive");
+            assert!(began.elapsed() < PATIENCE, "the receiver sent no keepalive");
             tokio::task::yield_now().await;
         }
-        // The word has left the cable. Each of these looks for what has arrived, so that the
-        // sender hears it in this step, or in one of the five after it.
+        // The proxy has forwarded the keepalive. Each yield polls for I/O, so the sender receives
+        // it in this step or one of the next five.
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
@@ -174,10 +173,10 @@ async fn a_receiver_may_take_its_time() {
     tokio::time::resume();
     drop(hold);
     assert_eq!(pair.sent().await, (Session(1), Some(offer.meta.last)));
-    assert_eq!(pair.sent.chunks_read(), [0, 1, 2], "it did not break on the way");
+    assert_eq!(pair.sent.chunks_read(), [0, 1, 2], "the transfer must not be interrupted");
 }
 
-/// One that has died without a word is, and is tried again.
+/// A receiver that stops responding times out, and the transfer is retried.
 #[tokio::test]
 async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
     let (peer, address) = Peer::new().await;
@@ -198,8 +197,8 @@ async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
     assert!(is_closed(&mut silent[0].0).await);
 }
 
-/// Pitfall M16: each connection carries one chunk before it breaks, and still it ends, and no
-/// chunk that was written is written again.
+/// Pitfall M16: each connection breaks after one chunk. The transfer still completes, and no chunk
+/// is written twice.
 #[tokio::test]
 async fn a_transfer_that_breaks_at_every_chunk_goes_on_where_the_receiver_says() {
     let mut pair = pair().await;
@@ -211,7 +210,7 @@ async fn a_transfer_that_breaks_at_every_chunk_goes_on_where_the_receiver_says()
     assert!(CHUNKS as u64 - 1 <= pair.cable.cuts(), "{} cuts", pair.cable.cuts());
 }
 
-/// Pitfall M18: what is left of a broken transfer disturbs nothing.
+/// Pitfall M18: the partial data of a broken transfer does not affect later ones.
 #[tokio::test]
 async fn a_receiver_that_restarts_keeps_what_it_has() {
     let mut pair = pair().await;
@@ -223,7 +222,7 @@ async fn a_receiver_that_restarts_keeps_what_it_has() {
     let address = listener.local_addr().unwrap().to_string();
     let receiver = start(listener, 2, &pair.membership, Some(pair.received.clone()));
     std::mem::replace(&mut pair.receiver, receiver).links.close().await;
-    assert_eq!(pair.sent().await, (Session(1), None), "the protocol asks again when it is back");
+    assert_eq!(pair.sent().await, (Session(1), None), "the protocol retries after the restart");
     pair.received.set_room(None);
     pair.cable.lead_to(&address);
     pair.send(offer.meta.last, 2);
@@ -249,7 +248,8 @@ async fn wait_for_puts(pair: &Pair, count: u64) {
     timeout(PATIENCE, poll).await.unwrap();
 }
 
-/// What the receiver has not written waits, and nothing does when the transfer has ended.
+/// The backlog counts the chunks that the receiver has not written, and is empty after the
+/// transfer.
 #[tokio::test]
 async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
     let mut pair = pair().await;
@@ -267,7 +267,8 @@ async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
     pair.assert_arrives(&offer, 1).await;
     assert_eq!(backlog_of_2(&pair.sender).snapshot, Backlog::default());
 
-    // Nor does one that finds the disk full: the protocol begins another when it is time.
+    // A transfer that fails on a full disk is not retried either. The protocol starts another one
+    // later.
     pair.received.set_room(Some(3));
     let offer = pair.offer(10);
     pair.send(offer.meta.last, 2);
@@ -287,7 +288,7 @@ async fn a_damaged_chunk_is_fetched_again_and_only_that() {
     assert_eq!(read.iter().filter(|number| **number < 4).count(), 4, "{read:?}");
     assert!(read.len() <= CHUNKS + 5, "more than a window was read again: {read:?}");
 
-    // The same when it is the store that finds the damage.
+    // The chunk is also retransmitted if the store detects the corruption.
     let offer = pair.offer(10);
     pair.received.damage_next();
     pair.send(offer.meta.last, 2);
@@ -329,10 +330,10 @@ async fn a_transfer_can_be_cancelled_and_another_begun() {
     drop(hold);
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
-    assert_eq!(pair.received.put_count(), CHUNKS as u64, "what was there was not written again");
+    assert_eq!(pair.received.put_count(), CHUNKS as u64, "stored chunks must not be written again");
 }
 
-/// A newer snapshot to the same follower takes the place of the one that is under way.
+/// A newer snapshot for the same follower replaces the transfer in flight.
 #[tokio::test]
 async fn another_transfer_takes_the_place_of_the_first() {
     let mut pair = pair().await;
@@ -385,7 +386,7 @@ async fn a_snapshot_that_is_not_there_is_not_sent() {
     assert_eq!(pair.sent().await, (Session(1), None));
 }
 
-/// Pitfall D15: a sender that does not keep to the protocol is cut off, and what it sent is gone.
+/// Pitfall D15: a sender that violates the protocol is disconnected, and its data is discarded.
 #[tokio::test]
 async fn a_sender_that_breaks_the_rules_is_cut_off() {
     let pair = pair().await;
