@@ -107,8 +107,8 @@ impl RaftCore {
     }
 
     /// Returns the conflict between a leader's log and a locally committed entry, if one was
-    /// detected. The core rejects that leader's entries. The host should stop, because this node's
-    /// state has diverged from the cluster.
+    /// detected. The core rejects that leader's entries. The driver should stop, because this
+    /// node's state has diverged from the cluster.
     #[must_use]
     pub fn contradiction(&self) -> Option<Contradiction> {
         self.node.contradiction

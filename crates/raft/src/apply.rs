@@ -29,7 +29,7 @@ pub(crate) struct Applying {
     outstanding: VecDeque<(Index, usize)>,
     outstanding_bytes: usize,
     purge_emitted: Index,
-    /// The index up to which the host has requested a purge to free space.
+    /// The index up to which the driver has requested a purge to free space.
     purge_wanted: Index,
 }
 

@@ -34,7 +34,7 @@ use crate::{
 
 /// The Raft protocol state of one node.
 ///
-/// The host must follow these rules:
+/// The driver must follow these rules:
 ///
 /// 1. Send messages at any time. Messages that depend on a pending write are withheld by the core.
 /// 2. Execute writes in order, and return each ticket in [`Input::Persisted`] once the write is
@@ -48,7 +48,7 @@ pub struct RaftCore {
     pub(crate) node: Node,
     pub(crate) state: State,
     reported: Option<SoftState>,
-    /// The entry of the membership last reported to the host.
+    /// The entry of the membership last reported to the driver.
     reported_membership: Option<EntryId>,
 }
 
@@ -94,8 +94,8 @@ impl RaftCore {
         Self::restore(config, recovered, false, now)
     }
 
-    /// Like [`new`](Self::new), for a host that records outside the log whether this node has ever
-    /// contacted a peer.
+    /// Like [`new`](Self::new), for a driver that records outside the log whether this node has
+    /// ever contacted a peer.
     ///
     /// A corrupted log may have lost the entries that added the other members. If `has_had_peers`
     /// is true, such a node starts and waits for a leader even though it appears to be the only
@@ -272,8 +272,8 @@ impl RaftCore {
         self.assert_invariants();
     }
 
-    /// Returns the time at which the host should pass [`Input::Timeout`], or `None` if no timer is
-    /// pending. A late timeout affects liveness but not safety.
+    /// Returns the time at which the driver should pass [`Input::Timeout`], or `None` if no timer
+    /// is pending. A late timeout affects liveness but not safety.
     #[doc(alias = "tick")]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let node = &self.node;

@@ -39,7 +39,7 @@
 //!
 //! # Loss detection
 //!
-//! The host detects most corruption through checksums and reports it in [`Recovered::damaged`]. A
+//! The driver detects most corruption through checksums and reports it in [`Recovered::damaged`]. A
 //! data directory that was rolled back to an older copy has also lost entries, but passes all local
 //! checks. Only a leader that received the lost acknowledgements can detect this:
 //!
@@ -48,7 +48,7 @@
 //! 2. The leader excludes the follower from quorums, and sends [`Readmission::LOST`] with the match
 //!    index.
 //! 3. The follower confirms the loss against its own log, marks itself corrupt, and is repaired as
-//!    above. The host persists the marker (see [`RaftCore::take_lost`]).
+//!    above. The driver persists the marker (see [`RaftCore::take_lost`]).
 //!
 //! A newly elected leader has no match indexes, so it cannot detect an earlier rollback. For the
 //! detection of lost *messages*, see `link`.
@@ -79,7 +79,7 @@ pub(crate) struct Corruption {
     pub(crate) applied: Index,
     /// The term of the latest readmission, and the index that it requires.
     readmission: Option<(Term, Index)>,
-    /// Whether the host has yet to be notified, so that it can persist the corruption marker.
+    /// Whether the driver has yet to be notified, so that it can persist the corruption marker.
     is_unreported: bool,
 }
 
@@ -140,7 +140,7 @@ impl RaftCore {
     /// Returns a newly detected range of lost entries, once.
     ///
     /// The leader can detect a loss that local checksums cannot, for example when the data
-    /// directory was replaced with an older copy. The host must persist the range and pass it in
+    /// directory was replaced with an older copy. The driver must persist the range and pass it in
     /// [`Recovered::damaged`] at the next startup.
     #[doc(alias("data loss", "rollback"))]
     pub fn take_lost(&mut self) -> Option<RangeInclusive<Index>> {

@@ -1,11 +1,11 @@
-//! Actions that the core asks the host to perform.
+//! Actions that the core asks the driver to perform.
 //!
 //! Every effect is safe to execute immediately: the core releases a message only after the term,
-//! vote and entries that it depends on are durable (thesis §3.8). A host may therefore batch
+//! vote and entries that it depends on are durable (thesis §3.8). A driver may therefore batch
 //! effects, delay them or run them concurrently.
 //!
-//! The host must execute writes in order, apply entries in order, and return a [`WriteTicket`] only
-//! once its write is durable. Messages are the only effects that it may drop.
+//! The driver must execute writes in order, apply entries in order, and return a [`WriteTicket`]
+//! only once its write is durable. Messages are the only effects that it may drop.
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
@@ -36,7 +36,7 @@ pub struct Effects {
     pub purge: Option<EntryId>,
     /// Snapshot transfers to start or cancel.
     pub snapshots: Vec<SnapshotEffect>,
-    /// The new membership and the entry that introduced it, if the membership changed. The host
+    /// The new membership and the entry that introduced it, if the membership changed. The driver
     /// should update its peer connections.
     pub membership: Option<(EntryId, Arc<Membership>)>,
 }
@@ -104,7 +104,7 @@ pub enum Apply {
     /// Read these entries from the log and apply them; they are no longer cached. Skip any that a
     /// log reset has since removed, because the snapshot that covers them follows.
     Stored(RangeInclusive<Index>),
-    /// Replace the state machine's state with this snapshot, which the host has already received.
+    /// Replace the state machine's state with this snapshot, which the driver has already received.
     Snapshot(SnapshotMeta),
 }
 
@@ -159,11 +159,12 @@ pub struct WriteBatch {
     pub is_repaired: bool,
 }
 
-/// A token that the host returns to report that a write has completed.
+/// A token that the driver returns to report that a write has completed.
 ///
-/// A ticket cannot be cloned or constructed by the host, which prevents acknowledging a write twice
-/// or before it was issued. The core withholds dependent replies until the ticket is returned.
-/// Dropping a ticket therefore stalls those replies but never causes a false acknowledgement.
+/// A ticket cannot be cloned or constructed by the driver, which prevents acknowledging a write
+/// twice or before it was issued. The core withholds dependent replies until the ticket is
+/// returned. Dropping a ticket therefore stalls those replies but never causes a false
+/// acknowledgement.
 #[derive(Debug)]
 #[must_use = "return it with Input::Persisted or Input::WriteFailed"]
 pub struct WriteTicket {
@@ -231,21 +232,21 @@ pub enum ProposalOutcome {
     /// The leader appended the proposal. It has taken effect once an entry with the ID `at` is
     /// applied. If a different entry is applied at that index, the proposal was discarded.
     Appended {
-        /// The host's ID for the proposal.
+        /// The driver's ID for the proposal.
         id: ProposalId,
         /// The ID of the log entry.
         at: EntryId,
     },
     /// The proposal was not appended to any log. It is safe to retry.
     Rejected {
-        /// The host's ID for the proposal.
+        /// The driver's ID for the proposal.
         id: ProposalId,
         /// The reason for the rejection.
         why: Rejection,
     },
     /// The proposal was forwarded to a leader, and the outcome is unknown. It may still commit.
     Unknown {
-        /// The host's ID for the proposal.
+        /// The driver's ID for the proposal.
         id: ProposalId,
     },
 }
@@ -258,14 +259,14 @@ pub enum ReadOutcome {
     /// Leadership was confirmed after the read was requested (thesis §6.4). Serve the read once the
     /// state machine has applied `index`.
     Ready {
-        /// The host's ID for the read.
+        /// The driver's ID for the read.
         id: ReadId,
         /// The read index.
         index: Index,
     },
     /// This node cannot currently serve the read.
     Rejected {
-        /// The host's ID for the read.
+        /// The driver's ID for the read.
         id: ReadId,
         /// The reason for the rejection.
         why: Rejection,

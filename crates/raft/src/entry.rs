@@ -65,7 +65,7 @@ pub enum Payload {
     Blank,
     /// A command for the state machine.
     Command(Bytes),
-    /// A client session operation. The host uses sessions to deduplicate retried commands (§8,
+    /// A client session operation. The driver uses sessions to deduplicate retried commands (§8,
     /// thesis §6.3).
     Session(Bytes),
     /// A new membership. It takes effect as soon as it is appended (thesis §4.1).

@@ -61,13 +61,14 @@ id!(
     /// restart.
     StoreId, "");
 id!(
-    /// A host-assigned proposal ID. Must be unique for the lifetime of the process.
+    /// A driver-assigned proposal ID. Must be unique for the lifetime of the process.
     ProposalId, "p");
 id!(
-    /// A host-assigned ID for a linearizable read. Must be unique for the lifetime of the process.
+    /// A driver-assigned ID for a linearizable read. Must be unique for the lifetime of the
+    /// process.
     ReadId, "q");
 id!(
-    /// Nanoseconds on a monotonic clock chosen by the host. Do not use wall-clock time.
+    /// Nanoseconds on a monotonic clock chosen by the driver. Do not use wall-clock time.
     Timestamp, "");
 
 impl Index {

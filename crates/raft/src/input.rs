@@ -1,4 +1,4 @@
-//! Events that the host reports to the core.
+//! Events that the driver reports to the core.
 
 use crate::{
     ChangeSet, EntryId, Envelope, Index, Message, NodeId, Proposal, ProposalId, ReadId, Session,
@@ -20,7 +20,7 @@ pub enum ReadMode {
     Lease,
 }
 
-/// The reason the host could not read the requested log entries.
+/// The reason the driver could not read the requested log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::exhaustive_enums, reason = "a host that overlooks a reason must not compile")]
 pub enum Unavailable {
@@ -47,7 +47,7 @@ pub enum Input {
     Propose(Vec<Proposal>),
     /// Requests a linearizable read. Produces one [`ReadOutcome`](crate::ReadOutcome).
     Read {
-        /// The host's ID for the read.
+        /// The driver's ID for the read.
         id: ReadId,
         /// How leadership is confirmed.
         mode: ReadMode,
@@ -56,7 +56,7 @@ pub enum Input {
     /// which identifies the first entry of the change. If the voters change, that entry is a joint
     /// membership and the leader appends the final membership automatically.
     ChangeMembership {
-        /// The host's ID for the change, from the same sequence as proposal IDs.
+        /// The driver's ID for the change, from the same sequence as proposal IDs.
         id: ProposalId,
         /// The requested change.
         change: ChangeSet,
@@ -84,7 +84,7 @@ pub enum Input {
         /// The cause of the failure.
         why: Unavailable,
     },
-    /// A snapshot was completely received, verified and persisted. The host must not install it
+    /// A snapshot was completely received, verified and persisted. The driver must not install it
     /// until the core emits [`WriteBatch::reset_to`](crate::WriteBatch::reset_to) and
     /// [`Apply::Snapshot`](crate::Apply::Snapshot).
     SnapshotReceived {
@@ -116,7 +116,7 @@ pub enum Input {
         /// The ID of the peer's data directory.
         store: StoreId,
     },
-    /// The host has compacted the log.
+    /// The driver has compacted the log.
     Purged {
         /// The last entry removed.
         upto: EntryId,

@@ -6,7 +6,7 @@
 //! learners and leadership transfer. Section numbers such as §5.2 refer to the paper, unless they
 //! are marked "thesis".
 //!
-//! The core performs no I/O, reads no clock and spawns no threads. The caller, called the *host*,
+//! The core performs no I/O, reads no clock and spawns no threads. The caller, called the *driver*,
 //! passes [`Input`]s to [`RaftCore::step`] and executes the [`Effects`] returned by
 //! [`RaftCore::poll`]. The core withholds each message until the state it depends on is durable, so
 //! every effect is safe to execute immediately.

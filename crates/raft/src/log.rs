@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   start.index ──────── cache_start ──────────── last.index
-//!        │ terms only: the host │ entries in memory │
-//!        │ reads them from disk │                   │
+//!        │ terms only: entries  │ entries in memory │
+//!        │ are read from disk   │                   │
 //! ```
 //!
 //! Terms are run-length encoded as one [`EntryId`] for the first entry of each term, so term
 //! lookups never access storage. Entries that are not yet durable always stay in memory, and so do
-//! uncommitted ones unless a follower's host releases them.
+//! uncommitted ones unless a follower's driver releases them.
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 
@@ -176,7 +176,7 @@ impl LogView {
         *self = Self::new(last, &[], last, self.sizes.emptied());
     }
 
-    /// Notes that the host has purged the log up to `upto`.
+    /// Notes that the driver has purged the log up to `upto`.
     pub(crate) fn purge(&mut self, upto: EntryId) {
         if upto.index <= self.start.index {
             return;

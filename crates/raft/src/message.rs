@@ -100,7 +100,7 @@ impl Body {
 /// A command proposed for replication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The host's ID for the proposal.
+    /// The driver's ID for the proposal.
     pub id: ProposalId,
     /// The command to pass to the state machine.
     pub command: Bytes,

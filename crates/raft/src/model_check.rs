@@ -25,7 +25,7 @@ impl RaftCore {
 
 impl WriteTicket {
     /// Copies the ticket for a clone of the core that issued it. Only the model checker may call
-    /// this: a host could use the copy to acknowledge a write that is not durable.
+    /// this: a driver could use the copy to acknowledge a write that is not durable.
     #[doc(hidden)]
     pub fn copy_for_model_checking(&self) -> Self {
         Self { ..*self }

@@ -78,8 +78,8 @@ enum Awaited {
     SignOfLife(Round),
 }
 
-/// The assumed size of entries that the host reads from disk, for the loss timeout. It allows for a
-/// full message plus the time to read it.
+/// The assumed size of entries that the driver reads from disk, for the loss timeout. It allows for
+/// a full message plus the time to read it.
 const STORED_BYTES: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -216,15 +216,15 @@ impl Progress {
         }
     }
 
-    /// Records that the host was asked to read entries from the log and send them. Their number is
-    /// unknown, so replication pauses until the reply.
+    /// Records that the driver was asked to read entries from the log and send them. Their number
+    /// is unknown, so replication pauses until the reply.
     pub(crate) fn on_stored_sent(&mut self, round: Round) {
         self.link.on_sent(Timestamp(round.get()));
         self.must_probe = false;
         self.awaits = Some(Awaited::Answer(round, STORED_BYTES));
     }
 
-    /// Records that the host could not read the requested entries.
+    /// Records that the driver could not read the requested entries.
     pub(crate) fn on_not_sent(&mut self, round: Round) {
         if self.awaits.is_some() {
             self.awaits = Some(Awaited::SignOfLife(round));
@@ -415,7 +415,7 @@ impl Progress {
     /// no earlier than `log_start`, because an unknown match index does not imply an empty log.
     pub(crate) fn on_unreachable(&mut self, round: Round, log_start: Index) {
         if self.state == ProgressState::Snapshot {
-            return; // the host reports the end of the transfer
+            return; // the driver reports the end of the transfer
         }
         self.probe_after(self.match_index.max(log_start));
         self.awaits = Some(Awaited::SignOfLife(round));

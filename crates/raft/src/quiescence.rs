@@ -1,6 +1,6 @@
 //! Quiescence: an idle node suspends its timers, so that it neither sends heartbeats nor campaigns.
 //!
-//! A late timeout never affects safety, so a node may quiesce at any time. The host decides when
+//! A late timeout never affects safety, so a node may quiesce at any time. The driver decides when
 //! that is useful, and wakes the node if it suspects a failure. Requests wake it automatically.
 //! Leases and reads depend only on heartbeat rounds, which do not advance during quiescence.
 
@@ -35,7 +35,7 @@ impl RaftCore {
     }
 
     /// Suspends the election and heartbeat timers until a request arrives, the term or role
-    /// changes, or the host calls [`wake`](Self::wake).
+    /// changes, or the driver calls [`wake`](Self::wake).
     ///
     /// `leader_seen` is the time of the latest evidence that the leader is alive. A follower counts
     /// its election timeout from that time when it wakes. Call this again to update it.
@@ -65,7 +65,8 @@ impl RaftCore {
         }
     }
 
-    /// Makes a leader step down without a successor. Use it when the host knows that its disk hangs.
+    /// Makes a leader step down without a successor. Use it when the driver knows that its disk
+    /// hangs.
     pub fn step_down(&mut self, now: Timestamp) {
         if self.state.leading().is_some() {
             self.node.now = self.node.now.max(now);

@@ -1,4 +1,4 @@
-//! The persistent state of Figure 2, as read from disk by the host at startup.
+//! The persistent state of Figure 2, as read from disk by the driver at startup.
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
@@ -26,10 +26,10 @@ pub struct SnapshotMeta {
     pub membership: Arc<Membership>,
 }
 
-/// The state that the host reads from disk before it starts the core.
+/// The state that the driver reads from disk before it starts the core.
 ///
 /// The core never accesses storage. It derives the term of every entry from `term_runs` and asks
-/// the host to read entries that are not cached.
+/// the driver to read entries that are not cached.
 #[doc(alias = "InitialState")]
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {

@@ -1,12 +1,12 @@
 //! Snapshot transfer and installation, for followers that need purged entries (§7).
 //!
 //! The core handles only snapshot metadata. When a follower needs purged entries, the leader asks
-//! its host to send the latest snapshot, and continues to send heartbeats. Only the follower's own
-//! reply advances its match index, regardless of the transfer's result (pitfall M11).
+//! its driver to send the latest snapshot, and continues to send heartbeats. Only the follower's
+//! own reply advances its match index, regardless of the transfer's result (pitfall M11).
 //!
-//! The follower's host reports a snapshot once it is complete, verified and durable. The core then
-//! resets the log in one atomic write. A crash before that write is durable leaves the old log and
-//! state, and a crash afterwards leaves the new ones, never a mixture (pitfall M10).
+//! The follower's driver reports a snapshot once it is complete, verified and durable. The core
+//! then resets the log in one atomic write. A crash before that write is durable leaves the old log
+//! and state, and a crash afterwards leaves the new ones, never a mixture (pitfall M10).
 
 use crate::{
     EntryId, Index, NodeId, ProgressState, RaftCore, Session, SnapshotEffect, SnapshotMeta,
@@ -116,7 +116,7 @@ impl Leading {
         self.begin_snapshot(node, to, at_least);
     }
 
-    /// Asks the host to send a snapshot, unless a transfer is in progress or backing off.
+    /// Asks the driver to send a snapshot, unless a transfer is in progress or backing off.
     pub(crate) fn begin_snapshot(&mut self, node: &mut Node, to: NodeId, at_least: Index) {
         let Self { progress, next_session, .. } = self;
         let Some(progress) = progress.get_mut(&to) else { return };

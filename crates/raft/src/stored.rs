@@ -1,4 +1,4 @@
-//! Failed reads of uncached entries, which the host reads from the log for a follower (§5.3).
+//! Failed reads of uncached entries, which the driver reads from the log for a follower (§5.3).
 
 use crate::{NodeId, Session, Unavailable, node::Node, replicate::Leading};
 

@@ -37,7 +37,7 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
             let mut at = 0;
             for count in 0..300u32 {
                 let command = format!("{count:06} {}", "x".repeat(1000));
-                // The command has one sequence number, so it is retried through a single node.
+                // The session retries internally. Switch nodes only if this one has stopped.
                 loop {
                     match through[at % 3].propose(command.clone()).await {
                         Ok(_) => break,

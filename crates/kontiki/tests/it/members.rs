@@ -73,7 +73,7 @@ async fn a_server_is_added_catches_up_and_becomes_a_voter_by_itself() {
     assert_eq!(second.identity().cluster, first.identity().cluster);
     voters(&first, 2).await;
     holds(&second, 50).await;
-    // The new voter is now required for a quorum.
+    // The new voter participates in commitment.
     second.propose("from the new one").await.unwrap();
     holds(&first, 51).await;
 

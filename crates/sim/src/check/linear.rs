@@ -234,7 +234,7 @@ mod tests {
         let early = [write(1, 0, 1), read(2, 3, 4), write(2, 5, None)];
         assert!(check(&early).is_err(), "a write cannot precede its call");
         let back = [write(1, 0, 1), write(2, 2, None), read(2, 3, 4), read(1, 5, 6)];
-        assert!(check(&back).is_err(), "an unknown write takes effect at most once");
+        assert!(check(&back).is_err(), "a write cannot be undone");
     }
 
     #[test]
