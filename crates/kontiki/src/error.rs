@@ -488,7 +488,7 @@ mod tests {
     /// A caller that follows the advice retries transient errors, and never duplicates a command
     /// unknowingly.
     #[test]
-    fn an_error_says_whether_to_try_again() {
+    fn errors_report_whether_to_retry() {
         let rejected = |why| ProposeError::Rejected(why).retry();
         assert_eq!(rejected(Rejection::NotLeader { leader: None }), Retry::Safe);
         assert_eq!(rejected(Rejection::NoSpace), Retry::Safe);
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_tells_its_reason_once() {
+    fn a_rejection_message_includes_its_cause_once() {
         let leads = Rejection::NotLeader { leader: Some(NodeId(2)) };
         let proposal = format!("proposal rejected: {leads}");
         let read = format!("read rejected: {}", Rejection::Busy);

@@ -44,7 +44,7 @@ impl Write for Lines {
 
 /// Both groups have a node 1 and a node 2.
 #[tokio::test]
-async fn each_line_of_a_node_names_its_group() {
+async fn every_log_line_includes_the_group() {
     let lines = Lines::default();
     let writer = lines.clone();
     tracing_subscriber::fmt()

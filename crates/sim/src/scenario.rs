@@ -432,7 +432,7 @@ mod tests {
     use crate::swarm;
 
     #[test]
-    fn a_scenario_is_read_back_as_it_was() {
+    fn a_scenario_round_trips_through_text() {
         for seed in 1..50 {
             let text = swarm::draw(seed).to_string();
             let again: Scenario = text.parse().expect("a formatted scenario must parse");
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_named() {
+    fn a_parse_error_includes_the_invalid_line() {
         let error = "kontiki scenario 1\nat 5 explode 1\n".parse::<Scenario>().unwrap_err();
         assert_eq!(error.to_string(), "cannot parse scenario line 2: at 5 explode 1");
         for line in ["set colour 3", "at 5 crash", "at 5 crash 1 2", "set seed x"] {

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_when_the_last_member_knows_it() {
+    fn level_rises_when_the_last_member_supports_it() {
         let mut log = Log::new(2);
         log.starts(1, 2, &[(2, 0), (3, 0)]);
         log.starts(2, 2, &[(1, 2), (3, 0)]);
@@ -248,7 +248,7 @@ mod tests {
 
     /// An upgraded member is stopped for a downgrade while the other members are upgraded.
     #[test]
-    fn a_member_that_is_down_keeps_the_level() {
+    fn a_stopped_member_blocks_the_level_increase() {
         let mut log = Log::new(2);
         log.starts(3, 2, &[(1, 0), (2, 0)]);
         log.starts(1, 2, &[(2, 0)]);
@@ -262,7 +262,7 @@ mod tests {
 
     /// A statement proposed by a process that has since exited may be committed late.
     #[test]
-    fn what_was_said_before_the_question_is_no_answer() {
+    fn statements_from_before_the_query_are_ignored() {
         let mut log = Log::new(2);
         log.starts(2, 2, &[(1, 2)]);
         log.says(3, 2, 1, true);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_asked_again_when_a_member_is_removed() {
+    fn removing_a_member_requires_new_statements() {
         let mut log = Log::new(2);
         log.starts(1, 2, &[(2, 2), (3, 0)]);
         let rest = [NodeId(1), NodeId(2)];
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_membership_that_is_applied_again_lowers_nothing() {
+    fn replaying_an_old_membership_does_not_lower_the_level() {
         let mut levels = FeatureLevels::new(1);
         levels.follow(Index(0), MEMBERS, 2);
         levels.follow(Index(3), MEMBERS, 0);

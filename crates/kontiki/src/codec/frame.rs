@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_as_they_went_in_however_the_bytes_arrive() {
+    fn frames_round_trip_for_any_read_size() {
         let sent: [&[u8]; 4] = [b"one", b"", b"three", &[7; 1000]];
         let bytes: Vec<u8> = sent.iter().flat_map(|payload| frame(payload)).collect();
         for step in [1, 7, 100, bytes.len()] {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_bit_flip_is_detected() {
         let whole = frame(b"a message");
         for bit in 0..whole.len() * 8 {
             let mut bytes = BytesMut::from(&whole[..]);
@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_length_is_refused_before_anything_is_allocated() {
+    fn an_oversized_frame_is_rejected_before_allocation() {
         let mut bytes = BytesMut::from(&[0xff; HEADER_BYTES][..]);
         let too_large = FrameError::TooLarge { bytes: 0xffff_ffff, bytes_max: 1000 };
         assert_eq!(take_frame(&mut bytes, 1000), Err(too_large));
     }
 
     #[test]
-    fn a_small_payload_does_not_keep_the_buffer() {
+    fn a_small_payload_does_not_pin_the_buffer() {
         let mut buf = BytesMut::with_capacity(64 << 10);
         buf.extend_from_slice(&frame(b"small"));
         let payload = take_frame(&mut buf, 1000).unwrap().unwrap();

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_reached_with_its_batch() {
+    fn an_entry_has_the_time_of_its_batch() {
         let mut reached = Samples::default();
         for (upto, millis) in [(3, 10), (3, 11), (7, 20)] {
             reached.note(Index(upto), at(millis));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_replaced_is_reached_again() {
+    fn an_overwritten_entry_gets_a_new_time() {
         let mut reached = Samples::default();
         for (upto, millis) in [(5, 10), (9, 20), (6, 30), (9, 40)] {
             reached.note(Index(upto), at(millis));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_ago_is_known_less_exactly() {
+    fn old_samples_are_downsampled() {
         let mut reached = Samples::default();
         let count = 20 * SAMPLES_MAX as u64;
         for index in 1..=count {

@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timed_proposal_tells_how_long_each_stage_took() {
+    fn a_sampled_proposal_records_each_stage_duration() {
         let notes = Notes::default();
         let mut meters =
             with_local_recorder(&notes, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_that_was_not_applied_is_forgotten() {
+    fn a_failed_proposal_is_no_longer_tracked() {
         let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
         meters.on_proposed(at(0), RequestId(0));
         assert!(meters.forget(RequestId(0)).is_some());
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_of_leader_counts_once() {
+    fn each_leader_change_is_counted_once() {
         let notes = Notes::default();
         let mut meters =
             with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_kept_from_its_heartbeats_counts_that() {
+    fn late_heartbeats_are_counted() {
         let notes = Notes::default();
         let mut meters =
             with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_to_a_peer_is_counted() {
+    fn peer_traffic_is_counted() {
         let notes = Notes::default();
         let traffic = PeerTraffic {
             peer: NodeId(2),
@@ -618,7 +618,7 @@ mod tests {
 
     /// Two groups in one process can use the same node ID.
     #[test]
-    fn the_figures_of_a_group_with_a_name_are_its_own() {
+    fn metrics_of_a_named_group_have_a_group_label() {
         let notes = Notes::default();
         with_local_recorder(&notes, || {
             for group in [Some("orders"), None] {
@@ -637,7 +637,7 @@ mod tests {
 
     /// A peer's metrics are reset when this node steps down or the peer is removed.
     #[test]
-    fn each_peer_has_its_lag_its_round_trip_and_its_lanes() {
+    fn peer_gauges_report_lag_round_trip_time_and_queues() {
         let (node, peer) = (NodeId(1), NodeId(2));
         let membership = Membership::of_voters([(node, "a"), (peer, "b")]);
         let recovered = Recovered {

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_in_memory_is_saved_by_bytes_and_never_twice_at_once() {
+    fn an_in_memory_machine_is_snapshotted_by_size_and_one_at_a_time() {
         let mut scheduler = scheduler(Some(100));
         let now = Timestamp(0);
         assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(1), 99)).is_empty());
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_on_disk_is_saved_when_a_follower_needs_it() {
+    fn a_persistent_machine_is_snapshotted_when_a_follower_needs_it() {
         let mut scheduler = scheduler(None);
         let now = Timestamp(0);
         assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(9), 1 << 40)).is_empty());
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_too_old_is_followed_by_another() {
+    fn an_outdated_snapshot_triggers_another() {
         let mut scheduler = scheduler(None);
         let now = Timestamp(0);
         scheduler.on_applied(now, Index(5), 0);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_told_to_all_who_wait_and_not_repeated_at_once() {
+    fn a_failure_is_reported_to_all_waiters_and_retried_after_a_backoff() {
         let mut scheduler = scheduler(Some(100));
         let now = Timestamp(0);
         scheduler.on_applied(now, Index(5), 0);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_wait_any_more_is_sent_nothing() {
+    fn a_cancelled_request_sends_no_snapshot() {
         let mut scheduler = scheduler(None);
         let now = Timestamp(0);
         scheduler.on_applied(now, Index(5), 0);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_place_for_them_there_are_none() {
+    fn requests_fail_without_snapshot_storage() {
         let mut scheduler = SnapshotScheduler::new(false, Some(1), None, Index(9));
         assert!(orders(&mut scheduler, |it| it.on_applied(Timestamp(0), Index(10), 99)).is_empty());
         let (to, session) = FOLLOWER;

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_responses_are_kept() {
+    fn the_oldest_responses_are_evicted_first() {
         let mut unclaimed = Unclaimed::new();
         let at =
             |index: usize| EntryId { index: Index(u64::try_from(index).unwrap()), term: Term(1) };
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_dropped_when_nobody_can_claim_it_any_more() {
+    fn a_response_expires_at_its_deadline() {
         let mut unclaimed = Unclaimed::new();
         let at = |index| EntryId { index: Index(index), term: Term(1) };
         let after = |seconds| Timestamp(0) + Duration::from_secs(seconds);

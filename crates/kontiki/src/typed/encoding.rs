@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_hash_maps_is_no_difference() {
+    fn hash_map_order_is_ignored() {
         type Value = HashMap<String, (HashSet<i64>, f64)>;
         let value: Value = (0..300)
             .map(|n| (n.to_string(), ((-n..n << 20).step_by(1 << 24).collect(), 0.5)))

@@ -45,7 +45,7 @@ fn entries(range: RangeInclusive<u64>) -> ApplyJob<Durable> {
 /// One node applies five entries and takes a snapshot. Another node receives the snapshot while its
 /// disk is full.
 #[test]
-fn a_snapshot_without_space_waits_and_what_follows_waits_behind_it() {
+fn a_restore_on_a_full_disk_defers_later_jobs() {
     let (dir, mut events) = (tempfile::tempdir().unwrap(), Vec::new());
     let mut source = applier(Durable::default(), dir.path());
     source.step(entries(1..=5), &mut events);
@@ -93,7 +93,7 @@ fn a_snapshot_without_space_waits_and_what_follows_waits_behind_it() {
 
 /// The membership is learned from an entry, a snapshot or a repaired log.
 #[test]
-fn a_state_whose_members_are_not_known_is_not_saved() {
+fn no_snapshot_is_taken_while_the_membership_is_unknown() {
     let (dir, mut events) = (tempfile::tempdir().unwrap(), Vec::new());
     let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap();
     let machine = Durable::default();

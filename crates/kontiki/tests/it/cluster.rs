@@ -5,7 +5,7 @@ use kontiki::Isolation;
 use crate::common::{Cluster, eventually, leader};
 
 #[tokio::test]
-async fn what_is_proposed_on_any_node_is_read_on_every_node() {
+async fn a_write_on_any_node_is_readable_on_every_node() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     for (node, command) in nodes.iter().zip(["one", "two", "three"]) {
@@ -22,7 +22,7 @@ async fn what_is_proposed_on_any_node_is_read_on_every_node() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_killed_is_replaced_and_catches_up_when_it_is_back() {
+async fn a_killed_leader_is_replaced_and_catches_up_after_a_restart() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     nodes[0].propose("before").await.unwrap();
@@ -46,7 +46,7 @@ async fn a_leader_that_is_killed_is_replaced_and_catches_up_when_it_is_back() {
 
 /// The entries that a partitioned leader appends are overwritten by those of the new leader.
 #[tokio::test]
-async fn a_leader_that_is_cut_off_is_replaced_and_its_last_entries_are_cut() {
+async fn a_partitioned_leader_is_replaced_and_its_log_is_truncated() {
     let cluster = Cluster::new(3);
     let switches: [Isolation; 3] = Default::default();
     let mut nodes = Vec::new();

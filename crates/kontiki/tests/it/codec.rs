@@ -218,21 +218,21 @@ fn message() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes_to_itself(message in message()) {
+    fn messages_round_trip(message in message()) {
         prop_assert_eq!(decode(encoded(&message)), Ok(message));
     }
 
     /// Pitfall D15. Queue limits use the estimated size of a message, and frame limits its encoded
     /// size.
     #[test]
-    fn what_a_message_takes_is_not_far_below_its_encoded_size(message in message()) {
+    fn the_size_estimate_is_close_to_the_encoded_size(message in message()) {
         let (bytes, taken) = (encoded(&message).len(), message_bytes(&message));
         prop_assert!(bytes <= 2 * taken, "encoded size {bytes}, estimated size {taken}");
     }
 
     /// Custom transports use this encoding to transfer snapshots.
     #[test]
-    fn an_offer_of_a_snapshot_decodes_to_itself_and_a_part_of_it_to_nothing(
+    fn snapshot_offers_round_trip_and_truncated_ones_are_rejected(
         (last, membership, checksum) in (entry_id(), membership(), any::<u32>()),
         (chunk_count, beyond) in (0..1_000_000u64, 0..1_000_000u64),
         cut in any::<prop::sample::Index>(),
@@ -249,7 +249,7 @@ proptest! {
 
     /// A size that is inconsistent with the chunk count is rejected before any space is reserved.
     #[test]
-    fn an_impossible_offer_is_refused(chunk_count in 0..100u64) {
+    fn an_inconsistent_offer_is_rejected(chunk_count in 0..100u64) {
         let meta = SnapshotMeta { last: EntryId::ZERO, membership: Arc::default() };
         let bytes = (1 + chunk_count) << 21;
         let mut encoded = Vec::new();
@@ -258,7 +258,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_do_no_harm(bytes in vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..300)) {
         // Any result is acceptable, as long as decoding does not panic.
         drop(decode(bytes.clone().into()));
         drop(decode_offer(bytes.into()));
@@ -267,7 +267,7 @@ proptest! {
     /// Pitfall D15. Arbitrary input usually fails in the first few bytes, so corrupt messages reach
     /// more of the decoder.
     #[test]
-    fn damaged_messages_do_no_harm(
+    fn corrupt_messages_do_not_panic(
         message in message(),
         damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -280,7 +280,7 @@ proptest! {
     }
 
     #[test]
-    fn a_part_of_a_message_is_no_message(message in message(), cut in any::<prop::sample::Index>()) {
+    fn truncated_messages_are_rejected(message in message(), cut in any::<prop::sample::Index>()) {
         let whole = encoded(&message);
         prop_assert!(decode(whole.slice(..cut.index(whole.len()))).is_err());
     }
@@ -302,7 +302,7 @@ fn message_with(command: &'static [u8]) -> Message {
 
 /// The encoding is a contract between releases. Changing it requires a new protocol version.
 #[test]
-fn the_bytes_of_a_message_are_these() {
+fn the_encoding_is_stable() {
     let hex: Vec<String> =
         encoded(&message_with(b"hello")).iter().map(|byte| format!("{byte:02x}")).collect();
     // version, kind, term │ session, round, prev, commit, held_by_all, no readmission │ one
@@ -314,7 +314,7 @@ fn the_bytes_of_a_message_are_these() {
 }
 
 #[test]
-fn a_command_that_was_damaged_on_its_way_is_refused() {
+fn a_corrupt_command_is_rejected() {
     let mut bytes = encoded(&message_with(b"hello")).to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     assert_eq!(decode(bytes.into()), Err(DecodeError::Checksum { at: EntryId::new(8, 3) }));
@@ -332,7 +332,7 @@ fn commands_are_not_copied() {
 }
 
 #[test]
-fn a_count_that_lies_is_refused_before_anything_is_allocated() {
+fn an_excessive_count_is_rejected_before_allocation() {
     // A proposal message that claims 2⁶³ proposals.
     let mut bytes = vec![3, 6, 0];
     bytes.extend([0x80; 9]);
@@ -341,7 +341,7 @@ fn a_count_that_lies_is_refused_before_anything_is_allocated() {
 }
 
 #[test]
-fn another_version_is_refused() {
+fn an_unknown_version_is_rejected() {
     let mut bytes = encoded(&message_with(b"hello")).to_vec();
     bytes[0] = 2;
     assert_eq!(decode(bytes.into()), Err(DecodeError::Version { found: 2 }));
@@ -350,7 +350,7 @@ fn another_version_is_refused() {
 /// Pitfall M14.
 #[test]
 #[should_panic(expected = "entries must be contiguous")]
-fn a_hole_in_the_log_is_never_sent() {
+fn non_contiguous_entries_are_never_encoded() {
     let mut message = message_with(b"hello");
     let Body::AppendEntries(append) = &mut message.body else { unreachable!() };
     append.prev = EntryId::new(6, 3);

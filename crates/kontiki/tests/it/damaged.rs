@@ -32,7 +32,7 @@ pub(crate) fn flip(cluster: &Cluster, id: u64, needle: &[u8]) {
 /// All peers were removed, so none can restore the lost entries. The node reports an error instead
 /// of waiting for them.
 #[tokio::test]
-async fn a_node_that_is_alone_again_does_not_wait_for_those_that_were_removed() {
+async fn a_sole_member_does_not_wait_for_removed_peers() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let address = free_address();
@@ -85,7 +85,7 @@ pub(crate) async fn is_repaired<S: StateMachine>(node: &Raft<S>) {
 /// snapshot must not record three members, or a node that installs it could be elected with two
 /// votes.
 #[tokio::test]
-async fn a_snapshot_after_a_repair_names_the_members_of_its_state() {
+async fn a_snapshot_after_a_repair_has_the_applied_membership() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -141,7 +141,7 @@ impl StateMachine for Told {
 /// While its log is corrupt, a node reports no membership to the state machine and records none in
 /// a snapshot. It learns the membership once the entries are repaired, even without new writes.
 #[tokio::test]
-async fn who_the_members_are_is_not_known_until_a_damaged_log_is_repaired() {
+async fn the_membership_is_unknown_until_a_corrupt_log_is_repaired() {
     let cluster = Cluster::new(3);
     let machines: Vec<Told> = (0..3).map(|_| Told::default()).collect();
     let start = |id: u64| {

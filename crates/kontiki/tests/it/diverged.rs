@@ -73,7 +73,7 @@ async fn start_all(cluster: &Cluster) -> (Vec<Raft<Length>>, Vec<Arc<AtomicBool>
 /// n3 skips a command and takes a snapshot of the diverged state. It stops, and has the same state
 /// as its peers after a restart.
 #[tokio::test]
-async fn a_node_that_differs_from_a_quorum_stops_and_is_refilled() {
+async fn a_diverged_node_stops_and_is_resynchronized() {
     let cluster = Cluster::new(3);
     let (mut nodes, skips) = start_all(&cluster).await;
     nodes[0].propose("one").await.unwrap();
@@ -94,7 +94,7 @@ async fn a_node_that_differs_from_a_quorum_stops_and_is_refilled() {
 
 /// With two members, neither state has a quorum. Both report the conflict and keep running.
 #[tokio::test]
-async fn two_members_that_differ_say_so_and_go_on() {
+async fn two_diverged_members_report_a_conflict_and_keep_running() {
     let cluster = Cluster::new(2);
     let (nodes, skips) = start_all(&cluster).await;
     skips[1].store(true, Ordering::Relaxed);
@@ -140,7 +140,7 @@ fn hashes(applied: u64, machine: Length, batches: &[RangeInclusive<u64>]) -> Vec
 }
 
 #[test]
-fn hashes_are_those_of_the_log_however_it_comes() {
+fn hashes_do_not_depend_on_batching() {
     let all = hashes(0, Length::default(), &[1..=10]);
     assert_eq!(all.iter().map(|hash| hash.at.get()).collect::<Vec<_>>(), [4, 8, 10]);
     assert_eq!(hashes(0, Length::default(), &[1..=1, 2..=8, 9..=9, 10..=10]), all);
@@ -154,7 +154,7 @@ fn hashes_are_those_of_the_log_however_it_comes() {
 }
 
 #[test]
-fn a_command_that_was_skipped_shows_in_all_hashes_after_it() {
+fn a_skipped_command_changes_all_later_hashes() {
     let right = hashes(0, Length::default(), &[1..=4, 5..=12]);
     let machine = Length::default();
     machine.1.store(true, Ordering::Relaxed);
@@ -187,7 +187,7 @@ fn finds(membership: &Membership, others: &[(u64, AppliedHash)]) -> (bool, bool)
 }
 
 #[test]
-fn a_quorum_of_voters_is_right() {
+fn a_quorum_of_voters_is_authoritative() {
     let (well, diverged, conflict) = ((false, false), (true, false), (false, true));
     let (same, other, third) = (hash(5, 7), hash(5, 8), hash(5, 9));
     assert_eq!(finds(&voters(3), &[]), well);
@@ -234,7 +234,7 @@ fn a_conflict_ends_when_a_quorum_agrees_later() {
 /// Idle members hash the same index and broadcast the result. The broadcast is repeated in case it
 /// was lost.
 #[test]
-fn members_compare_where_they_rest() {
+fn idle_members_compare_their_hashes() {
     let (voters, mut comparison) = (voters(3), Comparison::new(NodeId(1)));
     assert_eq!(comparison.turn(Index(5), &voters), []);
     assert_eq!(comparison.turn(Index(5), &voters), [Finding::Hash]);

@@ -21,7 +21,7 @@ fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {
 
 /// The leader is killed repeatedly while a client retries until it gets a response.
 #[tokio::test]
-async fn a_command_of_a_session_is_applied_once_whoever_leads() {
+async fn a_session_command_is_applied_once_across_leader_changes() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -67,7 +67,7 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
 /// The limits are part of the cluster's identity, because a node with different limits would evict
 /// different sessions.
 #[tokio::test]
-async fn the_limits_of_sessions_can_be_chosen_once() {
+async fn session_limits_are_fixed_at_bootstrap() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let node = with_sessions(&cluster, 1).session_limits(limits).start().await.unwrap();
@@ -85,7 +85,7 @@ async fn the_limits_of_sessions_can_be_chosen_once() {
 /// The session table is replicated, so a joining node's own limits are ignored. This holds whether
 /// it replays the entire log or starts from a snapshot.
 #[tokio::test]
-async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
+async fn a_joiner_uses_the_clusters_session_limits() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
@@ -122,7 +122,7 @@ const LARGE: SessionLimits = SessionLimits { session_count_max: 9, answer_bytes_
 
 /// Cached responses survive a restart, because snapshots include the session table.
 #[tokio::test]
-async fn the_table_of_sessions_survives_in_the_snapshot() {
+async fn the_session_table_is_restored_from_a_snapshot() {
     let cluster = Cluster::new(1);
     let node = with_sessions(&cluster, 1).start().await.unwrap();
     let session = node.session().await.unwrap();
@@ -139,7 +139,7 @@ async fn the_table_of_sessions_survives_in_the_snapshot() {
 }
 
 #[tokio::test]
-async fn sessions_are_refused_where_they_cannot_be_kept() {
+async fn sessions_are_rejected_if_unsupported() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let error = node.session().await.unwrap_err();
@@ -157,7 +157,7 @@ async fn sessions_are_refused_where_they_cannot_be_kept() {
 
 /// Proposes many commands concurrently, each with its own sequence number.
 #[tokio::test]
-async fn commands_of_one_session_may_overtake_each_other() {
+async fn commands_of_one_session_can_run_concurrently() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -183,7 +183,7 @@ async fn commands_of_one_session_may_overtake_each_other() {
 /// A node whose session setting differs from the cluster's gets an error, and does not stop the
 /// other nodes.
 #[tokio::test]
-async fn a_leader_that_keeps_no_sessions_takes_none_from_others() {
+async fn a_leader_without_sessions_rejects_forwarded_session_commands() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=2 {

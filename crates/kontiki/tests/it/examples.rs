@@ -126,7 +126,7 @@ fn the_counter_survives_kill_9_of_any_node() {
 }
 
 #[test]
-fn the_other_examples_end_well() {
+fn the_other_examples_exit_successfully() {
     for name in ["three_nodes", "custom_log", "tour"] {
         let output = Command::new(example(name)).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");

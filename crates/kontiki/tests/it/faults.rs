@@ -124,7 +124,7 @@ async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
 }
 
 #[tokio::test]
-async fn the_others_carry_on_when_the_disk_of_the_leader_fails() {
+async fn the_cluster_survives_a_disk_failure_on_the_leader() {
     let cluster = Cluster::new(3);
     let mut disks = Vec::new();
     let mut nodes = Vec::new();
@@ -147,7 +147,7 @@ async fn the_others_carry_on_when_the_disk_of_the_leader_fails() {
 }
 
 #[tokio::test]
-async fn two_nodes_cannot_have_one_data_directory() {
+async fn two_nodes_cannot_share_a_data_directory() {
     let cluster = Cluster::new(1);
     let _node = cluster.start(1).await;
     let error = cluster.builder(1).start().await.unwrap_err();
@@ -167,7 +167,7 @@ async fn a_data_directory_serves_one_cluster_only() {
 }
 
 #[tokio::test]
-async fn a_builder_that_contradicts_itself_says_what_is_wrong() {
+async fn conflicting_builder_settings_are_reported() {
     let builder = || Raft::builder(1, List::default());
     for (builder, expected) in [
         (builder().bootstrap([(1, "a:1")]), "data_dir"),
@@ -182,7 +182,7 @@ async fn a_builder_that_contradicts_itself_says_what_is_wrong() {
 
 /// Otherwise, the membership of the failed start would persist and override later configurations.
 #[tokio::test]
-async fn a_start_without_its_port_makes_no_cluster() {
+async fn a_failed_bind_does_not_bootstrap_the_cluster() {
     let cluster = Cluster::new(1);
     let error = cluster.builder(1).listen("no address").start().await.unwrap_err();
     assert!(matches!(error, StartError::Listen { .. }), "{error:?}");
@@ -192,7 +192,7 @@ async fn a_start_without_its_port_makes_no_cluster() {
 
 /// Pitfall D14.
 #[tokio::test]
-async fn a_full_inbox_answers_busy_at_once() {
+async fn a_full_request_queue_returns_busy_immediately() {
     let cluster = Cluster::new(1);
     let node = cluster
         .builder(1)
@@ -254,7 +254,7 @@ async fn reads_that_wait_for_the_state_machine_are_bounded() {
 }
 
 #[tokio::test]
-async fn a_command_that_is_too_large_is_refused() {
+async fn an_oversized_command_is_rejected() {
     let cluster = Cluster::new(1);
     let tune = |config: &mut kontiki::Config| config.entry_bytes_max = 100;
     let node = cluster.builder(1).tune(tune).start().await.unwrap();
@@ -328,7 +328,7 @@ async fn a_state_machine_that_fails_stops_the_node() {
 
 /// Only the caller of the read receives the error.
 #[tokio::test]
-async fn a_read_that_panics_fails_alone() {
+async fn a_panicking_read_does_not_stop_the_node() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     node.propose("one").await.unwrap();
@@ -405,7 +405,7 @@ async fn start_durable(cluster: &Cluster, machine: &Durable) -> Raft<Durable> {
 /// While the state machine's disk is full, proposals are rejected and reads are served. The node
 /// detects this without any proposal.
 #[tokio::test]
-async fn a_state_machine_whose_disk_is_full_holds_proposals_back() {
+async fn a_full_state_machine_disk_rejects_proposals() {
     let cluster = Cluster::new(1);
     let machine = Durable::default();
     let node = start_durable(&cluster, &machine).await;
@@ -429,7 +429,7 @@ async fn a_state_machine_whose_disk_is_full_holds_proposals_back() {
 
 /// Pitfall D9.
 #[tokio::test]
-async fn a_durable_state_machine_goes_on_where_it_was_and_its_log_is_purged() {
+async fn a_durable_state_machine_resumes_and_its_log_is_purged() {
     let cluster = Cluster::new(1);
     let machine = Durable::default();
     for round in 1..=3 {
@@ -458,7 +458,7 @@ async fn a_durable_state_machine_goes_on_where_it_was_and_its_log_is_purged() {
 }
 
 #[tokio::test]
-async fn a_state_machine_in_memory_is_rebuilt_from_the_log() {
+async fn an_in_memory_state_machine_is_rebuilt_from_the_log() {
     let cluster = Cluster::new(1);
     for round in 0..3 {
         let node = cluster.start(1).await;
@@ -472,7 +472,7 @@ async fn a_state_machine_in_memory_is_rebuilt_from_the_log() {
 
 /// Pitfall M7.
 #[tokio::test]
-async fn a_node_whose_disk_was_wiped_is_refused_and_stops() {
+async fn a_wiped_node_is_rejected_and_stops() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     let first = leader(&nodes).await;

@@ -200,7 +200,7 @@ async fn a_blocked_or_failed_state_machine_stops_only_its_group() {
 }
 
 #[tokio::test]
-async fn hosts_ignore_strangers_and_other_deployments() {
+async fn hosts_ignore_foreign_protocols_and_other_deployments() {
     let cluster = Hosts::new(3);
     let first = cluster.builder(1).request_timeout(std::time::Duration::from_millis(500));
     let first = first.start().await.unwrap();

@@ -30,7 +30,7 @@ fn threads_of(id: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_shutdown_leaves_nothing_behind() {
+async fn shutdown_releases_all_resources() {
     let mut cluster = Cluster::new(3);
     for (member, id) in cluster.members.iter_mut().zip([971, 972, 973]) {
         member.0 = id; // no other test has these, so their threads are known by name
@@ -68,7 +68,7 @@ async fn a_node_stops_when_its_last_handle_is_dropped() {
 }
 
 #[tokio::test]
-async fn after_a_shutdown_every_handle_says_so() {
+async fn every_handle_reports_the_shutdown() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let other = node.clone();
@@ -82,7 +82,7 @@ async fn after_a_shutdown_every_handle_says_so() {
 
 /// This happens if tests share a node, because each test has its own runtime.
 #[test]
-fn a_node_whose_runtime_has_ended_says_so() {
+fn a_node_reports_that_its_runtime_has_ended() {
     let cluster = Cluster::new(1);
     let first = runtime();
     let node = first.block_on(cluster.start(1));
@@ -123,7 +123,7 @@ impl StateMachine for Introspective {
 
 /// The request would deadlock.
 #[tokio::test]
-async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
+async fn a_request_from_the_state_machine_fails_instead_of_deadlocking() {
     let cluster = Cluster::new(1);
     let own = Arc::new(OnceLock::new());
     let node = Raft::builder(1, Introspective(Arc::clone(&own)))
@@ -143,7 +143,7 @@ async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
 
 /// The ports are allocated before any node starts.
 #[tokio::test]
-async fn nodes_take_sockets_that_are_bound_already() {
+async fn nodes_accept_bound_listeners() {
     let mut cluster = Cluster::new(3);
     let mut sockets = Vec::new();
     for (_, address) in &mut cluster.members {
@@ -163,7 +163,7 @@ async fn nodes_take_sockets_that_are_bound_already() {
 /// The election timeout is minutes long, so only a leadership transfer can produce a leader in
 /// time.
 #[tokio::test]
-async fn a_leader_that_is_shut_down_hands_its_leadership_over() {
+async fn a_leader_transfers_leadership_on_shutdown() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -188,7 +188,7 @@ async fn a_leader_that_is_shut_down_hands_its_leadership_over() {
 }
 
 #[tokio::test]
-async fn leadership_can_be_watched_and_handed_over() {
+async fn leadership_can_be_watched_and_transferred() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     let old = leader(&nodes).await;
@@ -207,7 +207,7 @@ async fn leadership_can_be_watched_and_handed_over() {
 }
 
 #[tokio::test]
-async fn a_node_tells_about_itself() {
+async fn status_describes_the_node() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     let at = leader(&nodes).await;
@@ -223,7 +223,7 @@ async fn a_node_tells_about_itself() {
 
 /// Entries that are no longer in the leader's cache are read from its log.
 #[tokio::test]
-async fn a_follower_that_is_far_behind_is_fed_from_the_log() {
+async fn a_lagging_follower_catches_up_from_the_stored_log() {
     let cluster = Cluster::new(3);
     let forgetful = |config: &mut kontiki::Config| {
         config.log_cache_bytes_max = 1000;
@@ -251,7 +251,7 @@ async fn a_follower_that_is_far_behind_is_fed_from_the_log() {
 }
 
 #[tokio::test]
-async fn many_proposals_at_once_are_all_answered_and_in_order() {
+async fn concurrent_proposals_all_complete_in_order() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -278,7 +278,7 @@ async fn many_proposals_at_once_are_all_answered_and_in_order() {
 
 /// After a read barrier, a direct read of the state must observe every acknowledged write.
 #[tokio::test]
-async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
+async fn a_read_barrier_covers_writes_acknowledged_on_other_nodes() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     leader(&nodes).await;

@@ -56,7 +56,7 @@ async fn voters(node: &Raft<List>, count: usize) -> Membership {
 
 /// Pitfalls M1 and M8.
 #[tokio::test]
-async fn a_server_is_added_catches_up_and_becomes_a_voter_by_itself() {
+async fn an_added_node_catches_up_and_is_promoted_automatically() {
     let cluster = Cluster::new(1);
     let first = cluster.start(1).await;
     for count in 0..50u8 {
@@ -88,7 +88,7 @@ async fn a_server_is_added_catches_up_and_becomes_a_voter_by_itself() {
 /// According to its remaining log, the first node is the only member. It has had peers since then,
 /// so it must wait for them. Continuing alone would create a second cluster.
 #[tokio::test]
-async fn the_first_server_of_a_cluster_that_has_grown_is_refilled() {
+async fn a_corrupt_bootstrap_node_is_resynchronized_after_the_cluster_has_grown() {
     let cluster = Cluster::new(1);
     let first = cluster.start(1).await;
     for count in 0..20 {
@@ -112,7 +112,7 @@ async fn the_first_server_of_a_cluster_that_has_grown_is_refilled() {
 }
 
 #[tokio::test]
-async fn a_learner_is_promoted_by_hand_demoted_and_removed() {
+async fn a_learner_is_promoted_manually_demoted_and_removed() {
     let cluster = Cluster::new(1);
     let first = cluster.start(1).await;
     first.propose("x").await.unwrap();
@@ -143,7 +143,7 @@ async fn a_learner_is_promoted_by_hand_demoted_and_removed() {
 
 /// Two concurrent changes are queued, and both take effect.
 #[tokio::test]
-async fn changes_wait_for_each_other_and_compare_with_what_was_expected() {
+async fn concurrent_changes_are_queued_and_conditional_changes_are_checked() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -219,7 +219,7 @@ async fn a_server_is_replaced_under_load() {
 /// The request completes once the new member is a voter and the old one is removed. This holds on
 /// the leader, on a follower and on the member being replaced.
 #[tokio::test]
-async fn a_replacement_can_be_waited_for() {
+async fn change_membership_and_wait_completes_a_replacement() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     for (number, (old, asked)) in [(1, 0), (0, 1), (0, 0), (1, 1)].into_iter().enumerate() {
@@ -250,7 +250,7 @@ async fn a_replacement_can_be_waited_for() {
 /// The new node never starts. The request times out and reports that the change is still in
 /// progress.
 #[tokio::test]
-async fn a_replacement_that_does_not_come_is_unfinished() {
+async fn a_replacement_that_never_starts_returns_unfinished() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let address = free_address();
@@ -269,7 +269,7 @@ async fn a_replacement_that_does_not_come_is_unfinished() {
 
 /// Pitfall M6: the removed leader steps down, and the remaining members elect a new one.
 #[tokio::test]
-async fn a_leader_that_is_removed_leaves_the_others_at_work() {
+async fn the_cluster_stays_available_after_removing_the_leader() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     let at = leader(&nodes).await;

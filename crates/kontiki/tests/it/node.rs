@@ -86,7 +86,7 @@ impl Alone {
 
 /// The state machine responds after the request has timed out.
 #[test]
-fn a_request_has_one_answer_however_late_the_state_machine_is() {
+fn a_request_completes_once_even_if_the_state_machine_is_late() {
     let mut alone = Alone::new();
     let id = alone.propose();
     let actions = alone.poll();
@@ -111,7 +111,7 @@ fn a_request_has_one_answer_however_late_the_state_machine_is() {
 
 /// With a limit of one read, the next read is rejected until the first is served.
 #[test]
-fn reads_that_wait_for_the_state_machine_have_a_bound() {
+fn queued_reads_are_bounded() {
     let mut alone = Alone::new();
     let (tell, told) = mpsc::channel();
     let read = |alone: &mut Alone| {
@@ -136,7 +136,7 @@ fn reads_that_wait_for_the_state_machine_have_a_bound() {
 /// A snapshot arrives from a leader, and the node reaches its last entry by applying the log. The
 /// node can then use it like one of its own.
 #[test]
-fn a_received_snapshot_that_the_log_has_reached_is_sent_on() {
+fn a_received_snapshot_is_reused_once_the_log_reaches_it() {
     let mut alone = Alone::new();
     let membership = Arc::new(alone.node.status().membership.clone());
     alone.propose();

@@ -101,18 +101,18 @@ async fn retried_elsewhere(is_through_leader: bool) {
 }
 
 #[tokio::test]
-async fn a_command_is_applied_once_when_the_follower_that_took_it_dies_before_it_answers() {
+async fn a_command_is_applied_once_if_its_follower_crashes_before_responding() {
     retried_elsewhere(false).await;
 }
 
 #[tokio::test]
-async fn a_command_is_applied_once_when_the_leader_that_took_it_dies_before_it_answers() {
+async fn a_command_is_applied_once_if_its_leader_crashes_before_responding() {
     retried_elsewhere(true).await;
 }
 
 /// The node crashes before it sends the command to any peer.
 #[tokio::test]
-async fn a_command_that_never_left_its_node_is_applied_once_elsewhere() {
+async fn an_unsent_command_is_applied_once_through_another_node() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -139,7 +139,7 @@ async fn a_command_that_never_left_its_node_is_applied_once_elsewhere() {
 /// The cluster has no record of whether the command was applied, so it rejects the command with a
 /// specific error.
 #[tokio::test]
-async fn a_numbered_command_of_a_session_that_is_gone_is_refused() {
+async fn a_numbered_command_of_an_expired_session_is_rejected() {
     let cluster = Cluster::new(1);
     let node = start(&cluster, 1, None).await;
     let session = node.session().await.unwrap();
@@ -153,7 +153,7 @@ async fn a_numbered_command_of_a_session_that_is_gone_is_refused() {
 /// A numbered command can be retried for as long as it is kept. After it is dropped, the session
 /// releases its response.
 #[tokio::test]
-async fn a_numbered_command_is_refused_when_its_session_has_given_it_up() {
+async fn a_released_numbered_command_is_rejected() {
     let cluster = Cluster::new(1);
     let node = start(&cluster, 1, None).await;
     let session = node.session().await.unwrap();
@@ -174,7 +174,7 @@ async fn a_numbered_command_is_refused_when_its_session_has_given_it_up() {
 }
 
 #[test]
-fn what_is_no_numbered_command_is_not_read_as_one() {
+fn invalid_bytes_do_not_decode_as_a_numbered_command() {
     let open = SessionCommand::Open.encode();
     for bytes in [&b""[..], b"\x03", &[3; 24], &open, b"hello"] {
         assert!(NumberedCommand::from_bytes(bytes.to_vec()).is_none(), "{bytes:?}");
@@ -183,7 +183,7 @@ fn what_is_no_numbered_command_is_not_read_as_one() {
 
 /// A remote client assigns its own sequence numbers, and only needs a session ID.
 #[tokio::test]
-async fn a_client_in_another_process_has_its_commands_applied_once() {
+async fn commands_of_a_remote_client_are_applied_once() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {

@@ -53,17 +53,17 @@ fn unpack(archive: &[u8], into: &Path) {
 }
 
 #[tokio::test]
-async fn a_node_of_033d645_opens_with_all_that_it_stored() {
+async fn data_of_033d645_opens_intact() {
     check_fixture(include_bytes!("../released/033d645-library.tar.zst")).await;
 }
 
 #[tokio::test]
-async fn a_node_of_206c5d1_opens_with_all_that_it_stored() {
+async fn data_of_206c5d1_opens_intact() {
     check_fixture(include_bytes!("../released/206c5d1-library.tar.zst")).await;
 }
 
 #[tokio::test]
-async fn a_node_of_462a811_opens_with_all_that_it_stored() {
+async fn data_of_462a811_opens_intact() {
     check_fixture(include_bytes!("../released/462a811-library.tar.zst")).await;
 }
 
@@ -124,7 +124,7 @@ async fn assert_ledger(raft: &Raft<Typed<Ledger>>, amount: u64) {
 /// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have
 /// a snapshot, and group 5 was deleted.
 #[tokio::test]
-async fn typed_applications_and_hosts_of_462a811_open_with_all_that_they_stored() {
+async fn typed_applications_and_hosts_of_462a811_open_intact() {
     let dir = tempfile::tempdir().unwrap();
     unpack(include_bytes!("../released/462a811-groups.tar.zst"), dir.path());
     let single = Raft::builder(1, Typed::new(Ledger::default()))

@@ -20,7 +20,7 @@ fn assert_applied(outcome: Outcome, expected: &'static str) {
 }
 
 #[test]
-fn a_proposal_is_answered_by_the_entry_that_it_became_on_any_node() {
+fn a_proposal_completes_with_its_entry_on_any_node() {
     let mut world = World::new(3);
     world.elect();
     for (id, command) in [(1, "one"), (2, "two"), (3, "three")] {
@@ -32,7 +32,7 @@ fn a_proposal_is_answered_by_the_entry_that_it_became_on_any_node() {
 
 /// Pitfall D1.
 #[test]
-fn a_single_voter_answers_only_what_its_disk_holds() {
+fn a_single_voter_responds_only_after_the_entry_is_durable() {
     let mut world = World::new(1);
     world.elect();
     world.host(1).is_disk_stalled = true;
@@ -55,7 +55,7 @@ fn a_proposal_waits_for_a_leader() {
 }
 
 #[test]
-fn a_proposal_that_no_leader_took_in_time_was_certainly_not_appended() {
+fn a_proposal_that_times_out_without_a_leader_is_rejected() {
     let mut world = World::new(3);
     world.cut.extend([NodeId(2), NodeId(3)]);
     let request = world.propose(1, "alone", 5 * ELECTION_TIMEOUT);
@@ -67,7 +67,7 @@ fn a_proposal_that_no_leader_took_in_time_was_certainly_not_appended() {
 }
 
 #[test]
-fn a_read_that_no_quorum_confirmed_in_time_is_not_served() {
+fn a_read_that_times_out_without_a_quorum_is_rejected() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.cut.insert(NodeId(leader));
@@ -78,7 +78,7 @@ fn a_read_that_no_quorum_confirmed_in_time_is_not_served() {
 }
 
 #[test]
-fn a_proposal_that_another_leader_replaced_is_certainly_lost() {
+fn an_overwritten_proposal_is_superseded() {
     let mut world = World::new(3);
     let old = world.elect();
     world.cut.insert(NodeId(old));
@@ -97,7 +97,7 @@ fn a_proposal_that_another_leader_replaced_is_certainly_lost() {
 }
 
 #[test]
-fn what_becomes_of_an_appended_proposal_is_unknown_when_its_time_is_up() {
+fn an_appended_proposal_that_times_out_has_an_unknown_outcome() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.cut.insert(NodeId(leader));
@@ -110,7 +110,7 @@ fn what_becomes_of_an_appended_proposal_is_unknown_when_its_time_is_up() {
 /// The transport reports the proposal as not sent, because it has no connection to the leader yet.
 /// The replica retries transparently, sooner than it would time out on a lost response.
 #[test]
-fn what_was_certainly_not_passed_on_is_tried_again() {
+fn an_unsent_proposal_is_retried() {
     let mut world = World::new(3);
     let leader = world.elect();
     let follower = leader % 3 + 1;
@@ -150,7 +150,7 @@ fn overtake(world: &mut World, command: &'static str) -> (u64, RequestId, Flight
 
 /// The entry arrives before the leader's reply. The driver has cached the state machine's response.
 #[test]
-fn a_reply_that_was_overtaken_by_its_entry_finds_the_response() {
+fn a_reply_after_its_entry_claims_the_cached_response() {
     let mut world = World::new(3);
     let (follower, request, reply) = overtake(&mut world, "overtaken");
     assert!(world.host(follower).replica.has_forwarded());
@@ -161,7 +161,7 @@ fn a_reply_that_was_overtaken_by_its_entry_finds_the_response() {
 
 /// The reply arrives while the entry is being applied, so the response is not available yet.
 #[test]
-fn a_reply_between_the_entry_and_its_response_waits_for_the_response() {
+fn a_reply_during_apply_waits_for_the_response() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.host(leader % 3 + 1).is_machine_stalled = true;
@@ -176,7 +176,7 @@ fn a_reply_between_the_entry_and_its_response_waits_for_the_response() {
 /// The reply refers to an entry that another leader has overwritten. Any cached response belongs to
 /// a different request.
 #[test]
-fn a_reply_about_an_entry_that_was_replaced_claims_no_response() {
+fn a_reply_for_an_overwritten_entry_claims_no_response() {
     let mut world = World::new(3);
     let (follower, request, reply) = overtake(&mut world, "mine");
     let Flight { from, to, mut message } = reply;
@@ -190,7 +190,7 @@ fn a_reply_about_an_entry_that_was_replaced_claims_no_response() {
 
 /// If the driver discards unmatched responses, the only correct outcome is "unknown".
 #[test]
-fn a_host_that_keeps_no_responses_says_that_it_does_not_know() {
+fn a_late_reply_has_an_unknown_outcome_without_response_caching() {
     let mut world = World::forgetful(3);
     let (follower, request, reply) = overtake(&mut world, "overtaken");
     world.deliver(reply);
@@ -200,7 +200,7 @@ fn a_host_that_keeps_no_responses_says_that_it_does_not_know() {
 
 /// The state machine makes no progress, typically because its disk is full.
 #[test]
-fn a_request_whose_state_machine_is_stuck_is_answered_in_time() {
+fn a_request_times_out_if_the_state_machine_is_stalled() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.host(leader).is_machine_stalled = true;
@@ -217,7 +217,7 @@ fn a_request_whose_state_machine_is_stuck_is_answered_in_time() {
 
 /// Pitfall R11.
 #[test]
-fn a_read_is_served_only_when_enough_is_applied() {
+fn a_read_waits_until_its_index_is_applied() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.host(leader).is_machine_stalled = true;
@@ -237,7 +237,7 @@ fn a_read_is_served_only_when_enough_is_applied() {
 /// Pitfall R11. The follower replays its log entry by entry, as after a restart, and serves no read
 /// until it has finished.
 #[test]
-fn a_follower_that_replays_its_log_serves_no_read_before_it_has() {
+fn a_follower_serves_no_read_during_log_replay() {
     let mut world = World::tuned(3, |config| config.unapplied_bytes_max = 1); // in small steps
     let leader = world.elect();
     let follower = leader % 3 + 1;
@@ -286,7 +286,7 @@ fn reads_are_served_on_every_node() {
 
 /// Pitfall D14.
 #[test]
-fn what_waits_is_bounded_in_bytes_and_number() {
+fn pending_requests_are_bounded_in_bytes_and_number() {
     let mut world = World::tuned(3, |config| {
         config.entry_bytes_max = 10;
         config.uncommitted_bytes_max = 10;
@@ -306,7 +306,7 @@ fn what_waits_is_bounded_in_bytes_and_number() {
 
 /// Pitfall D4.
 #[test]
-fn a_node_whose_write_failed_answers_nobody_with_success() {
+fn no_request_succeeds_after_a_failed_write() {
     let mut world = World::new(1);
     world.elect();
     world.host(1).is_disk_stalled = true;
@@ -361,7 +361,7 @@ proptest! {
     /// Under any faults, each request gets exactly one outcome, which the log confirms. An applied
     /// command occurs in it once, and a rejected or superseded one never.
     #[test]
-    fn every_request_gets_exactly_one_answer_and_a_true_one(script in prop::collection::vec(mischief(), 100..600)) {
+    fn every_request_gets_exactly_one_correct_outcome(script in prop::collection::vec(mischief(), 100..600)) {
         let mut world = World::new(3);
         let mut requests = Vec::new();
         world.elect();

@@ -41,7 +41,7 @@ fn learner(address: &str) -> Change {
 
 /// Pitfall M1: the request completes with the final step of the change, on any node.
 #[test]
-fn a_change_is_answered_when_its_last_step_is_committed() {
+fn a_change_completes_when_its_last_step_is_committed() {
     let mut world = World::new(3);
     let leader = world.elect();
     let follower = leader % 3 + 1;
@@ -60,7 +60,7 @@ fn a_change_is_answered_when_its_last_step_is_committed() {
 }
 
 #[test]
-fn changes_that_come_together_are_carried_out_one_after_the_other() {
+fn concurrent_changes_run_sequentially() {
     let mut world = World::new(3);
     let leader = world.elect();
     let requests: Vec<RequestId> = (0..4)
@@ -77,7 +77,7 @@ fn changes_that_come_together_are_carried_out_one_after_the_other() {
 }
 
 #[test]
-fn a_change_that_makes_no_sense_is_refused_at_once() {
+fn an_invalid_change_is_rejected_immediately() {
     let mut world = World::new(3);
     let leader = world.elect();
     let nobody = NodeId(99);
@@ -88,7 +88,7 @@ fn a_change_that_makes_no_sense_is_refused_at_once() {
 }
 
 #[test]
-fn a_change_that_cannot_be_committed_in_time_may_take_place_yet() {
+fn a_change_that_times_out_has_an_unknown_outcome() {
     let mut world = World::new(3);
     let leader = world.elect();
     world.cut.insert(NodeId(leader));
@@ -101,7 +101,7 @@ fn a_change_that_cannot_be_committed_in_time_may_take_place_yet() {
 /// Pitfall M19: a request whose entry is skipped by a snapshot gets the most precise outcome that
 /// is known.
 #[test]
-fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
+fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
     let mut world = World::new(3);
     let old = world.elect();
     world.cut.insert(NodeId(old));
@@ -141,7 +141,7 @@ fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
 
 /// An overloaded cluster may need a membership change to recover.
 #[test]
-fn a_change_of_members_finds_room_beside_the_writes_that_wait() {
+fn a_change_is_accepted_while_the_proposal_queue_is_full() {
     let mut world = World::tuned(3, |config| {
         config.entry_bytes_max = 1000;
         config.uncommitted_bytes_max = 1000;
@@ -155,7 +155,7 @@ fn a_change_of_members_finds_room_beside_the_writes_that_wait() {
 
 /// Once the core is notified of a full disk, it rejects proposals and still serves reads.
 #[test]
-fn a_leader_alone_with_a_full_disk_refuses_writes_and_serves_reads() {
+fn a_single_voter_with_a_full_disk_rejects_writes_and_serves_reads() {
     let mut world = World::new(1);
     let leader = world.elect();
     world.handle(leader, Event::StorageSpace { is_full: true });
@@ -174,7 +174,7 @@ fn a_leader_alone_with_a_full_disk_refuses_writes_and_serves_reads() {
 /// Leaders ignore a removed node. Forwarding a request would only make the client wait for a
 /// timeout, with an unknown outcome.
 #[test]
-fn a_node_that_was_removed_refuses_at_once_and_certainly() {
+fn a_removed_node_rejects_requests_immediately() {
     let mut world = World::new(3);
     let leader = world.elect();
     let follower = leader % 3 + 1;

@@ -29,7 +29,7 @@ fn open(table: &mut SessionTable, at: u64) -> SessionId {
 }
 
 #[test]
-fn a_command_that_comes_again_gets_the_first_answer() {
+fn a_duplicate_command_returns_the_cached_response() {
     let mut table = SessionTable::new(SessionLimits::default());
     let session = open(&mut table, 7);
     assert_eq!(session, SessionId(7));
@@ -42,7 +42,7 @@ fn a_command_that_comes_again_gets_the_first_answer() {
 }
 
 #[test]
-fn what_the_client_has_the_answer_to_is_forgotten_and_not_applied_again() {
+fn an_acknowledged_command_is_evicted_and_not_applied_again() {
     let mut table = SessionTable::new(SessionLimits::default());
     let session = open(&mut table, 1);
     for sequence in 1..=5 {
@@ -58,7 +58,7 @@ fn what_the_client_has_the_answer_to_is_forgotten_and_not_applied_again() {
 }
 
 #[test]
-fn the_session_that_was_used_least_recently_expires() {
+fn the_least_recently_used_session_expires() {
     let limits = SessionLimits { session_count_max: 2, ..SessionLimits::default() };
     let mut table = SessionTable::new(limits);
     let (first, second) = (open(&mut table, 1), open(&mut table, 2));
@@ -71,7 +71,7 @@ fn the_session_that_was_used_least_recently_expires() {
 }
 
 #[test]
-fn answers_are_bounded_in_bytes() {
+fn cached_responses_are_bounded_in_bytes() {
     let limits = SessionLimits { answer_bytes_max: 200, ..SessionLimits::default() };
     let mut table = SessionTable::new(limits);
     let (first, second) = (open(&mut table, 1), open(&mut table, 2));
@@ -114,7 +114,7 @@ fn open_with(session_count_max: u64, answer_bytes_max: u64) -> Bytes {
 
 /// The limits are replicated state, so they override each node's configuration.
 #[test]
-fn the_newest_limits_in_the_log_count() {
+fn the_latest_limits_in_the_log_apply() {
     let mut tables = [1, 100].map(|session_count_max| {
         SessionTable::new(SessionLimits { session_count_max, ..SessionLimits::default() })
     });
@@ -147,7 +147,7 @@ fn contents() -> impl Strategy<Value = Vec<Bytes>> {
 proptest! {
     /// A table that is restored from a snapshot at any point behaves like one that was not.
     #[test]
-    fn a_table_in_a_snapshot_is_the_same_table(contents in contents(), cut in 0..60usize) {
+    fn the_table_round_trips_through_a_snapshot(contents in contents(), cut in 0..60usize) {
         let limits = SessionLimits { session_count_max: 3, answer_bytes_max: 300 };
         let mut table = SessionTable::new(limits);
         let mut restored = None;
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_are_no_table_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn an_invalid_table_encoding_is_rejected(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Some(table) = SessionTable::decode(&bytes, SessionLimits::default()) {
             prop_assert_eq!(SessionTable::decode(&table.encode(), SessionLimits::default()), Some(table));
         }

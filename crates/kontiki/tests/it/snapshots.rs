@@ -31,7 +31,7 @@ async fn fill(node: &Raft<List>, count: usize) {
 
 /// Without a leader, nothing is applied, so the request fails. That must not delay later snapshots.
 #[tokio::test]
-async fn a_node_that_has_applied_nothing_has_nothing_to_save() {
+async fn a_snapshot_fails_before_any_entry_is_applied() {
     let cluster = Cluster::new(3);
     let node = often(cluster.builder(1)).start().await.unwrap();
     let error = node.snapshot_now().await.unwrap_err();
@@ -52,7 +52,7 @@ async fn purged(node: &Raft<List>) -> Index {
 
 /// Pitfall M10.
 #[tokio::test]
-async fn a_machine_in_memory_comes_back_from_its_snapshot_and_what_is_left_of_the_log() {
+async fn an_in_memory_machine_recovers_from_its_snapshot_and_log() {
     let cluster = Cluster::new(1);
     for round in 1..=3 {
         let node = often(cluster.builder(1)).start().await.unwrap();
@@ -66,7 +66,7 @@ async fn a_machine_in_memory_comes_back_from_its_snapshot_and_what_is_left_of_th
 }
 
 #[tokio::test]
-async fn a_snapshot_by_hand_holds_all_that_was_applied() {
+async fn a_manual_snapshot_covers_all_applied_entries() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let applied = node.propose("x").await.unwrap();
@@ -87,7 +87,7 @@ async fn a_snapshot_by_hand_holds_all_that_was_applied() {
 /// If the latest snapshot is corrupt, the previous one is used, provided that the log continues
 /// from it.
 #[tokio::test]
-async fn a_damaged_snapshot_is_passed_over_for_an_older_one() {
+async fn a_corrupt_snapshot_falls_back_to_an_older_one() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     node.propose("one").await.unwrap();
@@ -111,7 +111,7 @@ async fn a_damaged_snapshot_is_passed_over_for_an_older_one() {
 /// Pitfall D9: without the snapshot, the purged entries cannot be recovered, and startup reports
 /// that.
 #[tokio::test]
-async fn a_log_that_starts_after_what_the_machine_holds_is_refused() {
+async fn a_gap_between_the_state_and_the_log_fails_startup() {
     let cluster = Cluster::new(1);
     let node = often(cluster.builder(1)).start().await.unwrap();
     fill(&node, 200).await;
@@ -125,7 +125,7 @@ async fn a_log_that_starts_after_what_the_machine_holds_is_refused() {
 /// One node has an intact log, but has lost the state before the log's start. It keeps
 /// participating, and receives a snapshot although its log matches the leader's.
 #[tokio::test]
-async fn a_node_that_lost_its_state_and_not_its_log_gets_a_snapshot() {
+async fn a_node_that_lost_only_its_state_receives_a_snapshot() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -161,7 +161,7 @@ async fn a_node_that_lost_its_state_and_not_its_log_gets_a_snapshot() {
 
 /// The empty state machine does not represent any past state, so it must not be read.
 #[tokio::test]
-async fn a_node_without_its_state_serves_nothing() {
+async fn a_node_without_its_state_serves_no_reads() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -183,7 +183,7 @@ async fn a_node_without_its_state_serves_nothing() {
 }
 
 #[tokio::test]
-async fn writes_go_on_while_a_snapshot_is_made() {
+async fn writes_continue_during_a_snapshot() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -206,7 +206,7 @@ async fn writes_go_on_while_a_snapshot_is_made() {
 /// Pitfalls M11 and M16: a follower that was down for too long receives the snapshot on a dedicated
 /// connection, and then the log.
 #[tokio::test]
-async fn a_follower_that_needs_what_is_purged_is_caught_up_by_a_snapshot() {
+async fn a_follower_that_needs_purged_entries_receives_a_snapshot() {
     let cluster = Cluster::new(3);
     let short = |id| {
         let compaction = Compaction {

@@ -42,7 +42,7 @@ fn read_stored_of(log: &dyn LogReader) -> StoredEvent {
 }
 
 #[test]
-fn entries_are_put_into_the_message_that_asked_for_them() {
+fn stored_entries_are_added_to_the_message() {
     let StoredEvent::Send(envelope) = read_stored(Some(vec![5, 6, 7])) else {
         panic!("the read must succeed")
     };
@@ -55,7 +55,7 @@ fn entries_are_put_into_the_message_that_asked_for_them() {
 /// Pitfalls M13 and M14: no message is sent if the entries were purged in the meantime, or differ
 /// from those requested.
 #[test]
-fn what_cannot_be_read_is_not_sent() {
+fn unreadable_entries_are_not_sent() {
     for answers in [None, Some(vec![]), Some(vec![6]), Some(vec![5, 7])] {
         let event = read_stored(answers.clone());
         let is_retry = matches!(event, StoredEvent::Unavailable { why: Unavailable::Retry, .. });
@@ -75,7 +75,7 @@ impl LogReader for Damaged {
 }
 
 #[test]
-fn what_the_disk_does_not_give_back_is_not_asked_for_again() {
+fn a_corrupt_entry_is_not_retried() {
     let event = read_stored_of(&Damaged);
     let is_damaged = matches!(event, StoredEvent::Unavailable { why: Unavailable::Damaged, .. });
     assert!(is_damaged, "{event:?}");

@@ -121,7 +121,7 @@ impl Clock for Ahead {
 }
 
 #[tokio::test]
-async fn a_cluster_runs_on_another_network_and_other_clocks() {
+async fn a_cluster_runs_on_a_custom_transport_and_clock() {
     let cluster = Cluster::new(3);
     let network = Channels::default();
     let mut nodes = Vec::new();
@@ -182,7 +182,7 @@ impl StateMachine for Echo {
 /// network always delivers the second one first, so the follower applies the command before it can
 /// match it to its own request.
 #[tokio::test]
-async fn a_follower_answers_though_the_leaders_reply_comes_after_the_entry() {
+async fn a_follower_responds_if_the_leaders_reply_arrives_after_the_entry() {
     let cluster = Cluster::new(3);
     let network = Channels::default();
     let mut nodes = Vec::new();

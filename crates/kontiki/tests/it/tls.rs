@@ -82,7 +82,7 @@ async fn a_host_that_is_not_on_the_allowlist_is_not_dialed() {
 }
 
 #[tokio::test]
-async fn nodes_with_certificates_agree_and_others_are_not_heard() {
+async fn nodes_with_certificates_replicate_and_others_are_rejected() {
     let cluster = Cluster::new(3);
     let tls = certificates(cluster.dir.path());
     let mut nodes = Vec::new();

@@ -94,7 +94,7 @@ impl DiskFile for FullFile {
 /// Pitfall D14: on a full disk, writes are rejected with a specific error and reads continue.
 /// Writes resume once space is available, and no acknowledged write is lost.
 #[tokio::test]
-async fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space() {
+async fn a_full_disk_rejects_writes_and_serves_reads_until_space_is_freed() {
     let cluster = Cluster::new(1);
     let disk = FullDisk::default();
     let node = cluster.builder(1).disk(Arc::new(disk.clone())).start().await.unwrap();
@@ -143,7 +143,7 @@ async fn start_three(cluster: &Cluster) -> (Vec<Raft<List>>, Vec<FullDisk>) {
 
 /// A leader with a full disk transfers leadership to a node that has space.
 #[tokio::test]
-async fn a_leader_without_space_hands_over() {
+async fn a_leader_with_a_full_disk_transfers_leadership() {
     let cluster = Cluster::new(3);
     let (nodes, disks) = start_three(&cluster).await;
     let old = leader(&nodes).await;
@@ -165,7 +165,7 @@ async fn a_leader_without_space_hands_over() {
 /// A follower has no space for entries when the leader crashes. Its vote needs no space, and
 /// without it no leader could be elected until space is freed.
 #[tokio::test]
-async fn a_full_disk_delays_no_vote() {
+async fn a_full_disk_does_not_delay_votes() {
     let cluster = Cluster::new(3);
     let (mut nodes, disks) = start_three(&cluster).await;
     // The first handshake with a peer needs disk space. Replicating to both peers completes it.
@@ -221,7 +221,7 @@ fn segment(cluster: &Cluster, id: u64, needle: &[u8]) -> Option<(PathBuf, usize)
 /// A byte is corrupted in an entry that a follower has acknowledged. The follower reports this, and
 /// does not count toward quorums until the leader has restored the entries.
 #[tokio::test]
-async fn a_damaged_log_is_repaired_from_the_peers() {
+async fn a_corrupt_log_is_repaired_from_peers() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -271,7 +271,7 @@ async fn a_damaged_log_is_repaired_from_the_peers() {
 /// snapshot. The leader knows what the follower had acknowledged, and repairs it like a corrupt
 /// log.
 #[tokio::test]
-async fn a_data_directory_that_was_set_back_is_refilled() {
+async fn a_rolled_back_data_directory_is_resynchronized() {
     let cluster = Cluster::new(3);
     let mut nodes = cluster.start_all().await;
     let at = leader(&nodes).await;
@@ -306,7 +306,7 @@ async fn a_data_directory_that_was_set_back_is_refilled() {
 /// Two of three nodes are rolled back, which exceeds the cluster's fault tolerance. They elect a
 /// leader that lacks acknowledged entries. The third node still has those entries, and stops.
 #[tokio::test]
-async fn a_node_stops_when_the_others_have_lost_what_is_committed() {
+async fn a_node_stops_if_its_peers_have_lost_committed_entries() {
     let cluster = Cluster::new(3);
     let (dir, copy) =
         (|id| cluster.data_dir(id), |id| cluster.dir.path().join(format!("{id}-copy")));
@@ -370,7 +370,7 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// Pitfall R4.
 #[tokio::test]
-async fn lease_reads_are_current_and_the_status_tells_of_the_lease() {
+async fn lease_reads_are_current_and_the_status_reports_the_lease() {
     let cluster = Cluster::new(3);
     let mut nodes: Vec<Raft<List>> = Vec::new();
     for id in 1..=3 {
@@ -402,7 +402,7 @@ async fn lease_reads_are_current_and_the_status_tells_of_the_lease() {
 
 /// A batch of commands uses one message, and each command has its own result.
 #[tokio::test]
-async fn many_commands_are_proposed_at_once() {
+async fn propose_many_returns_one_result_per_command() {
     let cluster = Cluster::new(3);
     let compaction = Compaction::default();
     let mut nodes = Vec::new();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_once_seen_does_not_go_back() {
+    fn a_read_cannot_return_an_older_value_than_an_earlier_read() {
         let history = [write(1, 0, 1), write(2, 2, 9), read(2, 3, 4), read(1, 5, 6)];
         let error = check(&history).unwrap_err();
         assert_eq!(error.stuck, read(1, 5, 6));
@@ -294,7 +294,7 @@ mod tests {
 
     /// A history produced by a real register is accepted. It is rejected after one read is altered.
     #[test]
-    fn long_histories_are_judged_in_time() {
+    fn long_histories_are_checked_within_the_budget() {
         let mut draws = Draws::new(Dice::new(12), Stream::Client, 0);
         let mut register = None;
         let mut history = Vec::new();

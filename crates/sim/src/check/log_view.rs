@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_replaces_what_follows_and_leaves_no_hole() {
+    fn a_write_truncates_later_entries_and_leaves_no_gap() {
         let mut view = LogView::new();
         view.write(&delta(1, &[1, 1, 1])).unwrap();
         view.write(&delta(2, &[2])).unwrap();

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_become_one() {
+    fn modules_are_concatenated() {
         let source = "import {\n  a,\n} from \"./a.js\";\nimport { b } from \"./b.js\";\n\
                       export function c() {}\nconst d = \"import x\";\n";
         assert_eq!(joined(source), "function c() {}\nconst d = \"import x\";\n");
@@ -122,7 +122,7 @@ mod tests {
 
     /// The modules are concatenated, so their top-level names must be unique.
     #[test]
-    fn names_of_modules_differ() {
+    fn top_level_names_are_unique_across_modules() {
         let mut names = std::collections::BTreeSet::new();
         for (module, source) in MODULES {
             for line in source.lines() {

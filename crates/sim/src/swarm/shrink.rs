@@ -126,7 +126,7 @@ mod tests {
     };
 
     #[test]
-    fn what_has_no_part_in_a_failure_is_left_out() {
+    fn irrelevant_steps_are_removed() {
         let mut scenario = draw(3);
         let step = |at, what| Step { at: Duration::from_millis(at), what, args: [2, 0] };
         scenario.steps = (1..60).map(|at| step(at, What::Heal)).collect();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_that_differ_in_numbers_are_of_one_kind() {
+    fn failure_signatures_ignore_numbers() {
         assert_eq!(kind_of("n1 commits 12@3\nmore"), kind_of("n4 commits 7@11"));
         assert_ne!(kind_of("n1 commits 12@3"), kind_of("n1 applies 12@3"));
     }

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_read_back_as_it_was() {
+    fn a_command_round_trips() {
         let value = Bytes::from_static(b"x");
         let actions = [
             Action::Note { value: 7, padding: 3 },

@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_machine_has_the_digest_of_the_one_it_was_made_from() {
+    fn a_restored_machine_has_the_original_digest() {
         let mut machine = Machine::default();
         for (index, text) in [(1, "a"), (2, "b")] {
             let (at, data) = command(index, None, append(text));

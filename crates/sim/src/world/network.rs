@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_take_time_and_delay_what_comes_behind_them() {
+    fn limited_bandwidth_delays_later_messages() {
         for has_lanes in [false, true] {
             let mut network = network(has_lanes);
             let large = network.send(0, A, B, &message(true), 4_000);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_link_loses_what_is_large_in_one_direction() {
+    fn a_narrow_link_drops_large_packets_in_one_direction() {
         let mut network = network(true);
         network.set_narrow(A, B, true);
         assert_eq!(network.send(0, A, B, &message(true), 1_500), Arrivals::None);

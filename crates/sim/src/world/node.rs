@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_has_passed_when_its_moment_has_come() {
+    fn the_clock_has_reached_a_deadline_at_its_wakeup_time() {
         for rate in [950_000, 999_999, 1_000_000, 1_050_001] {
             let clock = Clock { started: 77, offset: 1_234_567, rate, jumped: 0 };
             for deadline in [1_234_567, 1_234_568, 5_000_000_001] {

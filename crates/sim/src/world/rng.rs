@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_in_their_range_and_reach_its_ends() {
+    fn numbers_stay_in_range_and_reach_both_bounds() {
         let mut draws = Draws::new(Dice::new(1), Stream::Scenario, 0);
         let mut seen = [0_u32; 7];
         for _ in 0..7_000 {

@@ -25,7 +25,7 @@ fn role(moment: &Moment, id: u64) -> (&str, u64) {
 }
 
 #[test]
-fn an_election_has_one_winner_and_the_next_term_another() {
+fn each_term_elects_one_leader() {
     let moments = &told("election")[0];
     let first = at(moments, "n1 wins term 1");
     assert_eq!((first.leader(), role(first, 1)), (Some(1), ("leader", 1)));
@@ -35,7 +35,7 @@ fn an_election_has_one_winner_and_the_next_term_another() {
 }
 
 #[test]
-fn a_split_vote_elects_nobody_and_the_next_term_somebody() {
+fn a_split_vote_is_resolved_in_the_next_term() {
     let moments = &told("split-vote")[0];
     let split = at(moments, "term 2 has no leader");
     let candidates = split.servers.keys().filter(|&&id| role(split, id) == ("candidate", 2));
@@ -104,7 +104,7 @@ fn an_old_entry_on_a_majority_is_not_committed_by_counting() {
 }
 
 #[test]
-fn only_the_larger_side_of_a_partition_commits() {
+fn only_the_majority_side_of_a_partition_commits() {
     let moments = &told("partition")[0];
     let apart = at(moments, "c is committed");
     assert_eq!([1, 2, 3, 4, 5].map(|id| apart.commit(id)), [2, 2, 4, 4, 4]);
@@ -114,7 +114,7 @@ fn only_the_larger_side_of_a_partition_commits() {
 }
 
 #[test]
-fn members_change_through_both_majorities() {
+fn a_membership_change_requires_both_majorities() {
     let trace = &chapter_named("members").expect("a chapter").traces().expect("the runs pass")[0];
     for membership in [
         r#""voters":[1,2,3,4],"outgoing":[1,2,3]"#,
@@ -127,7 +127,7 @@ fn members_change_through_both_majorities() {
 }
 
 #[test]
-fn a_damaged_log_is_refilled_before_its_server_votes() {
+fn a_corrupt_log_is_repaired_before_its_server_votes() {
     let moments = &told("damage")[0];
     let alone = at(moments, "does not campaign");
     assert!(alone.log(3).len() < 5, "{alone:?}");
@@ -162,7 +162,7 @@ fn every_run_has_its_page() {
 
 /// Regenerate the figures with `cargo run -p kontiki-sim --example book`.
 #[test]
-fn the_small_pictures_are_those_of_the_present_runs() {
+fn the_checked_in_figures_are_up_to_date() {
     for figure in FIGURES {
         let path = book().join("pictures").join(figure.name).with_extension("svg");
         let committed = fs::read_to_string(&path).unwrap_or_default();

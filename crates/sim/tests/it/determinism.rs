@@ -8,7 +8,7 @@ use kontiki_sim::{
 };
 
 #[test]
-fn a_seed_is_a_run() {
+fn a_swarm_run_is_deterministic() {
     let mut digests = BTreeSet::new();
     for seed in 1..=30 {
         let first = swarm::run_with_digest(seed).expect("the run passes");
@@ -20,7 +20,7 @@ fn a_seed_is_a_run() {
 }
 
 #[test]
-fn a_scenario_with_a_seed_is_a_run() {
+fn a_lab_run_is_deterministic() {
     for scenario in &SCENARIOS {
         let digests: Vec<u64> = [5, 5, 6].map(|seed| run_one(scenario, seed).digest).into();
         assert_eq!(digests[0], digests[1], "{}", scenario.name);

@@ -8,7 +8,7 @@ use kontiki_sim::{MachineKind, scenario::Scenario, swarm};
 use crate::drawn::drawn;
 
 #[test]
-fn what_was_found_once_does_not_come_back() {
+fn saved_regression_scenarios_pass() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");
     let mut count = 0;
     for entry in fs::read_dir(dir).unwrap() {

@@ -93,7 +93,7 @@ scenarios! {
 }
 
 #[test]
-fn many_runs_become_a_table() {
+fn a_batch_of_runs_is_summarized_in_a_table() {
     let options = Options {
         runs: Some(3),
         jobs: Some(2),
@@ -116,7 +116,7 @@ fn many_runs_become_a_table() {
 }
 
 #[test]
-fn a_scenario_that_does_not_exist_is_refused() {
+fn an_unknown_scenario_is_rejected() {
     let options = Options { names: vec!["rejoin_3z".into()], ..Options::default() };
     let error = labs::run(&options, &|_| ()).expect_err("no such scenario");
     let begins = "unknown scenario rejoin_3z; specify a part (2A, 2B, 2C, 2D, 3A, 3B) or ";
@@ -124,7 +124,7 @@ fn a_scenario_that_does_not_exist_is_refused() {
 }
 
 #[test]
-fn what_is_named_twice_runs_once() {
+fn a_scenario_selected_twice_runs_once() {
     let names = ["2A", "2a", "Reelection_2A"].map(str::to_owned).to_vec();
     let options = Options { runs: Some(1), names, ..Options::default() };
     let report = labs::run(&options, &|_| ()).expect("a part and a scenario");
@@ -133,7 +133,7 @@ fn what_is_named_twice_runs_once() {
 }
 
 #[test]
-fn a_listener_hears_all_events_and_changes_none() {
+fn a_listener_receives_all_events_and_does_not_affect_the_run() {
     let names = vec!["basic_agree_2b".to_owned()];
     let options = Options { seed: Some(3), names, ..Options::default() };
     let heard = Rc::new(Cell::new(0));

@@ -132,7 +132,7 @@ fn the_checkers_agree_with_brute_force() {
 /// Uses long histories with many clients and lost responses. A valid history is accepted. An
 /// altered one is rejected, unless the generic search shows that it is still valid.
 #[test]
-fn a_lie_in_a_long_history_is_found() {
+fn an_altered_long_history_is_rejected() {
     let mut draws = Draws::new(Dice::new(22), Stream::Client, 0);
     let mut lies = 0;
     for round in 0..200 {
@@ -159,7 +159,7 @@ fn a_lie_in_a_long_history_is_found() {
 /// An outage leaves hundreds of requests without a response, and a few of them took effect. The
 /// checker must infer which from the rest of the history, without an exhaustive search.
 #[test]
-fn an_outage_under_load_is_explained() {
+fn a_history_with_many_lost_responses_is_accepted() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
     for round in 0..20 {
         let (mut store, mut history) = (Store::empty(), Vec::new());
@@ -188,7 +188,7 @@ fn an_outage_under_load_is_explained() {
 
 /// The report for an invalid history identifies the operation and the reason.
 #[test]
-fn the_report_names_what_cannot_follow() {
+fn the_report_identifies_the_invalid_operation() {
     let put = |value: &str, revision, start, end| Call {
         action: Exchange {
             request: Request::Put { key: "k".to_owned(), value: value.to_owned() },
@@ -245,7 +245,7 @@ impl Model for Counters {
 
 /// Checking disjoint groups of keys separately gives the same verdict as checking them together.
 #[test]
-fn parts_are_judged_as_the_whole() {
+fn a_partitioned_check_agrees_with_an_unpartitioned_one() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
     let mut verdicts = [0_u32; 2];
     for _ in 0..10_000 {
@@ -275,7 +275,7 @@ fn parts_are_judged_as_the_whole() {
 
 /// A search that exhausts its budget is undecided. It never reports success.
 #[test]
-fn a_search_that_is_cut_short_decides_nothing() {
+fn a_search_that_exhausts_its_budget_is_undecided() {
     let call = |told| Call { action: (vec![0], told), start: 0, end: Some(9) };
     let mut history: Vec<_> = (0..40).map(|_| call(None)).collect();
     history.push(call(Some(99)));

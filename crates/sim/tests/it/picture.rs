@@ -60,7 +60,7 @@ fn trace() -> String {
 /// The trace format is documented, and this test detects changes to it. Set `UPDATE_GOLDENFILES=1`
 /// to regenerate the expected trace.
 #[test]
-fn the_trace_is_as_it_was() {
+fn the_trace_matches_the_golden_file() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/trace.jsonl");
     let trace = trace();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -73,7 +73,7 @@ fn the_trace_is_as_it_was() {
 }
 
 #[test]
-fn what_was_stored_is_text_in_the_trace_and_in_the_page() {
+fn stored_values_are_escaped_in_the_trace_and_the_page() {
     let trace = trace();
     let stored = r#"\u003c/script>\u003cimg src=x onerror=\"alert('é')\">\u2028\\""#;
     assert_eq!(trace.matches(stored).count(), 1, "{trace}");
@@ -104,7 +104,7 @@ fn a_run_is_the_same_with_and_without_listeners() {
 
 /// A vector clock that includes an event also includes all of its causal predecessors.
 #[test]
-fn clocks_for_shiviz_follow_the_messages() {
+fn shiviz_vector_clocks_respect_causality() {
     let written = Written::default();
     small_run(ShivizLog::new(written.clone())).expect("the run passes");
     let log = written.text();
@@ -118,7 +118,7 @@ fn clocks_for_shiviz_follow_the_messages() {
 }
 
 #[test]
-fn an_error_of_the_disk_is_told_at_the_end() {
+fn a_write_error_is_returned_by_finish() {
     struct Full;
     impl io::Write for Full {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {

@@ -79,7 +79,7 @@ fn a_leader_that_was_paused_serves_no_stale_read() {
 /// Pitfall R8. The leader transfers leadership and is partitioned before it learns that the
 /// transfer succeeded. No election timeout has elapsed, so a lease would not have expired either.
 #[test]
-fn a_leader_that_has_handed_over_serves_no_stale_read() {
+fn a_leader_serves_no_stale_read_after_a_transfer() {
     let mut handed_over = 0;
     for seed in 1..=40 {
         let (mut world, former) = cluster(seed).unwrap();

@@ -17,7 +17,7 @@ const RARE: [&str; 6] = [
 ];
 
 #[test]
-fn random_worlds_are_safe_and_come_round() {
+fn random_runs_are_safe_and_recover() {
     let options = Options { seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
     let report = run_many(&options, &|_| ());
     if let Some(failed) = report.failures.first() {
@@ -39,7 +39,7 @@ fn random_worlds_are_safe_and_come_round() {
 
 /// Requesting a rare fault kind makes that fault occur.
 #[test]
-fn a_kind_of_trouble_that_is_asked_for_is_there() {
+fn a_requested_fault_kind_is_injected() {
     let seen_in = |seeds, kinds: &[Kind]| {
         let kinds = kinds.to_vec();
         let options = Options { seeds: Some(seeds), jobs: Some(2), kinds, ..Options::default() };

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_out_as_they_went_in() {
+    fn messages_round_trip() {
         for (frame, message) in sender_messages() {
             assert_eq!(SenderMessage::decode(payload(&frame)).unwrap(), message);
         }
@@ -209,7 +209,7 @@ mod tests {
 
     /// Pitfall D15: any input decodes to a message or an error, and never panics.
     #[test]
-    fn damaged_messages_do_no_harm() {
+    fn corrupt_messages_do_not_panic() {
         for (frame, _) in sender_messages() {
             damage(&frame, |bytes| SenderMessage::decode(bytes).is_ok());
         }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_that_cannot_be_is_refused() {
+    fn an_inconsistent_offer_is_rejected() {
         for (bytes, chunk_count) in [(10, 11), (1 << 40, 3), (u64::MAX, 1)] {
             let offer = SnapshotOffer { bytes, chunk_count, ..an_offer() };
             let frame = SenderMessage::offer_frame(Session(1), Term(1), &offer);

@@ -163,7 +163,7 @@ mod tests {
 
     /// A network may indefinitely break every connection before it delivers a chunk.
     #[test]
-    fn connections_that_carry_nothing_end_the_transfer() {
+    fn repeated_connections_without_progress_end_the_transfer() {
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "n1")]));
         let meta = SnapshotMeta { last: EntryId::new(9, 1), membership };
         let offer = SnapshotOffer { meta, bytes: 900, chunk_count: 9, checksum: 0 };

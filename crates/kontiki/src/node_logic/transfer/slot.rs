@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_leader_takes_the_slot_of_an_older_one_and_never_the_other_way() {
+    fn only_a_newer_leader_preempts_the_slot() {
         let mut slot = ReceiveSlot::default();
         let (n1, n2) = (NodeId(1), NodeId(2));
         let first = slot.enter(n1, Term(3)).unwrap();

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reconnect_takes_the_place_of_the_old_connection() {
+    fn a_reconnect_replaces_the_old_connection() {
         let mut incoming = Incoming::default();
         let mut old = incoming.register(&hello(7, Lane::Control), 0).unwrap();
         let mut new = incoming.register(&hello(7, Lane::Control), 10).unwrap();
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_is_refused_while_the_first_is_heard_of() {
+    fn a_second_process_is_rejected_while_the_first_is_active() {
         let mut incoming = Incoming::default();
         let first = incoming.register(&hello(7, Lane::Control), 0).unwrap();
         first.last_active_ms.store(5_000, Ordering::Relaxed);

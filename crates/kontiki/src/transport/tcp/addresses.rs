@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_address_does_not_keep_from_the_next_one() {
+    async fn an_unresponsive_address_does_not_block_the_next_one() {
         let ((_listener, good), silent) = (listener().await, Silent::new());
         let addresses = sought(vec![silent.at, good]);
         let began = Instant::now();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_server_may_take_its_time() {
+    async fn a_slow_dns_lookup_is_tolerated() {
         let (_listener, good) = listener().await;
         let addresses = sought(Vec::new());
         let mut race = addresses.race();
@@ -317,7 +317,7 @@ mod tests {
 
     /// The peer has moved, and another machine now has its old address.
     #[tokio::test]
-    async fn whoever_is_not_the_peer_is_followed_by_the_next_place() {
+    async fn the_next_address_is_tried_after_reaching_the_wrong_peer() {
         let ((_other, stale), (_listener, good)) = (listener().await, listener().await);
         let addresses = sought(vec![good]);
         addresses.found(stale);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_is_not_known_is_named() {
+    async fn a_lookup_error_includes_the_name() {
         let addresses = sought(Vec::new());
         addresses.known.send_modify(|known| {
             known.names[0].error = Some(io::Error::other("no such name"));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_come_early() {
+    fn ipv4_and_ipv6_addresses_are_interleaved() {
         let at = |text: &str| text.parse().unwrap();
         let [a, b, c, d] = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.1:1"].map(at);
         assert_eq!(alternating(&[a, b, c, d]).collect::<Vec<_>>(), [a, d, b, c]);

@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_welcome_names_the_other_store_and_its_level() {
+    async fn a_welcome_carries_the_store_id_and_level() {
         let (greeted, heard) =
             run_connection(&Reply::Welcome { store: StoreId(5), level: 9 }).await;
         assert_eq!(greeted.unwrap(), (StoreId(5), 9));
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_who_it_is_is_told() {
+    async fn a_discovery_request_receives_an_introduction() {
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
         for told in [
             Introduction::Member { cluster: 5, id: NodeId(2), membership },
@@ -510,7 +510,7 @@ mod tests {
 
     /// Pitfall D15: a corrupt handshake message causes an error, never a panic.
     #[test]
-    fn damaged_words_are_refused() {
+    fn corrupt_handshake_messages_are_rejected() {
         for channel in [Channel::Messages(Lane::Control), Channel::Snapshot] {
             damage(
                 |buf| hello(channel).encode(buf),
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_refusal_reaches_the_dialer_as_it_was_meant() {
+    async fn every_rejection_reaches_the_dialer_unchanged() {
         let id = NodeId(3);
         for refusal in [
             Refusal::Cluster { dialer: 1, acceptor: 2 },
@@ -565,7 +565,7 @@ mod tests {
 
     /// Both sides detect a version mismatch.
     #[tokio::test]
-    async fn another_version_is_told_so_on_both_sides() {
+    async fn a_version_mismatch_is_reported_on_both_sides() {
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
         write_handshake(&mut dialer, |buf| {
             buf.extend_from_slice(&MAGIC);
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn something_else_that_connects_is_noticed() {
+    async fn a_foreign_protocol_is_detected() {
         for noise in [&b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n"[..], &[0; 64], &[0xff; 64]] {
             let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
             dialer.write_all(noise).await.unwrap();

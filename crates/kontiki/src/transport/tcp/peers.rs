@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_is_answered_where_it_listens() {
+    fn a_non_member_is_dialed_at_its_listen_address() {
         let from = IpAddr::from([10, 0, 0, 7]);
         let advertised = |listen| answer_address(listen, from);
         assert_eq!(advertised("10.0.0.9:7001").as_deref(), Some("10.0.0.9:7001"));
@@ -280,7 +280,7 @@ mod tests {
     /// While a member is replaced, two members share its address. A discovery request comes from
     /// the new one.
     #[test]
-    fn the_newest_member_without_a_store_is_who_asks() {
+    fn discovery_returns_the_newest_member_without_a_store_id() {
         let voters = [(NodeId(1), "a"), (NodeId(2), "b"), (NodeId(4), "b")];
         let mut membership = Membership::of_voters(voters);
         membership.members[1].store = Some(StoreId(7));

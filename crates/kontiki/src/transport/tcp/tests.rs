@@ -141,7 +141,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn a_peer_is_welcome_and_what_it_says_arrives() {
+async fn a_valid_peer_is_accepted_and_its_messages_are_delivered() {
     let mut subject = subject("127.0.0.1:1").await;
     let mut stream = greet(&subject, &hello()).await.unwrap();
     for batch in 0..100 {
@@ -157,7 +157,7 @@ async fn a_peer_is_welcome_and_what_it_says_arrives() {
 
 /// The last case covers pitfall M7.
 #[tokio::test]
-async fn who_does_not_belong_here_is_told_why() {
+async fn invalid_handshakes_are_rejected_with_a_reason() {
     let subject = subject("127.0.0.1:1").await;
     let dialer = 0xc2;
     assert_eq!(
@@ -192,7 +192,7 @@ async fn who_does_not_belong_here_is_told_why() {
 
 /// Pitfall D15.
 #[tokio::test]
-async fn strangers_and_liars_do_no_harm() {
+async fn invalid_input_does_not_affect_valid_peers() {
     let mut subject = subject("127.0.0.1:1").await;
     let noise: [&[u8]; 4] =
         [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", &[0; 100], &[0xff; 100], b"\x10\0\0\0abcd"];
@@ -274,7 +274,7 @@ async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Messag
 }
 
 #[tokio::test]
-async fn a_broken_connection_is_reported_and_made_anew() {
+async fn a_broken_connection_is_reported_and_reestablished() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     for round in 0..3 {
@@ -292,7 +292,7 @@ async fn a_broken_connection_is_reported_and_made_anew() {
 }
 
 #[tokio::test]
-async fn bulk_takes_another_connection_than_what_is_urgent() {
+async fn entries_and_control_messages_use_separate_connections() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let proposal =
@@ -304,7 +304,7 @@ async fn bulk_takes_another_connection_than_what_is_urgent() {
 
 /// Pitfall M7: a wiped node learns of the mismatch and stops.
 #[tokio::test]
-async fn a_node_that_is_known_by_another_store_is_told_to_stop() {
+async fn a_node_stops_if_a_peer_rejects_its_store_id() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let (known, found) = (StoreId(5), StoreId(1001));
@@ -335,7 +335,7 @@ async fn a_wiped_peer_gets_no_messages() {
 
 /// Pitfall D14.
 #[tokio::test]
-async fn what_has_no_room_is_dropped_and_reported() {
+async fn a_full_queue_drops_and_reports_messages() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let (mut stream, _) = peer.accept(Lane::Append, &WELCOME).await;
@@ -377,7 +377,7 @@ fn backlog_of_2(subject: &Subject) -> PeerBacklog {
 }
 
 #[tokio::test]
-async fn what_waits_in_a_lane_is_told_and_what_is_on_its_way_is_not() {
+async fn the_backlog_counts_queued_messages_but_not_sent_ones() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let (mut stream, _) = peer.accept(Lane::Control, &WELCOME).await;
@@ -409,7 +409,7 @@ async fn what_waits_in_a_lane_is_told_and_what_is_on_its_way_is_not() {
 /// Lanes connect independently. A follower that receives from its leader on one lane may forward a
 /// request, and the response must not be lost because the other lane is not connected yet.
 #[tokio::test]
-async fn what_is_urgent_takes_the_other_lane_while_its_own_has_no_connection() {
+async fn control_messages_fall_back_to_the_append_lane() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let mut unanswered = Vec::new();
@@ -435,12 +435,12 @@ async fn what_is_urgent_takes_the_other_lane_while_its_own_has_no_connection() {
 /// A peer below level 1 cannot respond to its client if it learns of the commit before it receives
 /// the reply. The commit index update may arrive on either lane.
 #[tokio::test]
-async fn the_reply_to_a_proposal_of_an_older_server_goes_ahead_in_both_lanes() {
+async fn a_proposal_reply_to_an_old_peer_is_sent_on_both_lanes() {
     assert_eq!(lanes_of_a_reply(0).await, Lane::ALL);
 }
 
 #[tokio::test]
-async fn the_reply_to_a_proposal_is_sent_once() {
+async fn a_proposal_reply_is_sent_once() {
     assert_eq!(lanes_of_a_reply(handshake::LEVEL).await, [Lane::Control]);
 }
 
@@ -495,7 +495,7 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
 /// A follower that has just started receives from its leader before its own connection to the
 /// leader is established.
 #[tokio::test]
-async fn a_proposal_for_which_there_is_no_connection_is_given_back() {
+async fn a_proposal_is_returned_if_the_lane_is_disconnected() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let proposal =
@@ -530,7 +530,7 @@ async fn a_proposal_for_which_there_is_no_connection_is_given_back() {
 }
 
 #[tokio::test]
-async fn a_message_to_someone_unknown_is_dropped() {
+async fn a_message_to_an_unknown_peer_is_dropped() {
     let mut subject = subject("127.0.0.1:1").await;
     let reply = Body::ReadIndexReply { batch: 1, result: Ok(Index(1)) };
     subject

@@ -40,7 +40,7 @@ async fn listener() -> (TcpListener, String) {
 /// A newly added node starts with an older membership, which may not include the leader. It must
 /// still receive the leader's messages and respond to them.
 #[tokio::test]
-async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
+async fn a_non_member_of_the_same_cluster_can_exchange_messages() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
     let mut leader = start(listener_1, 1, &membership(&[(1, &at_1), (4, &at_4)]), None);
     let mut joiner = start(listener_4, 4, &membership(&[(4, &at_4), (9, "127.0.0.1:1")]), None);
@@ -60,7 +60,7 @@ async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
 /// The member was started at an address that differs from the one in the membership. Its peers can
 /// only learn the new address from it.
 #[tokio::test]
-async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
+async fn a_moved_member_is_dialed_at_its_advertised_address() {
     let ((listener_1, at_1), (listener_2, at_2)) = (listener().await, listener().await);
     let (other, elsewhere) = listener().await; // the port is another program's by now
     let known = membership(&[(1, &at_1), (2, &elsewhere)]);
@@ -73,7 +73,7 @@ async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
 
 /// A firewall allows outgoing connections from `n2`, and blocks incoming ones.
 #[tokio::test]
-async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
+async fn an_unreachable_member_receives_on_its_own_connections() {
     let (listener_1, at_1) = listener().await;
     let known = membership(&[(1, &at_1), (2, "127.0.0.1:1")]);
     let hints = Hints { advertised: Some("127.0.0.1:1".to_owned()), ..Hints::default() };
@@ -115,7 +115,7 @@ async fn wait_for(mut is_so: impl FnMut() -> bool) {
 
 /// Pitfall D15.
 #[tokio::test]
-async fn strangers_are_not_let_in_without_a_bound() {
+async fn non_member_connections_are_bounded() {
     let subject = subject("127.0.0.1:1").await;
     let mut guests = Vec::new();
     let refused = loop {
@@ -139,7 +139,7 @@ async fn strangers_are_not_let_in_without_a_bound() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_any_more() {
+async fn added_members_are_connected_and_removed_ones_are_disconnected() {
     let mut subject = subject("127.0.0.1:1").await;
     let (peer, address) = Peer::new().await;
     let at = subject.address.clone();
@@ -170,7 +170,7 @@ async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_a
 }
 
 #[tokio::test]
-async fn a_member_that_has_moved_is_found() {
+async fn a_moved_member_is_dialed_at_its_new_address() {
     let (old, old_address) = Peer::new().await;
     let mut subject = subject(&old_address).await;
     let (mut stream, _) = old.accept(Lane::Control, &WELCOME).await;
@@ -184,7 +184,7 @@ async fn a_member_that_has_moved_is_found() {
 
 /// Pitfall M7: the store ID in the membership takes precedence over any that was seen earlier.
 #[tokio::test]
-async fn a_member_with_another_store_than_the_membership_says_is_refused() {
+async fn a_store_id_that_differs_from_the_membership_is_rejected() {
     let mut subject = subject("127.0.0.1:1").await;
     greet(&subject, &hello()).await.unwrap(); // seen with store 1002
     let mut members = (*membership(&[(1, &subject.address), (2, "127.0.0.1:1")])).clone();
@@ -208,7 +208,7 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
 
 /// Pitfall M7: the transport reports the store IDs that the membership does not record yet.
 #[tokio::test]
-async fn the_node_is_told_with_which_store_a_peer_came() {
+async fn a_peers_store_id_is_reported_to_the_node() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let pick = |notice| match notice {
@@ -225,7 +225,7 @@ async fn the_node_is_told_with_which_store_a_peer_came() {
 /// While a member is replaced at the same address, connections meant for the old member reach the
 /// new one.
 #[tokio::test]
-async fn who_is_at_the_address_of_another_is_not_taken_for_it() {
+async fn a_replacement_at_the_same_address_is_not_mistaken_for_the_old_member() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
     let both = membership(&[(1, &at_1), (2, &at_4), (4, &at_4)]);
     let mut leader = start(listener_1, 1, &both, None);
@@ -240,7 +240,7 @@ async fn who_is_at_the_address_of_another_is_not_taken_for_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_added_learns_who_it_is() {
+async fn an_added_node_discovers_its_identity() {
     let patience = Duration::from_secs(5);
     let mut subject = subject("127.0.0.1:1").await;
     let peers = ["127.0.0.1:1".to_owned(), subject.address.clone()];
@@ -266,7 +266,7 @@ async fn a_node_that_was_added_learns_who_it_is() {
 
 /// The membership does not record the member's store ID yet, but the member has connected with one.
 #[tokio::test]
-async fn a_member_that_was_seen_has_a_data_directory() {
+async fn discovery_rejects_a_member_that_has_already_connected() {
     let subject = subject("n2:1").await;
     greet(&subject, &hello()).await.unwrap();
     let bound = discover(from_ref(&subject.address), "n2:1", Duration::ZERO).await.unwrap_err();
@@ -274,7 +274,7 @@ async fn a_member_that_was_seen_has_a_data_directory() {
 }
 
 #[tokio::test]
-async fn a_wiped_member_is_told_to_be_replaced_and_a_wrong_list_is_noticed() {
+async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
     let mut subject = subject("127.0.0.1:1").await;
     let mut members = (*membership(&[(1, &subject.address), (4, "n4:1")])).clone();
     members.members[1].store = Some(StoreId(7));

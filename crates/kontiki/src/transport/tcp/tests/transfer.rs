@@ -78,7 +78,7 @@ async fn received(receiver: &mut Subject) -> (NodeId, kontiki_raft::SnapshotMeta
 
 /// Pitfall M17: messages are delivered while a snapshot is in flight.
 #[tokio::test]
-async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
+async fn a_snapshot_transfer_does_not_block_messages() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.send(offer.meta.last, 1);
@@ -100,7 +100,7 @@ async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
 
 /// A firewall allows connections from the follower to the leader, but not in the other direction.
 #[tokio::test]
-async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
+async fn an_unreachable_follower_fetches_its_snapshot() {
     let listener_1 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener_2 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at_1 = listener_1.local_addr().unwrap().to_string();
@@ -127,7 +127,7 @@ async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
 
 /// Uses the maximum chunk size, to check the frame size limits.
 #[tokio::test]
-async fn large_chunks_arrive_too() {
+async fn maximum_size_chunks_are_delivered() {
     let mut pair = pair().await;
     let content: Vec<u8> = (0..9 << 20).map(|at: u32| at.to_le_bytes()[at as usize % 3]).collect();
     let offer = snapshot_in_chunks(9, &pair.membership, &content, crate::CHUNK_BYTES_MAX);
@@ -140,7 +140,7 @@ async fn large_chunks_arrive_too() {
 
 /// A receiver with a slow disk sends keepalives, so the transfer does not time out.
 #[tokio::test]
-async fn a_receiver_may_take_its_time() {
+async fn a_slow_receiver_does_not_time_out() {
     let mut pair = pair().await;
     let content = &content()[..3 * CHUNK_BYTES];
     let offer = snapshot(9, &pair.membership, content);
@@ -178,7 +178,7 @@ async fn a_receiver_may_take_its_time() {
 
 /// A receiver that stops responding times out, and the transfer is retried.
 #[tokio::test]
-async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
+async fn an_unresponsive_receiver_times_out_and_is_retried() {
     let (peer, address) = Peer::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let voters = [(NodeId(1), "127.0.0.1:1"), (NodeId(2), address.as_str())];
@@ -200,7 +200,7 @@ async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
 /// Pitfall M16: each connection breaks after one chunk. The transfer still completes, and no chunk
 /// is written twice.
 #[tokio::test]
-async fn a_transfer_that_breaks_at_every_chunk_goes_on_where_the_receiver_says() {
+async fn an_interrupted_transfer_resumes_at_the_receivers_offset() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.cable.cut_after(Some(1));
@@ -212,7 +212,7 @@ async fn a_transfer_that_breaks_at_every_chunk_goes_on_where_the_receiver_says()
 
 /// Pitfall M18: the partial data of a broken transfer does not affect later ones.
 #[tokio::test]
-async fn a_receiver_that_restarts_keeps_what_it_has() {
+async fn a_restarted_receiver_keeps_its_chunks() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.received.set_room(Some(7));
@@ -251,7 +251,7 @@ async fn wait_for_puts(pair: &Pair, count: u64) {
 /// The backlog counts the chunks that the receiver has not written, and is empty after the
 /// transfer.
 #[tokio::test]
-async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
+async fn unwritten_chunks_are_reported_as_backlog() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     let hold = pair.received.hold();
@@ -277,7 +277,7 @@ async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
 }
 
 #[tokio::test]
-async fn a_damaged_chunk_is_fetched_again_and_only_that() {
+async fn only_the_corrupt_chunk_is_retransmitted() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.cable.damage(4);
@@ -296,7 +296,7 @@ async fn a_damaged_chunk_is_fetched_again_and_only_that() {
 }
 
 #[tokio::test]
-async fn what_is_not_what_was_offered_is_not_kept_and_not_sent_for_ever() {
+async fn a_snapshot_that_differs_from_its_offer_is_discarded_and_retries_are_bounded() {
     let mut pair = pair().await;
     let mut offer = pair.offer(9);
     offer.checksum ^= 1;
@@ -307,7 +307,7 @@ async fn what_is_not_what_was_offered_is_not_kept_and_not_sent_for_ever() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_there_already_is_not_sent() {
+async fn a_snapshot_that_the_receiver_has_is_not_sent() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.received.add(&offer, &content());
@@ -317,7 +317,7 @@ async fn a_snapshot_that_is_there_already_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_transfer_can_be_cancelled_and_another_begun() {
+async fn a_transfer_can_be_cancelled_and_restarted() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     let hold = pair.received.hold();
@@ -335,7 +335,7 @@ async fn a_transfer_can_be_cancelled_and_another_begun() {
 
 /// A newer snapshot for the same follower replaces the transfer in flight.
 #[tokio::test]
-async fn another_transfer_takes_the_place_of_the_first() {
+async fn a_new_transfer_replaces_the_previous_one() {
     let mut pair = pair().await;
     let (old, new) = (pair.offer(9), pair.offer(12));
     let hold = pair.received.hold();
@@ -350,7 +350,7 @@ async fn another_transfer_takes_the_place_of_the_first() {
 
 /// A node sends to one follower while it receives from another, and to two at once.
 #[tokio::test]
-async fn transfers_beside_each_other_do_not_disturb_each_other() {
+async fn concurrent_transfers_do_not_interfere() {
     let mut subjects = Vec::new();
     let mut listeners = Vec::new();
     for _ in 0..3 {
@@ -379,7 +379,7 @@ async fn transfers_beside_each_other_do_not_disturb_each_other() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_there_is_not_sent() {
+async fn a_missing_snapshot_is_not_sent() {
     let mut pair = pair().await;
     let missing = snapshot(9, &pair.membership, &content()).meta.last;
     pair.send(missing, 1);
@@ -388,7 +388,7 @@ async fn a_snapshot_that_is_not_there_is_not_sent() {
 
 /// Pitfall D15: a sender that violates the protocol is disconnected, and its data is discarded.
 #[tokio::test]
-async fn a_sender_that_breaks_the_rules_is_cut_off() {
+async fn a_sender_that_violates_the_protocol_is_disconnected() {
     let pair = pair().await;
     let mut chunk = Vec::new();
     frame::put_frame(&mut chunk, |out| out.extend_from_slice(&[1, 0, 1, 7]));
