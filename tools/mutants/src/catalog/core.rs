@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "grant a vote to an older log (§5.4.1)",
+        name: "grant a vote to a candidate with an outdated log (§5.4.1)",
         krate: "raft",
         patches: &[(
             "on_request_vote",
@@ -22,7 +22,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "compare the lengths of logs only (§5.4.1)",
+        name: "compare only the lengths of logs (§5.4.1)",
         krate: "raft",
         patches: &[(
             "on_request_vote",
@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "compare the terms of logs only (§5.4.1)",
+        name: "compare only the last terms of logs (§5.4.1)",
         krate: "raft",
         patches: &[(
             "on_request_vote",
@@ -56,7 +56,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "forget to persist the vote (pitfall B5)",
+        name: "do not persist the vote (pitfall B5)",
         krate: "raft",
         patches: &[(
             "on_request_vote",
@@ -65,7 +65,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget to persist the term (pitfall B5)",
+        name: "do not persist the term (pitfall B5)",
         krate: "raft",
         patches: &[(
             "become_follower",
@@ -74,7 +74,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a refused vote for a granted one (pitfall B4)",
+        name: "count a rejected vote as granted (pitfall B4)",
         krate: "raft",
         patches: &[(
             "on_request_vote_reply",
@@ -83,7 +83,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count one's own vote before it is durable (thesis §3.8)",
+        name: "count the candidate's own vote before it is durable (thesis §3.8)",
         krate: "raft",
         patches: &[(
             "result",
@@ -92,7 +92,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a pre-vote raise the term (thesis §9.6)",
+        name: "increment the term on a pre-vote (thesis §9.6)",
         krate: "raft",
         patches: &[(
             "become_pre_candidate",
@@ -103,7 +103,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "stand before loyalty has ended (pitfall B12)",
+        name: "campaign before leader stickiness has expired (pitfall B12)",
         krate: "raft",
         patches: &[(
             "arm_election",
@@ -112,7 +112,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "be disloyal to a leader that lives (thesis §4.2.3)",
+        name: "ignore leader stickiness (thesis §4.2.3)",
         krate: "raft",
         patches: &[(
             "on_message",
@@ -121,7 +121,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget a promise over a restart (pitfall R9)",
+        name: "skip leader stickiness after a restart (pitfall R9)",
         krate: "raft",
         patches: &[(
             "restore",
@@ -130,7 +130,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take whoever is alone for one that was alone before (pitfall R9)",
+        name: "skip stickiness for a node that became the sole voter in this term (pitfall R9)",
         krate: "raft",
         patches: &[(
             "can_skip_stickiness",
@@ -139,7 +139,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget that another got the vote of a lone voter (pitfall R9)",
+        name: "skip stickiness for a sole voter that voted for another node (pitfall R9)",
         krate: "raft",
         patches: &[(
             "can_skip_stickiness",
@@ -148,7 +148,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not tell a deposed leader (pitfall B9)",
+        name: "do not reply to a deposed leader (pitfall B9)",
         krate: "raft",
         patches: &[(
             "reject_append",
@@ -168,7 +168,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lead on without a quorum (pitfall B13)",
+        name: "remain the leader without a quorum (pitfall B13)",
         krate: "raft",
         patches: &[(
             "on_leader_timeout",
@@ -177,7 +177,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "send what speaks for a term before the term is durable (thesis §3.8)",
+        name: "send messages before the term is durable (thesis §3.8)",
         krate: "raft",
         patches: &[(
             "send",
@@ -188,7 +188,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "acknowledge before the disk (pitfall D3)",
+        name: "acknowledge entries before they are durable (pitfall D3)",
         krate: "raft",
         patches: &[(
             "maybe_reply_to_leader",
@@ -197,7 +197,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "acknowledge entries that were cut away (CCF #5674)",
+        name: "acknowledge truncated entries (CCF #5674)",
         krate: "raft",
         patches: &[(
             "forget_received",
@@ -207,7 +207,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count the leader's own entry before the disk (pitfalls D1, D2)",
+        name: "count the leader's own entry before it is durable (pitfalls D1, D2)",
         krate: "raft",
         patches: &[(
             "maybe_commit",
@@ -216,7 +216,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "apply before the disk (pitfall D1)",
+        name: "apply entries before they are durable (pitfall D1)",
         krate: "raft",
         patches: &[(
             "emit_apply",
@@ -225,7 +225,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take an overwritten entry's write for its successor's (pitfall B7)",
+        name: "treat the write of an overwritten entry as that of its replacement (pitfall B7)",
         krate: "raft",
         patches: &[(
             "durable_index",
@@ -234,7 +234,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "go on after a failed write (pitfall D4)",
+        name: "continue after a failed write (pitfall D4)",
         krate: "raft",
         patches: &[(
             "on_write_failed",
@@ -243,7 +243,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lead on with a disk that is stuck (storage table, row 13)",
+        name: "remain the leader with a stalled disk (storage table, row 13)",
         krate: "raft",
         patches: &[(
             "on_leader_timeout",
@@ -252,7 +252,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "agree where the terms differ (§5.3)",
+        name: "ignore the term of the previous entry (§5.3)",
         krate: "raft",
         patches: &[(
             "merge",
@@ -261,7 +261,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep an entry that conflicts (§5.3)",
+        name: "keep a conflicting entry (§5.3)",
         krate: "raft",
         patches: &[(
             "merge",
@@ -270,7 +270,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "cut entries that agree (pitfall M15)",
+        name: "truncate matching entries (pitfall M15)",
         krate: "raft",
         patches: &[(
             "merge",
@@ -279,7 +279,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "believe the leader's commit index beyond one's own entries (Figure 2)",
+        name: "advance the commit index beyond the matched entries (Figure 2)",
         krate: "raft",
         patches: &[(
             "on_agreed",
@@ -288,7 +288,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count an answer of an earlier term (pitfall M6)",
+        name: "count a response from an earlier term (pitfall M6)",
         krate: "raft",
         patches: &[(
             "on_message",
@@ -298,7 +298,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a late refusal take a follower back (pitfall D13)",
+        name: "rewind a follower's progress on a stale rejection (pitfall D13)",
         krate: "raft",
         patches: &[
             (
@@ -314,7 +314,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "let an old answer lower the match",
+        name: "lower the match index on a stale response",
         krate: "raft",
         patches: &[(
             "on_match",
@@ -332,7 +332,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lose count of what is on its way (pitfall D12)",
+        name: "miscount the bytes in flight (pitfall D12)",
         krate: "raft",
         patches: &[(
             "on_match",
@@ -341,12 +341,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "half is a majority (pitfall B3)",
+        name: "treat half of the voters as a majority (pitfall B3)",
         krate: "raft",
         patches: &[("has_quorum", "voters.len() / 2 < count", "voters.len() / 2 <= count")],
     },
     Mutant {
-        name: "commit what half of an even cluster holds (pitfall B3)",
+        name: "commit on half of an even number of voters (pitfall B3)",
         krate: "raft",
         patches: &[(
             "quorum_value",
@@ -360,7 +360,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("quorum_value", "values.sort_unstable();", "values.rotate_left(0);")],
     },
     Mutant {
-        name: "answer a read without a round (pitfall R12)",
+        name: "serve a read without a heartbeat round (pitfall R12)",
         krate: "raft",
         patches: &[(
             "confirm_reads",
@@ -369,7 +369,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a round that is under way confirm a read (pitfall R3)",
+        name: "confirm a read with a heartbeat round that is already in flight (pitfall R3)",
         krate: "raft",
         patches: &[(
             "confirm_reads",
@@ -378,7 +378,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "read before the term has committed (TiKV #9239, pitfall R1)",
+        name: "serve a read before the no-op entry is committed (TiKV #9239, pitfall R1)",
         krate: "raft",
         patches: &[
             (
@@ -394,12 +394,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "give two batches of reads one number (etcd #20418, pitfall R2)",
+        name: "reuse the number of a read batch (etcd #20418, pitfall R2)",
         krate: "raft",
         patches: &[("open_batch", "self.next_batch += 1;", "self.next_batch += 0;")],
     },
     Mutant {
-        name: "carry out a repeated proposal twice",
+        name: "append a duplicate forwarded proposal",
         krate: "raft",
         patches: &[(
             "on_forwarded_proposals",
@@ -408,7 +408,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "hand over to a follower that lacks entries (thesis §3.10)",
+        name: "transfer leadership to a lagging follower (thesis §3.10)",
         krate: "raft",
         patches: &[(
             "maybe_send_timeout_now",
@@ -417,7 +417,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "obey an order to stand behind the blank that ended it (pitfall B17)",
+        name: "accept TimeoutNow after the no-op entry that aborted the transfer (pitfall B17)",
         krate: "raft",
         patches: &[(
             "on_timeout_now",
@@ -426,7 +426,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "change a membership that nobody has looked at",
+        name: "accept a conditional change that expects an outdated membership",
         krate: "raft",
         patches: &[(
             "is_unchanged_since",
@@ -435,7 +435,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "obey a late order to stand (pitfall B17)",
+        name: "accept a stale TimeoutNow (pitfall B17)",
         krate: "raft",
         patches: &[(
             "on_timeout_now",
@@ -444,7 +444,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "never give up a transfer (pitfall B17)",
+        name: "never abort a leadership transfer (pitfall B17)",
         krate: "raft",
         patches: &[(
             "expire_transfer",
@@ -453,7 +453,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a higher term and lead on (hashicorp #695)",
+        name: "remain the leader after adopting a higher term (hashicorp #695)",
         krate: "raft",
         patches: &[(
             "on_message",
@@ -482,7 +482,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "leave reads waiting when their leadership ends (openraft 0.10.2, pitfall R6)",
+        name: "leave reads pending after stepping down (openraft 0.10.2, pitfall R6)",
         krate: "raft",
         patches: &[(
             "reject_reads",
@@ -491,7 +491,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count a leader that has removed itself when it reads (etcd 3.5.36, pitfall R4)",
+        name: "count a removed leader in the read quorum (etcd 3.5.36, pitfall R4)",
         krate: "raft",
         patches: &[(
             "quorum_round",
@@ -509,7 +509,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take the answer to one batch of reads for that to another (raft #397, pitfall R5)",
+        name: "match a ReadIndex response to the wrong batch (raft #397, pitfall R5)",
         krate: "raft",
         patches: &[(
             "on_read_index_reply",
@@ -518,7 +518,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a request for a vote that is refused put off one's own (Redpanda #30817)",
+        name: "reset the election timer on a rejected vote request (Redpanda #30817)",
         krate: "raft",
         patches: &[(
             "on_request_vote",

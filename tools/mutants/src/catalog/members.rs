@@ -4,7 +4,7 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "decide with one half of a joint membership (§6)",
+        name: "commit with one half of a joint membership (§6)",
         krate: "raft",
         patches: &[(
             "quorum_value",
@@ -18,7 +18,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("has_quorum", "self.halves().all(|voters| {", "self.halves().any(|voters| {")],
     },
     Mutant {
-        name: "count a learner (thesis §4.2.1)",
+        name: "count a learner as a voter (thesis §4.2.1)",
         krate: "raft",
         patches: &[(
             "voters",
@@ -27,7 +27,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "change the membership before the term has committed (pitfall B1)",
+        name: "change the membership before the no-op entry is committed (pitfall B1)",
         krate: "raft",
         patches: &[(
             "plan_change",
@@ -36,7 +36,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "begin a change while another is under way",
+        name: "start a membership change while another is in progress",
         krate: "raft",
         patches: &[(
             "plan_change",
@@ -45,12 +45,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep a membership whose entry was cut (thesis §4.1)",
+        name: "keep a membership whose entry was truncated (thesis §4.1)",
         krate: "raft",
         patches: &[("truncate_log", "self.memberships.truncate(from);", "drop(from);")],
     },
     Mutant {
-        name: "go from old voters to new without a joint membership (§6)",
+        name: "change voters without joint consensus (§6)",
         krate: "raft",
         patches: &[("enter", "target.outgoing = outgoing;", "target.outgoing = Vec::new();")],
     },
@@ -64,7 +64,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "leave a joint membership only if one has entered it oneself (pitfall M1)",
+        name: "never leave a joint membership that an earlier leader entered (pitfall M1)",
         krate: "raft",
         patches: &[(
             "next_membership",
@@ -77,7 +77,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lead on after one's own removal (thesis §4.2.2)",
+        name: "remain the leader after being removed (thesis §4.2.2)",
         krate: "raft",
         patches: &[(
             "maybe_retire",
@@ -86,7 +86,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "go before the others have heard of one's removal (pitfall B18)",
+        name: "step down before the peers know that the leader's removal is committed (pitfall B18)",
         krate: "raft",
         patches: &[(
             "maybe_retire",
@@ -104,12 +104,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "give an id twice (pitfall M7)",
+        name: "assign a node ID twice (pitfall M7)",
         krate: "raft",
         patches: &[("add_learner", "self.next_id = NodeId(id.get() + 1);", "self.next_id = id;")],
     },
     Mutant {
-        name: "forget the other half's answers when the membership changes (pitfall R4)",
+        name: "do not recheck pending reads when the membership changes (pitfall R4)",
         krate: "raft",
         patches: &[("sync_progress", "self.confirm_reads(node);", "")],
     },

@@ -4,7 +4,7 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "vote with a damaged log",
+        name: "vote with a corrupt log",
         krate: "raft",
         patches: &[(
             "on_request_vote",
@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "stand with a damaged log",
+        name: "campaign with a corrupt log",
         krate: "raft",
         patches: &[(
             "can_campaign",
@@ -22,7 +22,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "readmit a damaged node before a quorum without it has answered",
+        name: "readmit a corrupt node before a quorum without it has responded",
         krate: "raft",
         patches: &[(
             "note_report",
@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a damaged server vote again in the next term",
+        name: "let a repaired node vote in the next term",
         krate: "raft",
         patches: &[
             (
@@ -47,7 +47,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
-        name: "let damaged nodes vouch for each other",
+        name: "count corrupt nodes in the quorum for a readmission",
         krate: "raft",
         patches: &[(
             "maybe_skip_terms",
@@ -56,7 +56,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "count what a damaged node acknowledges",
+        name: "count the acknowledgments of a corrupt node",
         krate: "raft",
         patches: &[(
             "counted",
@@ -65,7 +65,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "believe what was said to an earlier life of a damaged node",
+        name: "accept a readmission for an earlier incarnation",
         krate: "raft",
         patches: &[(
             "note_readmission",
@@ -74,7 +74,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take part again before the hole is filled",
+        name: "end a repair before the lost entries are restored",
         krate: "raft",
         patches: &[(
             "maybe_recover",
@@ -83,7 +83,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "install a snapshot that is older than what is committed",
+        name: "install a snapshot that is older than the commit index",
         krate: "raft",
         patches: &[(
             "on_snapshot_received",
@@ -92,7 +92,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep a log that contradicts the snapshot (hashicorp #697, pitfall M9)",
+        name: "keep a log that conflicts with the snapshot (hashicorp #697, pitfall M9)",
         krate: "raft",
         patches: &[(
             "on_snapshot_received",
@@ -123,7 +123,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take the end of a transfer for an acknowledgement (pitfall M11)",
+        name: "treat the end of a snapshot transfer as an acknowledgment (pitfall M11)",
         krate: "raft",
         patches: &[(
             "on_snapshot_sent",
@@ -132,7 +132,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "send a snapshot again at once (pitfall M16)",
+        name: "resend a snapshot without a backoff (pitfall M16)",
         krate: "raft",
         patches: &[(
             "begin_snapshot",
@@ -141,7 +141,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "purge what the state machine may still need (pitfall D10)",
+        name: "purge entries that the state machine has not persisted (pitfall D10)",
         krate: "raft",
         patches: &[(
             "maybe_purge",
@@ -150,7 +150,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "purge what a follower still needs",
+        name: "purge entries that a follower still needs",
         krate: "raft",
         patches: &[(
             "maybe_purge",
@@ -159,7 +159,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "trust all clocks to agree (lease reads)",
+        name: "ignore clock drift (lease reads)",
         krate: "raft",
         patches: &[(
             "lease_until",
@@ -168,7 +168,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep a lease while handing over (pitfall R8)",
+        name: "keep the lease during a leadership transfer (pitfall R8)",
         krate: "raft",
         patches: &[(
             "lease_until",
@@ -177,7 +177,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "have a lease before the term has committed (pitfall R1)",
+        name: "use a lease before the no-op entry is committed (pitfall R1)",
         krate: "raft",
         patches: &[(
             "lease_until",
@@ -186,7 +186,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "have a lease again right after a transfer that failed (pitfall R8)",
+        name: "use a lease immediately after a failed transfer (pitfall R8)",
         krate: "raft",
         patches: &[(
             "lease_until",
@@ -195,7 +195,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a lease begin when its round is answered (pitfall R7)",
+        name: "start the lease when its heartbeat round is acknowledged (pitfall R7)",
         krate: "raft",
         patches: &[(
             "lease_until",
@@ -204,7 +204,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lead on with a full disk",
+        name: "remain the leader with a full disk",
         krate: "raft",
         patches: &[(
             "transfer_if_unfit",
@@ -213,12 +213,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "name a snapshot before it was read back",
+        name: "publish a snapshot without verifying it",
         krate: "log",
         patches: &[("publish", "source.verify()?; let dir", "let dir")],
     },
     Mutant {
-        name: "remove the old snapshot before the new one is there",
+        name: "remove the old snapshot before publishing the new one",
         krate: "log",
         patches: &[(
             "publish",
@@ -230,7 +230,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget the directory after a snapshot's rename (pitfall D5)",
+        name: "do not sync the directory after renaming a snapshot (pitfall D5)",
         krate: "log",
         patches: &[(
             "publish",
@@ -240,7 +240,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not check the chunks of a snapshot",
+        name: "do not verify snapshot chunk checksums",
         krate: "log",
         patches: &[(
             "check_chunk",

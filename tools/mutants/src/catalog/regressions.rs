@@ -4,7 +4,7 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "let a vote wait for space with the entries before it (regression)",
+        name: "delay a vote behind entries that wait for disk space (regression)",
         krate: "kontiki",
         patches: &[(
             "hold_up",
@@ -27,7 +27,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("can_retain_after", "0 < self.catch_up_bytes_max", "false")],
     },
     Mutant {
-        name: "send entries that were read for an earlier leadership (regression)",
+        name: "send entries that were read in an earlier term (regression)",
         krate: "raft",
         patches: &[(
             "may_send_stored",
@@ -36,7 +36,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take what is under way for lost after 75 ms (regression)",
+        name: "treat entries in flight as lost after 75 ms (regression)",
         krate: "raft",
         patches: &[(
             "is_lost",
@@ -45,7 +45,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "do not ask silent voters again (regression)",
+        name: "do not resend vote requests (regression)",
         krate: "raft",
         patches: &[(
             "start_election",
@@ -54,7 +54,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "give the leadership back to whoever has just lost it (regression)",
+        name: "transfer leadership back to a node that has just lost it (regression)",
         krate: "raft",
         patches: &[(
             "is_trusted",
@@ -63,7 +63,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let whoever loses the leadership again and again wait no longer (regression)",
+        name: "do not extend the probation after repeated losses of leadership (regression)",
         krate: "raft",
         patches: &[(
             "note_lost_leadership",
@@ -72,7 +72,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "tell a successor to stand only once (regression)",
+        name: "do not resend TimeoutNow (regression)",
         krate: "raft",
         patches: &[(
             "maybe_send_timeout_now",
@@ -81,7 +81,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "decide about a change of voters by what was heard before it (regression)",
+        name: "check a voter change against responses that predate it (regression)",
         krate: "raft",
         patches: &[(
             "would_decide",
@@ -90,7 +90,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "lead on though large packets do not arrive (regression)",
+        name: "remain the leader while large packets are dropped (regression)",
         krate: "raft",
         patches: &[(
             "on_leader_timeout",
@@ -99,7 +99,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a damaged server vote again in the term in which it was refilled (regression)",
+        name: "let a node vote in the term in which its log was repaired (regression)",
         krate: "raft",
         patches: &[(
             "maybe_skip_terms",
@@ -123,7 +123,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "refuse to start a damaged server whose log has forgotten the others (regression)",
+        name: "fail to start a node whose corrupt log has lost its peers (regression)",
         krate: "raft",
         patches: &[(
             "check_corruption",
@@ -142,7 +142,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("SessionTable::record", "self.changed.mark(session, sequence);", "")],
     },
     Mutant {
-        name: "take who the members are from what is left of a damaged log (regression)",
+        name: "derive the membership from the remainder of a corrupt log (regression)",
         krate: "kontiki",
         patches: &[(
             "membership_at",
@@ -151,7 +151,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a disk that is full at an overwrite for a broken one (regression)",
+        name: "treat ENOSPC on an overwrite as a disk failure (regression)",
         krate: "log",
         patches: &[(
             "append",
@@ -160,7 +160,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a disk that is full at a sync for a broken one (regression)",
+        name: "treat ENOSPC on a sync as a disk failure (regression)",
         krate: "log",
         patches: &[(
             "flush",
@@ -169,7 +169,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "trust a sync after one that found the disk full (regression)",
+        name: "trust a sync that follows one that failed with ENOSPC (regression)",
         krate: "log",
         patches: &[(
             "flush",
@@ -178,7 +178,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "take a sector in which the power failed for damage (regression)",
+        name: "treat a torn sector as corruption (regression)",
         krate: "disk",
         patches: &[(
             "next_frame",
@@ -187,7 +187,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "stop where directories cannot be synced (regression)",
+        name: "fail on file systems that cannot sync directories (regression)",
         krate: "disk",
         patches: &[(
             "sync_dir",
@@ -196,7 +196,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "make only the last name of a path durable (regression)",
+        name: "sync only the last component of a path (regression)",
         krate: "disk",
         patches: &[(
             "names_on_the_way",
@@ -205,7 +205,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "forget what the state machine said before the leader's reply (regression)",
+        name: "discard a response that precedes the leader's reply (regression)",
         krate: "kontiki",
         patches: &[(
             "keep",
@@ -214,7 +214,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a lease trust clocks that are corrected by a tenth (regression)",
+        name: "ignore clock slewing of 10% in the lease duration (regression)",
         krate: "kontiki",
         patches: &[(
             "lease_drift",
@@ -223,7 +223,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a lease go on while the machine is suspended (regression)",
+        name: "do not count suspended time against a lease (regression)",
         krate: "kontiki",
         patches: &[(
             "now",
@@ -232,7 +232,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "pass on the requests of a server that was removed (regression)",
+        name: "forward requests from a removed node (regression)",
         krate: "kontiki",
         patches: &[(
             "is_removed",
@@ -241,7 +241,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "tell a server once that it was removed (regression)",
+        name: "notify a node of its removal only once (regression)",
         krate: "raft",
         patches: &[(
             "remind_removed",
@@ -250,7 +250,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "let a state machine wait for itself (regression)",
+        name: "deadlock on a request from the state machine (regression)",
         krate: "kontiki",
         patches: &[(
             "submit",
@@ -259,7 +259,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "send a snapshot for ever over connections that carry nothing (regression)",
+        name: "retry a snapshot transfer forever without progress (regression)",
         krate: "kontiki",
         patches: &[(
             "resumes_after",
@@ -268,7 +268,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "trust a follower whose log was set back to an older copy (regression)",
+        name: "trust a follower whose log was rolled back (regression)",
         krate: "raft",
         patches: &[(
             "detect_data_loss",
