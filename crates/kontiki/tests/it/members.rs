@@ -9,7 +9,7 @@ use kontiki::{
 
 use crate::{
     common::{Cluster, List, PATIENCE, eventually, free_address, leader, quick, small_log},
-    damaged::{flip, is_repaired},
+    corruption::{flip, is_repaired},
 };
 
 async fn join(cluster: &Cluster, name: &str, address: &str, peers: &[String]) -> Raft<List> {

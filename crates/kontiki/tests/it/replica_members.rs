@@ -7,7 +7,7 @@ use kontiki::{
     Rejection, RequestId, SnapshotMeta,
 };
 
-use crate::world::{ELECTION_TIMEOUT, HEARTBEAT, Outcome, World};
+use crate::harness::{ELECTION_TIMEOUT, HEARTBEAT, Outcome, World};
 
 const LONG: Duration = Duration::from_secs(60);
 
