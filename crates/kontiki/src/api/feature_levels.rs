@@ -35,8 +35,8 @@ pub struct FeatureLevels {
     level: u64,
     members: Vec<NodeId>,
     /// Index of the latest query. Statements made before applying it do not count.
-    asked_at: Index,
-    said: BTreeMap<NodeId, LevelStatement>,
+    queried_at: Index,
+    statements: BTreeMap<NodeId, LevelStatement>,
 }
 
 /// A member's report of its supported level, replicated as an application command.
@@ -96,8 +96,8 @@ impl FeatureLevels {
             known: known.max(FIRST),
             level: FIRST,
             members: Vec::new(),
-            asked_at: Index::ZERO,
-            said: BTreeMap::new(),
+            queried_at: Index::ZERO,
+            statements: BTreeMap::new(),
         }
     }
 
@@ -124,9 +124,9 @@ impl FeatureLevels {
         // Removing a lagging member may unblock a higher level. The remaining members may have been
         // downgraded meanwhile, so they must report again.
         if self.level < self.known && members != self.members {
-            self.asked_at = self.asked_at.max(at);
+            self.queried_at = self.queried_at.max(at);
         }
-        self.said.retain(|id, _| members.contains(id));
+        self.statements.retain(|id, _| members.contains(id));
         self.members = members;
     }
 
@@ -134,30 +134,30 @@ impl FeatureLevels {
     #[doc(alias("on_statement", "record"))]
     pub fn hear(&mut self, at: Index, from: NodeId, statement: LevelStatement) {
         if statement.is_question {
-            self.asked_at = self.asked_at.max(at);
+            self.queried_at = self.queried_at.max(at);
         }
         if self.members.contains(&from) {
             let level = statement.level.max(FIRST);
-            self.said.insert(from, LevelStatement { level, ..statement });
+            self.statements.insert(from, LevelStatement { level, ..statement });
         }
     }
 
     /// Returns this node's statement. Create it immediately before proposing it.
     #[must_use]
     pub const fn statement(&self, is_question: bool) -> LevelStatement {
-        LevelStatement { level: self.known, answers: self.asked_at, is_question }
+        LevelStatement { level: self.known, answers: self.queried_at, is_question }
     }
 
     /// Returns whether this node, `me`, has yet to respond to the latest query.
     #[must_use]
     pub fn owes_answer(&self, me: NodeId) -> bool {
-        self.members.contains(&me) && self.answer_of(me).is_none()
+        self.members.contains(&me) && self.reported_level(me).is_none()
     }
 
     /// Returns the level that a member last reported.
     #[must_use]
     pub fn known_by(&self, id: NodeId) -> Option<u64> {
-        self.said.get(&id).map(|statement| statement.level)
+        self.statements.get(&id).map(|statement| statement.level)
     }
 
     /// Returns the level that the cluster can move to, if it is higher than the current one.
@@ -168,7 +168,8 @@ impl FeatureLevels {
         if !members.into_iter().eq(self.members.iter().copied()) {
             return None; // this node has not applied that membership yet
         }
-        let levels: Option<Vec<u64>> = self.members.iter().map(|&id| self.answer_of(id)).collect();
+        let levels: Option<Vec<u64>> =
+            self.members.iter().map(|&id| self.reported_level(id)).collect();
         let lowest = levels?.into_iter().min()?.min(self.known);
         (self.level < lowest).then_some(lowest)
     }
@@ -188,9 +189,9 @@ impl FeatureLevels {
     }
 
     /// Returns a member's supported level if it has responded to the latest query.
-    fn answer_of(&self, id: NodeId) -> Option<u64> {
-        let said = self.said.get(&id)?;
-        (self.asked_at <= said.answers).then_some(said.level)
+    fn reported_level(&self, id: NodeId) -> Option<u64> {
+        let statement = self.statements.get(&id)?;
+        (self.queried_at <= statement.answers).then_some(statement.level)
     }
 }
 
@@ -210,7 +211,7 @@ mod tests {
             Self(levels, 1)
         }
 
-        fn says(&mut self, from: u64, level: u64, answers: u64, is_question: bool) -> u64 {
+        fn reports(&mut self, from: u64, level: u64, answers: u64, is_question: bool) -> u64 {
             self.1 += 1;
             let statement = LevelStatement::new(level, Index(answers), is_question);
             self.0.hear(Index(self.1), NodeId(from), statement);
@@ -219,9 +220,9 @@ mod tests {
 
         /// Simulates a process start: the member issues a query, and the running members respond.
         fn starts(&mut self, id: u64, level: u64, others: &[(u64, u64)]) {
-            let asked = self.says(id, level, 0, true);
+            let asked = self.reports(id, level, 0, true);
             for &(id, level) in [(id, level)].iter().chain(others) {
-                self.says(id, level, asked, false);
+                self.reports(id, level, asked, false);
             }
         }
 
@@ -265,8 +266,8 @@ mod tests {
     fn statements_from_before_the_query_are_ignored() {
         let mut log = Log::new(2);
         log.starts(2, 2, &[(1, 2)]);
-        log.says(3, 2, 1, true);
-        log.says(3, 2, 1, false);
+        log.reports(3, 2, 1, true);
+        log.reports(3, 2, 1, false);
         assert_eq!(log.due(), None);
         assert!(log.0.owes_answer(NodeId(1)));
     }
@@ -280,8 +281,8 @@ mod tests {
         log.0.follow(Index(20), rest, 0);
         assert_eq!(log.0.due(rest), None);
         assert!(log.0.owes_answer(NodeId(1)));
-        log.says(1, 2, 20, false);
-        log.says(2, 2, 20, false);
+        log.reports(1, 2, 20, false);
+        log.reports(2, 2, 20, false);
         assert_eq!(log.0.due(rest), Some(2));
     }
 

@@ -309,12 +309,12 @@ impl NodeMetrics {
     }
 
     /// Records the result of a snapshot transfer to a peer.
-    pub(crate) fn on_snapshot_sent(&mut self, to: NodeId, is_whole: bool) {
-        if is_whole {
+    pub(crate) fn on_snapshot_sent(&mut self, to: NodeId, is_complete: bool) {
+        if is_complete {
             self.snapshots.sent.increment(1);
         }
         let [sent, failed, _] = &self.peer(to).snapshots;
-        (if is_whole { sent } else { failed }).increment(1);
+        (if is_complete { sent } else { failed }).increment(1);
     }
 
     pub(crate) fn on_snapshot_received(&mut self, from: NodeId) {
@@ -387,13 +387,13 @@ impl NodeMetrics {
 impl NodeMetrics {
     /// Updates the per-peer traffic counters.
     pub(crate) fn set_traffic(&mut self, traffic: &[PeerTraffic]) {
-        for told in traffic {
-            let peer = self.peer(told.peer);
-            peer.sent_bytes.absolute(told.sent_bytes);
-            peer.received_bytes.absolute(told.received_bytes);
-            peer.unsent_messages.absolute(told.unsent_messages);
-            peer.disconnections.absolute(told.disconnections);
-            peer.is_connected.set(flag(told.is_connected));
+        for reported in traffic {
+            let peer = self.peer(reported.peer);
+            peer.sent_bytes.absolute(reported.sent_bytes);
+            peer.received_bytes.absolute(reported.received_bytes);
+            peer.unsent_messages.absolute(reported.unsent_messages);
+            peer.disconnections.absolute(reported.disconnections);
+            peer.is_connected.set(flag(reported.is_connected));
         }
     }
 }
@@ -434,12 +434,12 @@ mod tests {
     /// A recorder that stores values by name and labels. It also stores the kinds and names of the
     /// registered and described metrics.
     #[derive(Clone, Debug, Default)]
-    struct Notes(Arc<Mutex<Vec<(String, f64)>>>, Arc<Mutex<[BTreeSet<String>; 2]>>);
+    struct TestRecorder(Arc<Mutex<Vec<(String, f64)>>>, Arc<Mutex<[BTreeSet<String>; 2]>>);
 
     #[derive(Debug)]
-    struct Note(Notes, String);
+    struct Note(TestRecorder, String);
 
-    impl Notes {
+    impl TestRecorder {
         fn note(&self, key: &Key) -> Arc<Note> {
             let labels = key.labels().map(|label| format!(" {}={}", label.key(), label.value()));
             Arc::new(Note(self.clone(), format!("{}{}", key.name(), labels.collect::<String>())))
@@ -455,8 +455,8 @@ mod tests {
         }
 
         fn of(&self, name: &str) -> Vec<f64> {
-            let notes = self.0.lock().unwrap();
-            notes.iter().filter(|(of, _)| of == name).map(|(_, value)| *value).collect()
+            let recorded = self.0.lock().unwrap();
+            recorded.iter().filter(|(of, _)| of == name).map(|(_, value)| *value).collect()
         }
     }
 
@@ -496,7 +496,7 @@ mod tests {
         }
     }
 
-    impl Recorder for Notes {
+    impl Recorder for TestRecorder {
         fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
             self.note_help("counter", &name, &help);
         }
@@ -533,9 +533,9 @@ mod tests {
 
     #[test]
     fn a_sampled_proposal_records_each_stage_duration() {
-        let notes = Notes::default();
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
         let (timed, untimed) = (RequestId(SAMPLE), RequestId(SAMPLE + 1));
         meters.on_proposed(at(0), timed);
         meters.on_proposed(at(0), untimed);
@@ -548,7 +548,7 @@ mod tests {
             [("persisted", 0.004), ("committed", 0.005), ("applied", 0.008), ("answered", 0.009)]
         {
             let name = format!("kontiki_proposal_seconds node=3 stage={stage}");
-            assert_eq!(notes.of(&name), [expected], "{stage}");
+            assert_eq!(recorded.of(&name), [expected], "{stage}");
         }
         assert!(meters.timed.is_empty());
     }
@@ -563,33 +563,33 @@ mod tests {
 
     #[test]
     fn each_leader_change_is_counted_once() {
-        let notes = Notes::default();
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         let role = Role::Follower;
         for (term, leader) in [(1, Some(2)), (2, None), (3, Some(2)), (4, Some(3))] {
             let (term, leader) = (kontiki_raft::Term(term), leader.map(NodeId));
             meters.on_soft_state(SoftState { role, term, leader });
         }
-        assert_eq!(notes.of("kontiki_leader_changes_total node=1"), [1.0, 1.0]);
+        assert_eq!(recorded.of("kontiki_leader_changes_total node=1"), [1.0, 1.0]);
     }
 
     #[test]
     fn late_heartbeats_are_counted() {
-        let notes = Notes::default();
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         meters.on_turn(at(1_000)); // nobody waits for them
         meters.heartbeats.are_due = true;
         for millis in [1_100, 1_290, 1_600, 1_700] {
             meters.on_turn(at(millis));
         }
-        assert_eq!(notes.of("kontiki_late_heartbeats_total node=1"), [1.0]);
+        assert_eq!(recorded.of("kontiki_late_heartbeats_total node=1"), [1.0]);
     }
 
     #[test]
     fn peer_traffic_is_counted() {
-        let notes = Notes::default();
+        let recorded = TestRecorder::default();
         let traffic = PeerTraffic {
             peer: NodeId(2),
             sent_bytes: 10,
@@ -598,7 +598,7 @@ mod tests {
             is_connected: true,
             disconnections: 4,
         };
-        with_local_recorder(&notes, || {
+        with_local_recorder(&recorded, || {
             let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             meters.set_traffic(&[traffic]);
             meters.on_snapshot_sent(NodeId(2), false);
@@ -611,16 +611,16 @@ mod tests {
             ("is_connected", 1.0),
         ] {
             let name = format!("kontiki_peer_{name} node=1 peer=2");
-            assert_eq!(notes.of(&name), [value], "{name}");
+            assert_eq!(recorded.of(&name), [value], "{name}");
         }
-        assert_eq!(notes.of("kontiki_peer_snapshots_total node=1 peer=2 what=failed"), [1.0]);
+        assert_eq!(recorded.of("kontiki_peer_snapshots_total node=1 peer=2 what=failed"), [1.0]);
     }
 
     /// Two groups in one process can use the same node ID.
     #[test]
     fn metrics_of_a_named_group_have_a_group_label() {
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             for group in [Some("orders"), None] {
                 NodeMetrics::new(NodeId(1), group, HEARTBEAT).on_snapshot_sent(NodeId(2), true);
                 log_sync_seconds(NodeId(1), group).record(0.5);
@@ -630,9 +630,9 @@ mod tests {
             "kontiki_snapshots_total node=1 group=orders what=sent",
             "kontiki_snapshots_total node=1 what=sent",
         ] {
-            assert_eq!(notes.of(name), [1.0], "{name}");
+            assert_eq!(recorded.of(name), [1.0], "{name}");
         }
-        assert_eq!(notes.of("kontiki_log_sync_seconds node=1 group=orders"), [0.5]);
+        assert_eq!(recorded.of("kontiki_log_sync_seconds node=1 group=orders"), [0.5]);
     }
 
     /// A peer's metrics are reset when this node steps down or the peer is removed.
@@ -668,17 +668,17 @@ mod tests {
             snapshot: waiting(2, 2 << 20),
         };
 
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             let mut meters = NodeMetrics::new(node, None, HEARTBEAT);
             meters.set_peers(&leads, &[backlog]);
             meters.set_peers(&follows, &[backlog]);
             meters.set_peers(&follows, &[]);
             meters.set_peers(&is_silent, &[]);
         });
-        let told = |name: &str| -> Vec<Option<f64>> {
-            let told = notes.of(name).into_iter();
-            told.map(|value| (!value.is_nan()).then_some(value)).collect()
+        let reported = |name: &str| -> Vec<Option<f64>> {
+            let reported = recorded.of(name).into_iter();
+            reported.map(|value| (!value.is_nan()).then_some(value)).collect()
         };
         // The lag of an unresponsive peer is known, but its round-trip time is not.
         for (name, value, silent) in [
@@ -686,7 +686,7 @@ mod tests {
             ("kontiki_round_trip_seconds", 0.002, None),
         ] {
             let name = format!("{name} node=1 peer=2");
-            assert_eq!(told(&name), [Some(value), None, None, silent], "{name}");
+            assert_eq!(reported(&name), [Some(value), None, None, silent], "{name}");
         }
         for (lane, Backlog { count, bytes }) in [
             ("control", backlog.control),
@@ -696,20 +696,20 @@ mod tests {
             for (name, value) in [("length", count), ("bytes", bytes)] {
                 let name = format!("kontiki_lane_{name} node=1 peer=2 lane={lane}");
                 let value = Some(number(value));
-                assert_eq!(told(&name), [value, value, None, None], "{name}");
+                assert_eq!(reported(&name), [value, value, None, None], "{name}");
             }
         }
     }
 
     #[test]
     fn every_metric_is_described() {
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             let meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             drop(PeerGauges::new(&meters.labels, NodeId(2)));
             drop(log_sync_seconds(NodeId(1), None));
         });
-        let [registered, described] = &*notes.1.lock().unwrap();
+        let [registered, described] = &*recorded.1.lock().unwrap();
         assert_eq!(registered, described);
     }
 

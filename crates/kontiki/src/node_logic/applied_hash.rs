@@ -37,7 +37,7 @@ pub(super) struct HashWindow {
     /// Windows end at multiples of this length.
     length: u64,
     /// Whether this node has applied the window from its start.
-    is_whole: bool,
+    is_complete: bool,
     /// The hash of the window's entries, or 0 if there are none yet.
     entries: u64,
     /// The value of [`StateHash::changes`] at the start of the window.
@@ -52,8 +52,8 @@ impl HashWindow {
 
     /// Resumes hashing after `applied`. `state` is the state machine's hash at that index.
     pub(super) fn after(applied: Index, length: u64, state: Option<StateHash>) -> Self {
-        let is_whole = applied.get().is_multiple_of(length);
-        Self { length, is_whole, entries: 0, changes: state.map_or(0, |state| state.changes) }
+        let is_complete = applied.get().is_multiple_of(length);
+        Self { length, is_complete, entries: 0, changes: state.map_or(0, |state| state.changes) }
     }
 
     pub(super) fn length(&self) -> u64 {
@@ -61,7 +61,7 @@ impl HashWindow {
     }
 
     /// Returns how many entries from `first` on belong to this window.
-    pub(super) fn room(&self, first: Index) -> usize {
+    pub(super) fn remaining(&self, first: Index) -> usize {
         let before = first.get().saturating_sub(1) % self.length;
         usize::try_from(self.length - before).unwrap_or(usize::MAX)
     }
@@ -88,7 +88,7 @@ impl HashWindow {
         let StateHash { scheme, state, changes } = state.unwrap_or_default();
         let history = mix(self.entries ^ mix(changes.wrapping_sub(self.changes)));
         // Report the history of the window that ends at `at`, never of the empty window after it.
-        let has_history = self.is_whole && self.entries != 0;
+        let has_history = self.is_complete && self.entries != 0;
         AppliedHash { at, scheme, state, history: has_history.then_some(history) }
     }
 }

@@ -138,10 +138,10 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// The initial delay before retrying a snapshot restore on a full disk. It doubles with each
 /// failure.
-const SPACE_PAUSE: Duration = Duration::from_secs(1);
+const SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum delay between retries of a snapshot restore.
-const SPACE_PAUSE_MAX: Duration = Duration::from_secs(30);
+const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Owns the state machine and executes its jobs.
 pub struct Applier<S: StateMachine> {
@@ -157,7 +157,7 @@ pub struct Applier<S: StateMachine> {
     frozen: Option<Frozen<S::Snapshot>>,
     stalled: Option<Stalled>,
     /// Jobs deferred until the stalled snapshot is restored.
-    put_off: VecDeque<ApplyJob<S>>,
+    deferred: VecDeque<ApplyJob<S>>,
     watches: Vec<WatchFn<S>>,
     has_failed: bool,
 }
@@ -167,7 +167,7 @@ pub struct Applier<S: StateMachine> {
 struct Stalled {
     meta: SnapshotMeta,
     source: SnapshotSource,
-    pause: Duration,
+    backoff: Duration,
 }
 
 type Events<S> = Vec<ApplyEvent<<S as StateMachine>::Response>>;
@@ -193,7 +193,7 @@ impl<S: StateMachine> Applier<S> {
             responses: Vec::new(),
             frozen: None,
             stalled: None,
-            put_off: VecDeque::new(),
+            deferred: VecDeque::new(),
             watches: Vec::new(),
             has_failed: false,
         }
@@ -232,7 +232,7 @@ impl<S: StateMachine> Applier<S> {
     /// Returns the delay before the next [`retry`](Self::retry) if a snapshot restore is waiting
     /// for disk space. Until it succeeds, reads use the old state and other jobs are deferred.
     pub fn retry_after(&self) -> Option<Duration> {
-        self.stalled.as_ref().map(|stalled| stalled.pause)
+        self.stalled.as_ref().map(|stalled| stalled.backoff)
     }
 
     /// Takes the state captured by [`ApplyJob::Freeze`].
@@ -247,7 +247,7 @@ impl<S: StateMachine> Applier<S> {
             return;
         }
         if self.stalled.is_some() && !matches!(job, ApplyJob::Read(_)) {
-            self.put_off.push_back(job);
+            self.deferred.push_back(job);
             return;
         }
         let done = self.carry_out(job, events);
@@ -265,11 +265,11 @@ impl<S: StateMachine> Applier<S> {
     /// Retries a snapshot restore that failed on a full disk, then runs the deferred jobs.
     pub fn retry(&mut self, events: &mut Events<S>) {
         let Some(mut stalled) = self.stalled.take() else { return };
-        stalled.pause = SPACE_PAUSE_MAX.min(stalled.pause * 2);
-        let done = self.take_over(stalled, events);
+        stalled.backoff = SPACE_BACKOFF_MAX.min(stalled.backoff * 2);
+        let done = self.install(stalled, events);
         self.note_end(done, events);
         while self.stalled.is_none()
-            && let Some(job) = self.put_off.pop_front()
+            && let Some(job) = self.deferred.pop_front()
         {
             self.step(job, events);
         }
@@ -378,10 +378,10 @@ impl<S: StateMachine> Applier<S> {
         }
         let mut rest = &entries[..];
         while let Some(first) = rest.first() {
-            let room = self.window.room(first.id.index);
-            let (window, after) = rest.split_at(room.min(rest.len()));
+            let remaining = self.window.remaining(first.id.index);
+            let (window, after) = rest.split_at(remaining.min(rest.len()));
             self.apply_window(window)?;
-            if window.len() == room {
+            if window.len() == remaining {
                 events.push(ApplyEvent::Hashed(self.hash()));
                 self.begin_window();
             }
@@ -532,7 +532,7 @@ impl<S: StateMachine> Applier<S> {
             SessionStep::Fresh { session, sequence, command } => {
                 let mut response = None;
                 let command = Command { id: at, data: &command };
-                self.apply_batch(&[command], at, |_, said| response = Some(said))?;
+                self.apply_batch(&[command], at, |_, output| response = Some(output))?;
                 let (Some(sessions), Some(response)) = (&mut self.parts.sessions, response) else {
                     return Ok(());
                 };
@@ -558,12 +558,12 @@ impl<S: StateMachine> Applier<S> {
             Some(snapshots) => snapshots.source(at).map_err(io::Error::from),
         };
         let source = source.map_err(|error| Fault::Restore { at, source: Arc::new(error) })?;
-        self.take_over(Stalled { meta, source, pause: SPACE_PAUSE }, events)
+        self.install(Stalled { meta, source, backoff: SPACE_BACKOFF }, events)
     }
 
     /// Installs the snapshot. If the disk is full, the old state is kept until space is available.
-    fn take_over(&mut self, stalled: Stalled, events: &mut Events<S>) -> Result<(), Fault> {
-        let Stalled { meta, source, pause } = stalled;
+    fn install(&mut self, stalled: Stalled, events: &mut Events<S>) -> Result<(), Fault> {
+        let Stalled { meta, source, backoff } = stalled;
         let (at, parts) = (meta.last, &mut self.parts);
         let sessions = parts.sessions.as_mut();
         match restore(&mut parts.machine, sessions, &mut source.reader(), &meta) {
@@ -571,10 +571,10 @@ impl<S: StateMachine> Applier<S> {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(
                     target: targets::APPLY,
-                    %at, ?pause, %error,
+                    %at, ?backoff, %error,
                     "cannot restore snapshot: disk full; will retry"
                 );
-                self.stalled = Some(Stalled { meta, source, pause });
+                self.stalled = Some(Stalled { meta, source, backoff });
                 return Ok(());
             }
             Err(error) => return Err(Fault::Restore { at, source: Arc::new(error) }),

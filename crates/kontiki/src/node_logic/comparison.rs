@@ -21,7 +21,7 @@ const KEPT: usize = 1024;
 
 /// The maximum number of hashes per broadcast, covering about 250,000 entries. A node that applies
 /// more per second sends only the latest ones.
-const TOLD_MAX: usize = 256;
+const BROADCAST_MAX: usize = 256;
 
 /// The number of turns after which the latest hash is broadcast again, in case the message was lost
 /// or a member was down.
@@ -49,12 +49,12 @@ pub enum Finding {
 pub struct Comparison {
     id: NodeId,
     /// The reported hashes, by member (including this node) and index.
-    said: BTreeMap<NodeId, BTreeMap<Index, AppliedHash>>,
+    reports: BTreeMap<NodeId, BTreeMap<Index, AppliedHash>>,
     /// The indexes with new reports since the last turn.
-    news: BTreeSet<Index>,
+    updated: BTreeSet<Index>,
     /// The last index whose hash was broadcast.
-    told: Index,
-    calls_since_told: u32,
+    broadcast_index: Index,
+    calls_since_broadcast: u32,
     /// The applied index at the last turn.
     applied: Index,
     /// The applied index at the last call of `rest_at`.
@@ -95,10 +95,10 @@ impl Comparison {
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
-            said: BTreeMap::new(),
-            news: BTreeSet::new(),
-            told: Index::ZERO,
-            calls_since_told: 0,
+            reports: BTreeMap::new(),
+            updated: BTreeSet::new(),
+            broadcast_index: Index::ZERO,
+            calls_since_broadcast: 0,
             applied: Index::ZERO,
             rested_at: Index::ZERO,
             agreed: Index::ZERO,
@@ -109,16 +109,16 @@ impl Comparison {
     /// Records hashes from a member, which may be this node.
     #[doc(alias = "on_hashes")]
     pub fn hear(&mut self, from: NodeId, hashes: impl IntoIterator<Item = AppliedHash>) {
-        let said = self.said.entry(from).or_default();
+        let reports = self.reports.entry(from).or_default();
         for hash in hashes {
-            said.insert(hash.at, hash);
-            self.news.insert(hash.at);
+            reports.insert(hash.at, hash);
+            self.updated.insert(hash.at);
         }
         let disputed = self.conflict.map(|conflict| conflict.at);
-        while KEPT < said.len()
-            && let Some(oldest) = said.keys().copied().find(|at| Some(*at) != disputed)
+        while KEPT < reports.len()
+            && let Some(oldest) = reports.keys().copied().find(|at| Some(*at) != disputed)
         {
-            said.remove(&oldest);
+            reports.remove(&oldest);
         }
     }
 
@@ -128,10 +128,12 @@ impl Comparison {
         let is_new = self.rested_at != applied;
         (self.rested_at, self.applied) = (applied, applied);
         let disputed = self.conflict.map(|conflict| conflict.at);
-        for said in self.said.values_mut() {
-            said.retain(|at, _| applied <= *at || self.news.contains(at) || Some(*at) == disputed);
+        for reports in self.reports.values_mut() {
+            reports.retain(|at, _| {
+                applied <= *at || self.updated.contains(at) || Some(*at) == disputed
+            });
         }
-        is_new || !self.news.is_empty()
+        is_new || !self.updated.is_empty()
     }
 
     /// Returns the latest index at which this node matched a quorum.
@@ -151,29 +153,29 @@ impl Comparison {
     #[doc(alias = "tick")]
     pub fn turn(&mut self, applied: Index, membership: &Membership) -> Vec<Finding> {
         let members = membership.replicas();
-        self.said.retain(|id, _| members.contains(id) || *id == self.id);
+        self.reports.retain(|id, _| members.contains(id) || *id == self.id);
         let mut findings = Vec::new();
-        if let Some(at) = self.judge_news(membership) {
+        if let Some(at) = self.compare_updated(membership) {
             findings.push(Finding::Diverged(at));
         }
-        let own = self.said.get(&self.id);
+        let own = self.reports.get(&self.id);
         let is_hashed = own.is_some_and(|own| own.contains_key(&applied));
         if applied == self.applied && applied != Index::ZERO && !is_hashed {
             findings.push(Finding::Hash); // all members rest here
         }
         self.applied = applied;
-        findings.extend(self.tell());
+        findings.extend(self.next_broadcast());
         findings
     }
 
     /// Compares the hashes at each index with new reports. Returns the index at which this node has
     /// diverged, if any.
-    fn judge_news(&mut self, membership: &Membership) -> Option<Index> {
-        let mut news = std::mem::take(&mut self.news);
-        news.extend(self.conflict.map(|conflict| conflict.at));
+    fn compare_updated(&mut self, membership: &Membership) -> Option<Index> {
+        let mut updated = std::mem::take(&mut self.updated);
+        updated.extend(self.conflict.map(|conflict| conflict.at));
         let calls = self.conflict.map_or(0, |conflict| conflict.calls).saturating_add(1);
-        for at in news {
-            match self.judge(at, membership) {
+        for at in updated {
+            match self.compare(at, membership) {
                 Verdict::Diverged => return Some(at),
                 Verdict::Agreed => {
                     self.agreed = self.agreed.max(at);
@@ -192,11 +194,11 @@ impl Comparison {
         None
     }
 
-    fn judge(&self, at: Index, membership: &Membership) -> Verdict {
-        let said = |id| self.said.get(&id).and_then(|said| said.get(&at)).copied();
-        let state = |id| said(id).filter(|hash| hash.scheme != 0).map(|h| (h.scheme, h.state));
-        let history = |id| said(id).and_then(|hash| Some((hash.scheme, hash.history?)));
-        match (self.judge_by(state, membership), self.judge_by(history, membership)) {
+    fn compare(&self, at: Index, membership: &Membership) -> Verdict {
+        let reports = |id| self.reports.get(&id).and_then(|reports| reports.get(&at)).copied();
+        let state = |id| reports(id).filter(|hash| hash.scheme != 0).map(|h| (h.scheme, h.state));
+        let history = |id| reports(id).and_then(|hash| Some((hash.scheme, hash.history?)));
+        match (self.compare_by(state, membership), self.compare_by(history, membership)) {
             (Verdict::Diverged, _) | (_, Verdict::Diverged) => Verdict::Diverged,
             (Verdict::Conflict { .. }, _) => Verdict::Conflict { is_hidden: false },
             (_, Verdict::Conflict { .. }) => Verdict::Conflict { is_hidden: true },
@@ -206,7 +208,7 @@ impl Comparison {
     }
 
     /// Compares the members by one hash, which `value` returns together with its scheme.
-    fn judge_by(
+    fn compare_by(
         &self,
         value: impl Fn(NodeId) -> Option<(u32, u64)>,
         membership: &Membership,
@@ -228,18 +230,18 @@ impl Comparison {
     }
 
     /// Returns the hashes that were not broadcast yet, or periodically the latest one again.
-    fn tell(&mut self) -> Option<Finding> {
-        self.calls_since_told = self.calls_since_told.saturating_add(1);
-        let own = self.said.get(&self.id)?;
+    fn next_broadcast(&mut self) -> Option<Finding> {
+        self.calls_since_broadcast = self.calls_since_broadcast.saturating_add(1);
+        let own = self.reports.get(&self.id)?;
         let newest = own.last_key_value().map(|(at, _)| *at)?;
-        if newest <= self.told && self.calls_since_told < REPEAT_CALLS {
+        if newest <= self.broadcast_index && self.calls_since_broadcast < REPEAT_CALLS {
             return None;
         }
-        let since = self.told.min(Index(newest.get().saturating_sub(1)));
+        let since = self.broadcast_index.min(Index(newest.get().saturating_sub(1)));
         let mut hashes: Vec<AppliedHash> =
             own.iter().rev().take_while(|(at, _)| since < **at).map(|(_, hash)| *hash).collect();
-        hashes.truncate(TOLD_MAX);
-        (self.told, self.calls_since_told) = (newest, 0);
+        hashes.truncate(BROADCAST_MAX);
+        (self.broadcast_index, self.calls_since_broadcast) = (newest, 0);
         Some(Finding::Tell(hashes))
     }
 }

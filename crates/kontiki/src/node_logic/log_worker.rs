@@ -85,7 +85,7 @@ pub struct LogWorker<L> {
     is_full: bool,
     has_failed: bool,
     /// The bytes written since log maintenance was last requested.
-    unkept_bytes: usize,
+    bytes_since_maintenance: usize,
 }
 
 /// The queued jobs of one group.
@@ -147,7 +147,7 @@ impl<L: LogWriter> LogWorker<L> {
             unsynced: None,
             is_full: false,
             has_failed: false,
-            unkept_bytes: 0,
+            bytes_since_maintenance: 0,
         }
     }
 
@@ -174,9 +174,9 @@ impl<L: LogWriter> LogWorker<L> {
     /// Returns whether at least `after_bytes` were written since this last returned `true`, which
     /// means that segment preallocation is due.
     pub fn takes_upkeep(&mut self, after_bytes: usize) -> bool {
-        let is_due = after_bytes <= self.unkept_bytes;
+        let is_due = after_bytes <= self.bytes_since_maintenance;
         if is_due {
-            self.unkept_bytes = 0;
+            self.bytes_since_maintenance = 0;
         }
         is_due
     }
@@ -202,7 +202,7 @@ impl<L: LogWriter> LogWorker<L> {
                 // Some file systems report a full disk only at sync time. Retry the sync later.
                 Err(error) if is_no_space(&*error) => {
                     self.unsynced = Some(Unsynced { ticket, last });
-                    return self.hold_up(events);
+                    return self.on_disk_full(events);
                 }
                 Err(error) => return Err(Failed(Some(ticket), error)),
             }
@@ -231,13 +231,13 @@ impl<L: LogWriter> LogWorker<L> {
             Ok(()) => {}
             Err(error) if is_no_space(&*error) => {
                 self.waiting.ticket = Some(ticket);
-                return self.hold_up(events);
+                return self.on_disk_full(events);
             }
             Err(error) => return Err(Failed(Some(ticket), error)),
         }
         let last = self.waiting.last();
         self.waiting.batches = Vec::new();
-        self.unkept_bytes += std::mem::take(&mut self.waiting.bytes);
+        self.bytes_since_maintenance += std::mem::take(&mut self.waiting.bytes);
         self.unsynced = Some(Unsynced { ticket, last });
         self.set_full(false, events);
         Ok(LogNext::Sync)
@@ -245,7 +245,7 @@ impl<L: LogWriter> LogWorker<L> {
 
     /// Handles a full disk. The queued writes are retried later, together with any new ones. Their
     /// term and vote are persisted separately.
-    fn hold_up(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
+    fn on_disk_full(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
         self.set_full(true, events);
         if let Some(ticket) = self.waiting.ticket.take() {
             let voted = self.write_hard_state(&ticket, events);

@@ -131,7 +131,7 @@ pub struct Node<S: StateMachine, W> {
     machine_durable: Index,
     soft_state: SoftState,
     /// Counts the reads queued for the state machine. Each holds a clone.
-    read_room: Arc<()>,
+    queued_reads: Arc<()>,
     /// The number of [`StoredRead`]s in flight.
     stored_reads: usize,
     /// The deadline for the leadership transfer during a graceful shutdown.
@@ -149,7 +149,7 @@ pub struct Node<S: StateMachine, W> {
 
 /// The recipient of a request's outcome.
 enum Waiter<S, W> {
-    Host(W),
+    Driver(W),
     Read(ReadFn<S>),
 }
 
@@ -178,7 +178,7 @@ impl<S: StateMachine, W> Node<S, W> {
             applied_index,
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
             soft_state: replica.status().soft_state,
-            read_room: Arc::new(()),
+            queued_reads: Arc::new(()),
             stored_reads: 0,
             stop_at: None,
             fault: None,
@@ -188,7 +188,7 @@ impl<S: StateMachine, W> Node<S, W> {
             observer: None,
             replica,
         };
-        node.tell_applied(now);
+        node.report_applied(now);
         node
     }
 
@@ -214,7 +214,7 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Returns the reply handle of a pending request. Closure reads have none.
     pub fn waiter(&self, id: RequestId) -> Option<&W> {
         match self.waiters.get(id)? {
-            Waiter::Host(waiter) => Some(waiter),
+            Waiter::Driver(waiter) => Some(waiter),
             Waiter::Read(_) => None,
         }
     }
@@ -249,7 +249,7 @@ impl<S: StateMachine, W> Node<S, W> {
         waiter: W,
         event: impl FnOnce(RequestId, Timestamp) -> Event,
     ) -> RequestId {
-        self.enter(now, Waiter::Host(waiter), event)
+        self.enter(now, Waiter::Driver(waiter), event)
     }
 
     /// Submits a command that this node may only append as the leader of `term`.
@@ -260,7 +260,7 @@ impl<S: StateMachine, W> Node<S, W> {
         command: Bytes,
         term: Term,
     ) -> RequestId {
-        let id = self.register(Waiter::Host(waiter));
+        let id = self.register(Waiter::Driver(waiter));
         self.is_poll_due = true;
         self.replica.propose_in_term(id, command, term, now + self.settings.request_timeout);
         id
@@ -307,7 +307,7 @@ impl<S: StateMachine, W> Node<S, W> {
     #[doc(alias = "snapshot")]
     pub fn save(&mut self, waiter: W) {
         self.is_poll_due = true;
-        self.scheduler.ask(waiter);
+        self.scheduler.request(waiter);
     }
 
     /// Purges the log up to `upto`, after taking a snapshot if that is necessary.
@@ -468,14 +468,14 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Handles the result of writing a snapshot.
     pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
         self.scheduler.on_written(now, result);
-        self.tell_applied(now);
+        self.report_applied(now);
     }
 
     /// Records that the state machine has applied the log up to `upto`.
     fn note_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         self.applied_index = upto;
         self.machine_durable = durable;
-        self.tell_applied(now);
+        self.report_applied(now);
         self.settle_snapshots();
     }
 
@@ -489,7 +489,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Reports the applied and durable indexes to the replica. Entries that a snapshot covers count
     /// as durable.
-    fn tell_applied(&mut self, now: Timestamp) {
+    fn report_applied(&mut self, now: Timestamp) {
         let durable = self.machine_durable.max(self.scheduler.durable_index());
         self.handle(now, Event::Applied { upto: self.applied_index, durable });
     }
@@ -509,12 +509,12 @@ impl<S: StateMachine, W> Node<S, W> {
             self.fail(Fault::Contradicted { leader, committed, theirs });
             return actions.extend(self.fault.take().map(NodeAction::Stop));
         }
-        let mut asked = std::mem::take(&mut self.replica_actions);
-        self.replica.poll(now, &mut asked);
-        for action in asked.drain(..) {
+        let mut pending = std::mem::take(&mut self.replica_actions);
+        self.replica.poll(now, &mut pending);
+        for action in pending.drain(..) {
             self.take(now, action);
         }
-        self.replica_actions = asked;
+        self.replica_actions = pending;
         if let Some((at, membership)) = self.replica.take_membership() {
             self.actions.push(NodeAction::Apply(ApplyJob::Membership(at, membership)));
         }
@@ -589,7 +589,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Delivers the state machine's response, unless the request has already timed out.
     fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
-        if let Some(Waiter::Host(waiter)) = self.waiters.remove(id) {
+        if let Some(Waiter::Driver(waiter)) = self.waiters.remove(id) {
             self.actions.push(NodeAction::Respond { id, waiter, at, reply });
         }
     }
@@ -608,7 +608,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         match (self.waiters.remove(id), answer) {
             (None, _) => {}
-            (Some(Waiter::Host(waiter)), answer) => {
+            (Some(Waiter::Driver(waiter)), answer) => {
                 self.actions.push(NodeAction::Answer { id, waiter, answer });
             }
             (Some(Waiter::Read(serve)), Answer::ReadReady { .. }) => self.submit_read(serve),
@@ -628,7 +628,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         let newest = self.replica.committed_membership();
         for (id, promoted) in self.promotions.settle(now, newest.as_ref()) {
-            let Some(Waiter::Host(waiter)) = self.waiters.remove(id) else { continue };
+            let Some(Waiter::Driver(waiter)) = self.waiters.remove(id) else { continue };
             self.actions.push(match promoted {
                 Promoted::Done(at, membership) => {
                     let answer = Answer::MembershipChanged { at, membership };
@@ -641,14 +641,14 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Queues a read for the state machine, or rejects it if the queue is full.
     fn submit_read(&mut self, serve: ReadFn<S>) {
-        let waiting = Arc::strong_count(&self.read_room) - 1;
+        let waiting = Arc::strong_count(&self.queued_reads) - 1;
         if self.settings.reads_max <= waiting {
             return serve(Err(ReadError::Rejected(Rejection::Busy)));
         }
-        let room = Arc::clone(&self.read_room);
+        let permit = Arc::clone(&self.queued_reads);
         self.actions.push(NodeAction::Apply(ApplyJob::Read(Box::new(move |machine| {
             serve(machine);
-            drop(room);
+            drop(permit);
         }))));
     }
 
@@ -676,9 +676,9 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Completes a graceful shutdown once another node is the leader or the deadline has passed.
     /// Stepping down is not enough, because the successor may need this node's vote.
     fn maybe_stop(&mut self, now: Timestamp) {
-        let is_handed_over =
+        let is_transferred =
             self.soft_state.leader.is_some_and(|leader| leader != self.replica.id());
-        if self.stop_at.is_some_and(|at| at <= now || is_handed_over) {
+        if self.stop_at.is_some_and(|at| at <= now || is_transferred) {
             self.fault.get_or_insert(Fault::Shutdown);
         }
         self.actions.extend(self.fault.take().map(NodeAction::Stop));

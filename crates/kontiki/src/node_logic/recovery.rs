@@ -162,8 +162,8 @@ fn membership_at(
     applied: Index,
     newest: Option<&SnapshotMeta>,
 ) -> Option<(EntryId, Arc<Membership>)> {
-    let is_whole = recovered.damaged.as_ref().is_none_or(|damaged| applied < *damaged.start());
-    if is_whole && recovered.log_start.index <= applied {
+    let is_intact = recovered.damaged.as_ref().is_none_or(|damaged| applied < *damaged.start());
+    if is_intact && recovered.log_start.index <= applied {
         return recovered.memberships.iter().rev().find(|(at, _)| at.index <= applied).cloned();
     }
     let here = newest.filter(|meta| meta.last.index == applied);

@@ -41,8 +41,8 @@ pub struct Replica {
     /// The leader known to the core.
     leader: Option<NodeId>,
     /// Last index dispatched to the state machine.
-    handed_index: Index,
-    /// Last index applied by the state machine. At most `handed_index`.
+    dispatched_index: Index,
+    /// Last index applied by the state machine. At most `dispatched_index`.
     applied_index: Index,
     /// A state change may have unblocked waiting requests.
     is_retry_due: bool,
@@ -87,7 +87,7 @@ impl Replica {
             answers: Vec::new(),
             lacks_membership: true,
             leader: None,
-            handed_index: applied_index,
+            dispatched_index: applied_index,
             applied_index,
             is_retry_due: false,
             retry_at: None,
@@ -269,14 +269,14 @@ impl Replica {
         if !self.lacks_membership {
             return None;
         }
-        let found = self.core.committed_membership(self.handed_index);
+        let found = self.core.committed_membership(self.dispatched_index);
         self.lacks_membership = found.is_none();
         found
     }
 
     /// The latest committed membership dispatched to the state machine, if known.
     pub(crate) fn committed_membership(&self) -> Option<(EntryId, Arc<Membership>)> {
-        self.core.committed_membership(self.handed_index)
+        self.core.committed_membership(self.dispatched_index)
     }
 
     /// See [`RaftCore::is_stuck`].
@@ -370,9 +370,9 @@ impl Replica {
 
     fn on_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         assert!(
-            upto <= self.handed_index,
+            upto <= self.dispatched_index,
             "applied index {upto} exceeds the dispatched index {}",
-            self.handed_index
+            self.dispatched_index
         );
         self.applied_index = self.applied_index.max(upto);
         self.requests.on_applied(self.applied_index, &mut self.answers);
@@ -454,7 +454,7 @@ impl Replica {
     fn on_proposal_outcome(&mut self, outcome: ProposalOutcome) {
         let (requests, answers) = (&mut self.requests, &mut self.answers);
         match outcome {
-            ProposalOutcome::Appended { id, at } if at.index <= self.handed_index => {
+            ProposalOutcome::Appended { id, at } if at.index <= self.dispatched_index => {
                 // The entry arrived before the leader's reply.
                 let id = RequestId(id.get());
                 match self.core.term_at(at.index) {
@@ -506,11 +506,11 @@ impl Replica {
             }
         };
         assert!(
-            first == self.handed_index.next() && first <= last,
+            first == self.dispatched_index.next() && first <= last,
             "entries must be applied once and in order: {first} to {last} after {}",
-            self.handed_index
+            self.dispatched_index
         );
-        self.handed_index = last;
+        self.dispatched_index = last;
         let (core, answers) = (&self.core, &mut self.answers);
         let mut waiters = self.requests.settle((first, last), |at| core.term_at(at), answers);
         if let Apply::Entries(entries) = &what {
@@ -525,12 +525,12 @@ impl Replica {
     /// A snapshot skips the entries up to `meta.last`, so they produce no responses (pitfall M19).
     fn on_apply_snapshot(&mut self, meta: &SnapshotMeta) {
         assert!(
-            self.handed_index < meta.last.index,
+            self.dispatched_index < meta.last.index,
             "a snapshot must be newer than the applied index: {} after {}",
             meta.last,
-            self.handed_index
+            self.dispatched_index
         );
-        self.handed_index = meta.last.index;
+        self.dispatched_index = meta.last.index;
         self.requests.skip(meta.last, &mut self.answers);
         self.settle_changes();
         self.is_retry_due |= self.requests.has_waiting();
@@ -540,7 +540,7 @@ impl Replica {
     fn settle_changes(&mut self) {
         if self.requests.has_changing() {
             let committed =
-                self.core.memberships().take_while(|(at, _)| at.index <= self.handed_index);
+                self.core.memberships().take_while(|(at, _)| at.index <= self.dispatched_index);
             for (at, membership) in committed {
                 self.requests.on_membership(at, membership, &mut self.answers);
             }

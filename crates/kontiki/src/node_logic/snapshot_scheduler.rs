@@ -50,7 +50,7 @@ pub(super) struct SnapshotScheduler<R> {
     not_before: Timestamp,
     wanted: Vec<Wanted>,
     /// Pending manual requests, each with the index that its snapshot must cover.
-    asked: Vec<(Index, R)>,
+    requests: Vec<(Index, R)>,
     orders: Vec<SnapshotOrder<R>>,
     /// The latest snapshot received from a leader. It becomes usable once the state machine has
     /// reached its last entry.
@@ -84,7 +84,7 @@ impl<R> SnapshotScheduler<R> {
             applied_index,
             not_before: Timestamp(0),
             wanted: Vec::new(),
-            asked: Vec::new(),
+            requests: Vec::new(),
             orders: Vec::new(),
             received: None,
             unsettled: Vec::new(),
@@ -181,7 +181,7 @@ impl<R> SnapshotScheduler<R> {
     }
 
     /// Handles a manual request for a snapshot of the applied state.
-    pub(super) fn ask(&mut self, reply: R) {
+    pub(super) fn request(&mut self, reply: R) {
         self.take_received();
         match &self.newest {
             Some(meta) if self.applied_index <= meta.last.index => {
@@ -194,7 +194,7 @@ impl<R> SnapshotScheduler<R> {
                 self.orders.push(SnapshotOrder::Answer { reply, result });
             }
             _ if self.can_save => {
-                self.asked.push((self.applied_index, reply));
+                self.requests.push((self.applied_index, reply));
                 self.take();
             }
             _ => {
@@ -227,7 +227,7 @@ impl<R> SnapshotScheduler<R> {
                 // The entries applied in the meantime may have reached the threshold. Check now,
                 // because no further entries may arrive to trigger the check.
                 let is_due = self.after_bytes.is_some_and(|after| after <= self.applied_bytes);
-                if is_due || !self.wanted.is_empty() || !self.asked.is_empty() {
+                if is_due || !self.wanted.is_empty() || !self.requests.is_empty() {
                     self.take();
                 }
             }
@@ -238,7 +238,7 @@ impl<R> SnapshotScheduler<R> {
                     let Wanted { to, session, .. } = wanted;
                     SnapshotOrder::NotSent { to, session }
                 }));
-                self.orders.extend(self.asked.drain(..).map(|(_, reply)| {
+                self.orders.extend(self.requests.drain(..).map(|(_, reply)| {
                     let result = Err(SnapshotError::Failed(Arc::clone(&error)));
                     SnapshotOrder::Answer { reply, result }
                 }));
@@ -257,11 +257,11 @@ impl<R> SnapshotScheduler<R> {
             }
             !is_enough
         });
-        for (index, reply) in std::mem::take(&mut self.asked) {
+        for (index, reply) in std::mem::take(&mut self.requests) {
             if index <= last.index {
                 self.orders.push(SnapshotOrder::Answer { reply, result: Ok(meta.clone()) });
             } else {
-                self.asked.push((index, reply));
+                self.requests.push((index, reply));
             }
         }
     }
@@ -341,7 +341,7 @@ mod tests {
         let now = Timestamp(0);
         scheduler.on_applied(now, Index(5), 0);
         let (reply, mut answer) = oneshot::channel();
-        assert!(matches!(orders(&mut scheduler, |it| it.ask(reply))[..], [Order::Take]));
+        assert!(matches!(orders(&mut scheduler, |it| it.request(reply))[..], [Order::Take]));
         scheduler.on_applied(now, Index(8), 0);
         let (to, session) = FOLLOWER;
         assert!(orders(&mut scheduler, |it| it.send(to, session, Index(8))).is_empty());
@@ -363,9 +363,9 @@ mod tests {
             [Order::Take]
         ));
         let (reply, _answer) = oneshot::channel();
-        assert!(orders(&mut scheduler, |it| it.ask(reply)).is_empty());
-        let told = orders(&mut scheduler, |it| it.on_written(now, Err(io::Error::other("full"))));
-        assert!(matches!(told[..], [Order::NotSent { .. }, Order::Answer { .. }]), "{told:?}");
+        assert!(orders(&mut scheduler, |it| it.request(reply)).is_empty());
+        let issued = orders(&mut scheduler, |it| it.on_written(now, Err(io::Error::other("full"))));
+        assert!(matches!(issued[..], [Order::NotSent { .. }, Order::Answer { .. }]), "{issued:?}");
         assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(6), 500)).is_empty());
         let later = now + RETRY;
         assert!(matches!(
@@ -407,12 +407,12 @@ mod tests {
         let mut scheduler = SnapshotScheduler::new(false, Some(1), None, Index(9));
         assert!(orders(&mut scheduler, |it| it.on_applied(Timestamp(0), Index(10), 99)).is_empty());
         let (to, session) = FOLLOWER;
-        let told = orders(&mut scheduler, |it| it.send(to, session, Index(1)));
-        assert!(matches!(told[..], [Order::NotSent { .. }]), "{told:?}");
+        let issued = orders(&mut scheduler, |it| it.send(to, session, Index(1)));
+        assert!(matches!(issued[..], [Order::NotSent { .. }]), "{issued:?}");
         let (reply, _answer) = oneshot::channel();
-        let told = orders(&mut scheduler, |it| it.ask(reply));
+        let issued = orders(&mut scheduler, |it| it.request(reply));
         assert!(matches!(
-            told[..],
+            issued[..],
             [Order::Answer { result: Err(SnapshotError::Unsupported), .. }]
         ));
     }

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 /// Far longer than any step takes, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 /// A list of the applied commands. The response is the length of the list.
 #[derive(Debug, Default)]
@@ -119,7 +119,7 @@ pub(crate) async fn eventually<T, F>(what: &str, mut attempt: impl FnMut() -> F)
 where
     F: Future<Output = Option<T>>,
 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_LIMIT;
     loop {
         if let Some(value) = attempt().await {
             return value;

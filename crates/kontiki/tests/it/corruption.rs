@@ -11,7 +11,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, PATIENCE, eventually, free_address, leader, quick, small_log},
+    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     faults::Durable,
 };
 
@@ -39,7 +39,7 @@ async fn a_sole_member_does_not_wait_for_removed_peers() {
     let (to, context) = ((*address).into(), Bytes::new());
     let add = Change::AddLearner { address: to, context, auto_promote: true };
     let (added, second) = tokio::join!(
-        node.change_membership_and_wait(ChangeSet::one(add), PATIENCE),
+        node.change_membership_and_wait(ChangeSet::one(add), WAIT_LIMIT),
         Raft::joiner(List::default())
             .data_dir(cluster.dir.path().join("second"))
             .listen(&address)
@@ -107,9 +107,9 @@ async fn a_snapshot_after_a_repair_has_the_applied_membership() {
 
 /// A persistent state machine that records the size of each membership that it is notified of.
 #[derive(Clone, Default)]
-struct Told(Durable, Arc<Mutex<Vec<usize>>>);
+struct MembershipRecorder(Durable, Arc<Mutex<Vec<usize>>>);
 
-impl StateMachine for Told {
+impl StateMachine for MembershipRecorder {
     type Response = usize;
     type Snapshot = Vec<u8>;
 
@@ -143,7 +143,7 @@ impl StateMachine for Told {
 #[tokio::test]
 async fn the_membership_is_unknown_until_a_corrupt_log_is_repaired() {
     let cluster = Cluster::new(3);
-    let machines: Vec<Told> = (0..3).map(|_| Told::default()).collect();
+    let machines: Vec<MembershipRecorder> = (0..3).map(|_| MembershipRecorder::default()).collect();
     let start = |id: u64| {
         let machine = machines[usize::try_from(id).unwrap() - 1].clone();
         Raft::builder(id, machine)
@@ -167,19 +167,19 @@ async fn the_membership_is_unknown_until_a_corrupt_log_is_repaired() {
         node.shutdown().await.unwrap();
     }
     flip(&cluster, 1, b"number 0010 of them");
-    let told = &machines[0].1;
-    told.lock().unwrap().clear();
+    let recorded = &machines[0].1;
+    recorded.lock().unwrap().clear();
 
     let first = start(1).await.unwrap();
     assert!(first.status().await.unwrap().damaged.is_some());
     let error = first.snapshot_now().await.unwrap_err();
     assert!(matches!(error, SnapshotError::Failed(_)), "{error:?}");
-    assert_eq!(*told.lock().unwrap(), []);
+    assert_eq!(*recorded.lock().unwrap(), []);
 
     let _second = start(2).await.unwrap();
     let _third = start(3).await.unwrap();
     is_repaired(&first).await;
-    eventually("it is told", || async { told.lock().unwrap().first().copied() }).await;
-    assert_eq!(told.lock().unwrap()[0], 4);
+    eventually("it is told", || async { recorded.lock().unwrap().first().copied() }).await;
+    assert_eq!(recorded.lock().unwrap()[0], 4);
     assert_eq!(first.snapshot_now().await.unwrap().membership.members.len(), 4);
 }

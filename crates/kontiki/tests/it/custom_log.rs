@@ -7,7 +7,7 @@ use kontiki::{
     LogStore, MemoryLog, OpenedLog, Raft, testing::Cluster,
 };
 
-use crate::common::{List, PATIENCE, quick};
+use crate::common::{List, WAIT_LIMIT, quick};
 
 /// Implements only the required method.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ async fn a_memory_log_is_purged_without_a_data_directory() {
     }
     let mut status = cluster.node(1).watch_status().await.unwrap();
     let purged = status.wait_for(|it| 0 < it.log_start.index.get());
-    tokio::time::timeout(PATIENCE, purged).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_LIMIT, purged).await.unwrap().unwrap();
     cluster.restart(1).await;
     assert_eq!(cluster.node(1).read(|list| list.0.len()).await.unwrap(), 10);
 }

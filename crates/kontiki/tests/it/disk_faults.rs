@@ -15,7 +15,7 @@ use kontiki::{
     Role,
 };
 
-use crate::common::{Cluster, List, PATIENCE, eventually, leader};
+use crate::common::{Cluster, List, WAIT_LIMIT, eventually, leader};
 
 /// The real disk, except that no file can be created or extended while it is marked as full.
 #[derive(Clone, Debug, Default)]
@@ -337,7 +337,7 @@ async fn a_node_stops_if_its_peers_have_lost_committed_entries() {
         shut_down(others).await;
     };
     let node = cluster.start(1).await;
-    let fault = tokio::time::timeout(PATIENCE, node.stopped()).await.expect("the node stops");
+    let fault = tokio::time::timeout(WAIT_LIMIT, node.stopped()).await.expect("the node stops");
     assert!(matches!(fault, Fault::Contradicted { .. }), "{fault}");
     assert!(fault.to_string().contains("back up its data directory first"), "{fault}");
 }

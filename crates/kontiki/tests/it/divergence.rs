@@ -18,7 +18,7 @@ use kontiki_raft::Apply;
 
 use tokio::time::timeout;
 
-use crate::common::{Cluster, PATIENCE, eventually, quick, small_log};
+use crate::common::{Cluster, WAIT_LIMIT, eventually, quick, small_log};
 
 /// Sums the lengths of all applied commands. Skips one command on request.
 #[derive(Clone, Debug, Default)]
@@ -84,7 +84,7 @@ async fn a_diverged_node_stops_and_is_resynchronized() {
     nodes[2].snapshot_now().await.unwrap();
 
     let third = nodes.pop().unwrap();
-    let fault = timeout(PATIENCE, third.stopped()).await.expect("n3 detects the divergence");
+    let fault = timeout(WAIT_LIMIT, third.stopped()).await.expect("n3 detects the divergence");
     assert!(matches!(fault, Fault::Diverged { .. }), "{fault:?}");
     let third = start(&cluster, 3, Length::default()).await;
     assert_eq!(third.read(|length| length.0).await.unwrap(), 6);

@@ -8,7 +8,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, PATIENCE, eventually, free_address, leader, quick},
+    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick},
     faults::Durable,
 };
 
@@ -71,7 +71,7 @@ async fn session_limits_are_fixed_at_bootstrap() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let node = with_sessions(&cluster, 1).session_limits(limits).start().await.unwrap();
-    let first = node.session_within(PATIENCE).await.unwrap();
+    let first = node.session_within(WAIT_LIMIT).await.unwrap();
     let second = node.session().await.unwrap();
     let expired = first.propose("x").await;
     assert!(matches!(expired, Err(SessionError::Expired)), "{expired:?}");
@@ -91,7 +91,7 @@ async fn a_joiner_uses_the_clusters_session_limits() {
     let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
     let with_limits = with_sessions(&cluster, 1).session_limits(limits).compaction(compaction);
     let node = with_limits.start().await.unwrap();
-    let expired = node.session_within(PATIENCE).await.unwrap();
+    let expired = node.session_within(WAIT_LIMIT).await.unwrap();
     for (name, others) in [("second", SessionLimits::default()), ("third", LARGE)] {
         let address = free_address();
         let (to, context) = ((*address).into(), Bytes::new());
@@ -105,7 +105,7 @@ async fn a_joiner_uses_the_clusters_session_limits() {
             .session_limits(others)
             .tune(quick);
         let joined = joiner.start().await.unwrap();
-        let newest = joined.session_within(PATIENCE).await.unwrap();
+        let newest = joined.session_within(WAIT_LIMIT).await.unwrap();
         for through in [&node, &joined] {
             let refused = expired.through(through.clone()).propose("x").await;
             assert!(matches!(refused, Err(SessionError::Expired)), "{name}: {refused:?}");

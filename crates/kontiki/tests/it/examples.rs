@@ -8,7 +8,7 @@ use std::{
     sync::mpsc,
 };
 
-use crate::common::{PATIENCE, free_port};
+use crate::common::{WAIT_LIMIT, free_port};
 
 /// A process that is killed when this is dropped.
 struct Killed(Child);
@@ -59,7 +59,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
         let restarted = nodes[victim - 1].as_ref().unwrap().0.id();
         let mut is_serving = false;
         while !is_serving {
-            let (id, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+            let (id, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             leader = if line.starts_with("leading") { id } else { leader };
             is_serving = pid == restarted && line.starts_with("submitted");
             lines.push(line);
@@ -69,7 +69,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
     let auditors = [1, 2, 3].map(|id| start(id, "audit"));
     let mut stored = Vec::new();
     while stored.last().is_none_or(|line| line != "end of audit") {
-        let (_, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+        let (_, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
         if pid == auditors[0].as_ref().unwrap().0.id() { &mut stored } else { &mut lines }
             .push(line);
     }
@@ -116,7 +116,7 @@ fn the_counter_survives_kill_9_of_any_node() {
         nodes[at] = start(victim);
         // The restarted node continues from the cluster's count, which shows that it has caught up.
         last = loop {
-            let (id, count) = printed.recv_timeout(PATIENCE).unwrap();
+            let (id, count) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             if id == victim && last < count {
                 break count;
             }

@@ -30,18 +30,18 @@ pub(crate) struct Flight {
 }
 
 #[derive(Debug)]
-pub(crate) struct World {
+pub(crate) struct Harness {
     pub(crate) now: Timestamp,
-    pub(crate) nodes: Vec<Host>,
+    pub(crate) nodes: Vec<TestNode>,
     pub(crate) flights: VecDeque<Flight>,
     /// The partitioned nodes.
-    pub(crate) cut: BTreeSet<NodeId>,
+    pub(crate) partitioned: BTreeSet<NodeId>,
     genesis: Arc<Membership>,
     next_request: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Host {
+pub(crate) struct TestNode {
     pub(crate) replica: Replica,
     config: Config,
     hard_state: HardState,
@@ -62,7 +62,7 @@ pub(crate) struct Host {
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(1000);
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 
-impl World {
+impl Harness {
     pub(crate) fn new(count: u64) -> Self {
         Self::tuned(count, |_| {})
     }
@@ -81,7 +81,7 @@ impl World {
                 is_pristine: true,
                 ..Recovered::default()
             };
-            Host {
+            TestNode {
                 replica: Replica::new(config.clone(), recovered, now)
                     .expect("the configuration is valid"),
                 config,
@@ -97,64 +97,64 @@ impl World {
             }
         });
         let nodes = nodes.collect();
-        let (flights, cut) = (VecDeque::new(), BTreeSet::new());
-        let mut world = Self { now, nodes, flights, cut, genesis, next_request: 0 };
-        world.keep_responses();
-        world
+        let (flights, partitioned) = (VecDeque::new(), BTreeSet::new());
+        let mut harness = Self { now, nodes, flights, partitioned, genesis, next_request: 0 };
+        harness.keep_responses();
+        harness
     }
 
     /// Creates nodes whose drivers do not cache unclaimed responses.
     pub(crate) fn forgetful(count: u64) -> Self {
-        let mut world = Self::new(count);
-        for host in &mut world.nodes {
-            host.keeps_responses = false;
+        let mut harness = Self::new(count);
+        for node in &mut harness.nodes {
+            node.keeps_responses = false;
         }
-        (1..=count).for_each(|id| world.restart(id));
-        world
+        (1..=count).for_each(|id| harness.restart(id));
+        harness
     }
 
     fn keep_responses(&mut self) {
-        for host in &mut self.nodes {
-            host.keeps_responses = true;
-            host.replica.keep_responses();
+        for node in &mut self.nodes {
+            node.keeps_responses = true;
+            node.replica.keep_responses();
         }
     }
 
-    pub(crate) fn host(&mut self, id: u64) -> &mut Host {
+    pub(crate) fn node(&mut self, id: u64) -> &mut TestNode {
         &mut self.nodes[usize::try_from(id - 1).expect("the ID fits in a usize")]
     }
 
     /// Restarts a node. Its log survives and its state is lost, as with an in-memory state machine.
     pub(crate) fn restart(&mut self, id: u64) {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
-        let host = self.host(id);
+        let node = self.node(id);
         let mut term_runs: Vec<EntryId> = Vec::new();
-        for entry in &host.log {
+        for entry in &node.log {
             if term_runs.last().is_none_or(|run| run.term != entry.id.term) {
                 term_runs.push(entry.id);
             }
         }
         let recovered = Recovered {
-            hard_state: host.hard_state,
+            hard_state: node.hard_state,
             term_runs,
-            last: host.log.last().map_or(EntryId::ZERO, |entry| entry.id),
+            last: node.log.last().map_or(EntryId::ZERO, |entry| entry.id),
             memberships: vec![(EntryId::ZERO, genesis)],
             applied: Index::ZERO,
             ..Recovered::default()
         };
-        host.replica = Replica::new(host.config.clone(), recovered, now)
+        node.replica = Replica::new(node.config.clone(), recovered, now)
             .expect("the recovered state is valid");
-        if host.keeps_responses {
-            host.replica.keep_responses();
+        if node.keeps_responses {
+            node.replica.keep_responses();
         }
-        host.unclaimed.clear();
-        host.writes.clear();
-        host.applies.clear();
+        node.unclaimed.clear();
+        node.writes.clear();
+        node.applies.clear();
     }
 
     pub(crate) fn handle(&mut self, id: u64, event: Event) {
         let now = self.now;
-        self.host(id).replica.handle(now, event);
+        self.node(id).replica.handle(now, event);
     }
 
     pub(crate) fn propose(
@@ -187,7 +187,7 @@ impl World {
 
     /// Returns all outcomes of a request.
     pub(crate) fn outcomes(&mut self, id: u64, request: RequestId) -> Vec<Outcome> {
-        self.host(id).outcomes.get(&request).cloned().unwrap_or_default()
+        self.node(id).outcomes.get(&request).cloned().unwrap_or_default()
     }
 
     /// Returns the only outcome of a request.
@@ -200,28 +200,28 @@ impl World {
     /// Polls a node and executes or queues its actions.
     pub(crate) fn poll(&mut self, id: u64) {
         let (now, mut actions) = (self.now, Vec::new());
-        self.host(id).replica.poll(now, &mut actions);
+        self.node(id).replica.poll(now, &mut actions);
         for action in actions {
             match action {
                 Action::Send(envelope) => self.send(id, envelope.to, envelope.message),
                 Action::SendStored { mut envelope, range, .. } => {
-                    let entries = self.host(id).stored(range.start().get(), range.end().get());
+                    let entries = self.node(id).stored(range.start().get(), range.end().get());
                     if let Body::AppendEntries(append) = &mut envelope.message.body {
                         append.entries = entries;
                     }
                     self.send(id, envelope.to, envelope.message);
                 }
-                Action::Write(write) => self.host(id).writes.push_back(write),
+                Action::Write(write) => self.node(id).writes.push_back(write),
                 Action::Apply { what, waiters } => {
-                    self.host(id).applies.push_back((what, waiters));
+                    self.node(id).applies.push_back((what, waiters));
                 }
                 Action::Answer { id: request, answer } => {
-                    let host = self.host(id);
+                    let node = self.node(id);
                     let outcome = match answer {
-                        Answer::Unknown { at: Some(at) } => host.claim(at),
+                        Answer::Unknown { at: Some(at) } => node.claim(at),
                         _ => None,
                     };
-                    let outcomes = host.outcomes.entry(request).or_default();
+                    let outcomes = node.outcomes.entry(request).or_default();
                     outcomes.push(outcome.unwrap_or(Outcome::Answer(answer)));
                 }
                 Action::Purge { .. }
@@ -242,7 +242,7 @@ impl World {
         let Flight { from, to, message } = flight;
         // Added members are never started.
         let is_there = to.get() <= self.count();
-        if is_there && !self.cut.contains(&from) && !self.cut.contains(&to) {
+        if is_there && !self.partitioned.contains(&from) && !self.partitioned.contains(&to) {
             self.handle(to.get(), Event::Message { from, message });
             self.poll(to.get());
         }
@@ -251,14 +251,14 @@ impl World {
     /// Completes a node's pending writes and applies.
     pub(crate) fn work(&mut self, id: u64) -> bool {
         let mut has_worked = false;
-        while let Some(write) = self.host(id).next_write() {
+        while let Some(write) = self.node(id).next_write() {
             let LogWrite { batch, ticket } = write;
-            self.host(id).write(batch);
+            self.node(id).write(batch);
             self.handle(id, Event::Persisted(ticket));
             self.poll(id);
             has_worked = true;
         }
-        while let Some(upto) = self.host(id).apply() {
+        while let Some(upto) = self.node(id).apply() {
             self.handle(id, Event::Applied { upto, durable: Index::ZERO });
             self.poll(id);
             has_worked = true;
@@ -309,9 +309,9 @@ impl World {
     pub(crate) fn elect(&mut self) -> u64 {
         for _ in 0..100 {
             let leads = |id: &u64| {
-                let host = &self.nodes[usize::try_from(*id - 1).expect("the ID fits in a usize")];
-                let soft_state = host.replica.status().soft_state;
-                soft_state.role == Role::Leader && !self.cut.contains(&NodeId(*id))
+                let node = &self.nodes[usize::try_from(*id - 1).expect("the ID fits in a usize")];
+                let soft_state = node.replica.status().soft_state;
+                soft_state.role == Role::Leader && !self.partitioned.contains(&NodeId(*id))
             };
             if let Some(leader) = (1..=self.count()).find(leads) {
                 self.run_for(3 * HEARTBEAT); // everyone hears of it, and its first entry commits
@@ -325,7 +325,7 @@ impl World {
     /// Returns the number of times that `command` occurs in a node's log.
     pub(crate) fn times_in_log(&mut self, id: u64, command: &Bytes) -> usize {
         let is_it = |entry: &&Entry| entry.payload == Payload::Command(command.clone());
-        self.host(id).log.iter().filter(is_it).count()
+        self.node(id).log.iter().filter(is_it).count()
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -333,7 +333,7 @@ impl World {
     }
 }
 
-impl Host {
+impl TestNode {
     fn next_write(&mut self) -> Option<LogWrite> {
         if self.is_disk_stalled { None } else { self.writes.pop_front() }
     }
@@ -341,8 +341,8 @@ impl Host {
     fn write(&mut self, batch: WriteBatch) {
         if let Some(SnapshotMeta { last, .. }) = batch.reset_to {
             // Entries that the snapshot covers are never read, so placeholders suffice.
-            let blank = |index| Entry::new(EntryId { index: Index(index), ..last }, Payload::Blank);
-            self.log = (1..=last.index.get()).map(blank).collect();
+            let noop = |index| Entry::new(EntryId { index: Index(index), ..last }, Payload::Blank);
+            self.log = (1..=last.index.get()).map(noop).collect();
         }
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         for entry in batch.entries {

@@ -204,8 +204,8 @@ async fn hosts_ignore_foreign_protocols_and_other_deployments() {
     let cluster = Hosts::new(3);
     let first = cluster.builder(1).request_timeout(std::time::Duration::from_millis(500));
     let first = first.start().await.unwrap();
-    let mut stranger = TcpStream::connect(&cluster.addresses[0]).await.unwrap();
-    stranger.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let mut http_client = TcpStream::connect(&cluster.addresses[0]).await.unwrap();
+    http_client.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     let _other = cluster.builder(2).cluster_token("other").start().await.unwrap();
     let _third = cluster.builder(3).start().await.unwrap();
     let peers = eventually("host 3 is known", || async {

@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use kontiki::{NodeId, ProposeError, ReadError, Rejection, testing::Cluster};
 use tokio::time::timeout;
 
-use crate::common::{List, PATIENCE};
+use crate::common::{List, WAIT_LIMIT};
 
 async fn is_pending(future: impl Future) -> bool {
     timeout(Duration::ZERO, future).await.is_err()
@@ -80,7 +80,7 @@ async fn wait_for_sees_current_and_later_states_but_no_replayed_ones() {
     for command in ["first", "second"] {
         leader.propose(command).await.unwrap();
     }
-    assert_eq!(timeout(PATIENCE, waiting).await.unwrap().unwrap().unwrap(), b"second");
+    assert_eq!(timeout(WAIT_LIMIT, waiting).await.unwrap().unwrap().unwrap(), b"second");
 
     cluster.restart(id % 3 + 1).await;
     assert_eq!(cluster.node(id % 3 + 1).wait_for(|list| Some(list.0.len())).await.unwrap(), 2);
@@ -113,6 +113,6 @@ async fn waiting_fails_on_a_removed_node() {
             leader.change_membership(remove)
         )
     };
-    let (leadership, waited, removed) = timeout(PATIENCE, all).await.unwrap();
+    let (leadership, waited, removed) = timeout(WAIT_LIMIT, all).await.unwrap();
     assert!(leadership.is_err() && waited.is_err() && removed.is_ok());
 }

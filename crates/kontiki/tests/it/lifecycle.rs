@@ -12,7 +12,7 @@ use kontiki::{
 };
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::common::{Cluster, PATIENCE, eventually, leader, small_log};
+use crate::common::{Cluster, WAIT_LIMIT, eventually, leader, small_log};
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -167,7 +167,7 @@ async fn a_leader_transfers_leadership_on_shutdown() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let patient = |config: &mut kontiki::Config| config.election_timeout = 20 * PATIENCE;
+        let patient = |config: &mut kontiki::Config| config.election_timeout = 20 * WAIT_LIMIT;
         nodes.push(cluster.builder(id).tune(patient).start().await.unwrap());
     }
     nodes[1].campaign().unwrap();
@@ -184,7 +184,7 @@ async fn a_leader_transfers_leadership_on_shutdown() {
     let start = Instant::now();
     old.shutdown().await.unwrap();
     leader(&nodes).await;
-    assert!(start.elapsed() < PATIENCE);
+    assert!(start.elapsed() < WAIT_LIMIT);
 }
 
 #[tokio::test]
@@ -201,7 +201,7 @@ async fn leadership_can_be_watched_and_transferred() {
     assert!(matches!(follower, Err(TransferError::NotLeader { .. })), "{follower:?}");
     assert_eq!(nodes[old].transfer_leadership(Some(id)).await.unwrap(), id);
     let leads = watch.wait_for(|state| state.role == Role::Leader);
-    let state = *tokio::time::timeout(PATIENCE, leads).await.unwrap().unwrap();
+    let state = *tokio::time::timeout(WAIT_LIMIT, leads).await.unwrap().unwrap();
     assert_eq!(state.leader, Some(id));
     nodes[old].propose("forwarded now").await.unwrap();
 }
@@ -353,7 +353,7 @@ fn the_state_machine_is_dropped_on_the_apply_thread_however_the_node_ends() {
                     assert_eq!(node.shutdown().await.is_err(), has_failed);
                 }
             });
-            let thread = dropped.recv_timeout(PATIENCE).unwrap();
+            let thread = dropped.recv_timeout(WAIT_LIMIT).unwrap();
             assert_eq!(thread, "kontiki-n1-apply", "{end}, brief: {is_brief}");
         }
     }

@@ -8,7 +8,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, PATIENCE, eventually, free_address, leader, quick, small_log},
+    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     corruption::{flip, is_repaired},
 };
 
@@ -235,7 +235,7 @@ async fn change_membership_and_wait_completes_a_replacement() {
         let peers: Vec<String> = members.members.iter().map(|it| it.address.to_string()).collect();
         let name = format!("new{number}");
         let (membership, new) = tokio::join!(
-            asked.change_membership_and_wait(ChangeSet::one(replace), PATIENCE),
+            asked.change_membership_and_wait(ChangeSet::one(replace), WAIT_LIMIT),
             join(&cluster, &name, &address, &peers),
         );
         let membership = membership.unwrap();
@@ -262,9 +262,9 @@ async fn a_replacement_that_never_starts_returns_unfinished() {
 
     // The request does not wait for a learner without automatic promotion, or for a removed member.
     let by_hand = learner(&free_address(), false);
-    node.change_membership_and_wait(by_hand, PATIENCE).await.unwrap();
+    node.change_membership_and_wait(by_hand, WAIT_LIMIT).await.unwrap();
     let remove = ChangeSet::one(Change::Remove(id));
-    node.change_membership_and_wait(remove, PATIENCE).await.unwrap();
+    node.change_membership_and_wait(remove, WAIT_LIMIT).await.unwrap();
 }
 
 /// Pitfall M6: the removed leader steps down, and the remaining members elect a new one.

@@ -21,12 +21,12 @@ const SETTINGS: NodeSettings = NodeSettings {
 };
 
 /// The only node of a cluster.
-struct Alone {
+struct SingleNode {
     node: Node<List, &'static str>,
     now: Timestamp,
 }
 
-impl Alone {
+impl SingleNode {
     /// Creates a node and makes it the leader.
     fn new() -> Self {
         let now = Timestamp(1_000_000);
@@ -40,14 +40,14 @@ impl Alone {
         let position =
             Position { applied: EntryId::ZERO, membership: Some(membership), has_state: true };
         let start = Start { position, is_in_memory: true, newest: None };
-        let mut alone = Self { node: Node::new(replica, start, SETTINGS, now), now };
-        while alone.node.status().soft_state.role != Role::Leader {
-            alone.now = alone.now.max(alone.node.next_deadline().unwrap());
-            alone.poll();
+        let mut single = Self { node: Node::new(replica, start, SETTINGS, now), now };
+        while single.node.status().soft_state.role != Role::Leader {
+            single.now = single.now.max(single.node.next_deadline().unwrap());
+            single.poll();
         }
-        let applied = alone.node.status().commit_index;
-        alone.apply(applied, Vec::new());
-        alone
+        let applied = single.node.status().commit_index;
+        single.apply(applied, Vec::new());
+        single
     }
 
     fn propose(&mut self) -> RequestId {
@@ -87,68 +87,68 @@ impl Alone {
 /// The state machine responds after the request has timed out.
 #[test]
 fn a_request_completes_once_even_if_the_state_machine_is_late() {
-    let mut alone = Alone::new();
-    let id = alone.propose();
-    let actions = alone.poll();
+    let mut single = SingleNode::new();
+    let id = single.propose();
+    let actions = single.poll();
     let is_handed = |action: &NodeAction<_, _>| {
         matches!(action, NodeAction::Apply(ApplyJob::Apply { waiters, .. })
             if waiters.iter().any(|(_, waiter)| *waiter == id))
     };
     assert!(actions.iter().any(is_handed));
-    let at = alone.node.status().last;
+    let at = single.node.status().last;
 
-    alone.now = alone.now + SETTINGS.request_timeout;
-    let answers = alone.poll();
+    single.now = single.now + SETTINGS.request_timeout;
+    let answers = single.poll();
     let is_unknown = |action: &NodeAction<_, _>| {
         matches!(action, NodeAction::Answer { waiter: "client", answer: Answer::Unknown { at: Some(told) }, .. }
             if *told == at)
     };
     assert!(answers.iter().any(is_unknown));
-    alone.apply(at.index, vec![(id, at, Reply::Response(1))]);
+    single.apply(at.index, vec![(id, at, Reply::Response(1))]);
     let is_answer = |action: &NodeAction<_, _>| matches!(action, NodeAction::Respond { .. });
-    assert!(!alone.poll().iter().any(is_answer), "the request has already completed");
+    assert!(!single.poll().iter().any(is_answer), "the request has already completed");
 }
 
 /// With a limit of one read, the next read is rejected until the first is served.
 #[test]
 fn queued_reads_are_bounded() {
-    let mut alone = Alone::new();
+    let mut single = SingleNode::new();
     let (tell, told) = mpsc::channel();
-    let read = |alone: &mut Alone| {
+    let read = |single: &mut SingleNode| {
         let tell = tell.clone();
         let serve = move |machine: Result<&List, ReadError>| {
             tell.send(machine.map(|list| list.0.len())).unwrap();
         };
-        alone.node.read(alone.now, ReadMode::ReadIndex, Box::new(serve));
+        single.node.read(single.now, ReadMode::ReadIndex, Box::new(serve));
         let is_read =
             |action: &mut NodeAction<_, _>| matches!(action, NodeAction::Apply(ApplyJob::Read(_)));
-        alone.poll().extract_if(.., is_read).next()
+        single.poll().extract_if(.., is_read).next()
     };
-    let first = read(&mut alone).unwrap();
-    assert!(read(&mut alone).is_none());
+    let first = read(&mut single).unwrap();
+    assert!(read(&mut single).is_none());
     assert!(matches!(told.try_recv(), Ok(Err(ReadError::Rejected(Rejection::Busy)))));
     let NodeAction::Apply(ApplyJob::Read(serve)) = first else { panic!("expected a read job") };
     serve(Ok(&List::default()));
     assert!(matches!(told.try_recv(), Ok(Ok(0))));
-    assert!(read(&mut alone).is_some());
+    assert!(read(&mut single).is_some());
 }
 
 /// A snapshot arrives from a leader, and the node reaches its last entry by applying the log. The
 /// node can then use it like one of its own.
 #[test]
 fn a_received_snapshot_is_reused_once_the_log_reaches_it() {
-    let mut alone = Alone::new();
-    let membership = Arc::new(alone.node.status().membership.clone());
-    alone.propose();
-    alone.poll();
-    let meta = SnapshotMeta { last: alone.node.status().last, membership };
+    let mut single = SingleNode::new();
+    let membership = Arc::new(single.node.status().membership.clone());
+    single.propose();
+    single.poll();
+    let meta = SnapshotMeta { last: single.node.status().last, membership };
     let event = Event::SnapshotReceived { from: NodeId(2), meta: meta.clone() };
-    alone.node.handle(alone.now, event);
-    alone.apply(meta.last.index, Vec::new());
-    alone.node.save("operator");
+    single.node.handle(single.now, event);
+    single.apply(meta.last.index, Vec::new());
+    single.node.save("operator");
     let is_it = |action: &NodeAction<_, _>| {
         matches!(action, NodeAction::SnapshotMade { waiter: "operator", result: Ok(made) }
             if *made == meta)
     };
-    assert!(alone.poll().iter().any(is_it), "no new snapshot is created");
+    assert!(single.poll().iter().any(is_it), "no new snapshot is created");
 }

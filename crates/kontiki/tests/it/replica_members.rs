@@ -7,21 +7,21 @@ use kontiki::{
     Rejection, RequestId, SnapshotMeta,
 };
 
-use crate::harness::{ELECTION_TIMEOUT, HEARTBEAT, Outcome, World};
+use crate::harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome};
 
 const LONG: Duration = Duration::from_secs(60);
 
 fn change(
-    world: &mut World,
+    harness: &mut Harness,
     id: u64,
     number: u64,
     change: Change,
     patience: Duration,
 ) -> RequestId {
     let request = RequestId(1_000_000 + number);
-    let (change, deadline) = (ChangeSet::one(change), world.now + patience);
-    world.handle(id, Event::ChangeMembership { id: request, change, deadline });
-    world.poll(id);
+    let (change, deadline) = (ChangeSet::one(change), harness.now + patience);
+    harness.handle(id, Event::ChangeMembership { id: request, change, deadline });
+    harness.poll(id);
     request
 }
 
@@ -42,16 +42,16 @@ fn learner(address: &str) -> Change {
 /// Pitfall M1: the request completes with the final step of the change, on any node.
 #[test]
 fn a_change_completes_when_its_last_step_is_committed() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let follower = leader % 3 + 1;
     for (number, id) in (0..).zip([leader, follower]) {
         let other = NodeId((follower % 3) + 1);
         let what = if number == 0 { Change::Demote(other) } else { Change::Promote(other) };
-        let request = change(&mut world, id, number, what, LONG);
-        assert_eq!(world.outcomes(id, request), [], "the change is not committed yet");
-        world.run_for(5 * HEARTBEAT);
-        let (at, membership) = changed(world.outcome(id, request));
+        let request = change(&mut harness, id, number, what, LONG);
+        assert_eq!(harness.outcomes(id, request), [], "the change is not committed yet");
+        harness.run_for(5 * HEARTBEAT);
+        let (at, membership) = changed(harness.outcome(id, request));
         assert!(!membership.is_joint(), "the joint membership is only an intermediate step");
         assert_ne!(at, EntryId::ZERO);
         let is_voter = membership.member(other).unwrap().role == MemberRole::Voter;
@@ -61,40 +61,40 @@ fn a_change_completes_when_its_last_step_is_committed() {
 
 #[test]
 fn concurrent_changes_run_sequentially() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let requests: Vec<RequestId> = (0..4)
-        .map(|number| change(&mut world, leader, number, learner(&format!("new{number}")), LONG))
+        .map(|number| change(&mut harness, leader, number, learner(&format!("new{number}")), LONG))
         .collect();
-    world.run_for(10 * HEARTBEAT);
+    harness.run_for(10 * HEARTBEAT);
     let mut ids: Vec<EntryId> =
-        requests.iter().map(|request| changed(world.outcome(leader, *request)).0).collect();
+        requests.iter().map(|request| changed(harness.outcome(leader, *request)).0).collect();
     ids.sort_unstable_by_key(|id| id.index);
     ids.dedup();
     assert_eq!(ids.len(), 4, "each change has its own entry");
-    let members = world.host(leader).replica.status().membership.members.len();
+    let members = harness.node(leader).replica.status().membership.members.len();
     assert_eq!(members, 7);
 }
 
 #[test]
 fn an_invalid_change_is_rejected_immediately() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let nobody = NodeId(99);
-    let request = change(&mut world, leader, 0, Change::Remove(nobody), LONG);
-    world.settle();
+    let request = change(&mut harness, leader, 0, Change::Remove(nobody), LONG);
+    harness.settle();
     let why = Rejection::InvalidChange(ChangeError::NoSuchMember(nobody));
-    assert_eq!(world.outcome(leader, request), Outcome::Answer(Answer::Rejected(why)));
+    assert_eq!(harness.outcome(leader, request), Outcome::Answer(Answer::Rejected(why)));
 }
 
 #[test]
 fn a_change_that_times_out_has_an_unknown_outcome() {
-    let mut world = World::new(3);
-    let leader = world.elect();
-    world.cut.insert(NodeId(leader));
-    let request = change(&mut world, leader, 0, learner("new"), ELECTION_TIMEOUT / 2);
-    world.run_for(ELECTION_TIMEOUT);
-    let outcome = world.outcome(leader, request);
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
+    harness.partitioned.insert(NodeId(leader));
+    let request = change(&mut harness, leader, 0, learner("new"), ELECTION_TIMEOUT / 2);
+    harness.run_for(ELECTION_TIMEOUT);
+    let outcome = harness.outcome(leader, request);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
@@ -102,92 +102,92 @@ fn a_change_that_times_out_has_an_unknown_outcome() {
 /// is known.
 #[test]
 fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
-    let mut world = World::new(3);
-    let old = world.elect();
-    world.cut.insert(NodeId(old));
-    let lost = world.propose(old, "in the way", LONG);
-    let superseded = world.propose(old, "at the end", LONG);
-    world.settle();
-    let appended = world.host(old).log.last().unwrap().id;
-    let new = world.elect();
+    let mut harness = Harness::new(3);
+    let old = harness.elect();
+    harness.partitioned.insert(NodeId(old));
+    let lost = harness.propose(old, "in the way", LONG);
+    let superseded = harness.propose(old, "at the end", LONG);
+    harness.settle();
+    let appended = harness.node(old).log.last().unwrap().id;
+    let new = harness.elect();
     assert_ne!(old, new);
     // The other nodes commit entries at both indexes.
-    while world.host(new).log.last().unwrap().id.index < appended.index {
-        world.propose(new, "instead", LONG);
-        world.settle();
+    while harness.node(new).log.last().unwrap().id.index < appended.index {
+        harness.propose(new, "instead", LONG);
+        harness.settle();
     }
     let at = usize::try_from(appended.index.get() - 1).unwrap();
-    let last = world.host(new).log[at].id;
-    let membership = world.host(new).replica.status().membership.clone().into();
+    let last = harness.node(new).log[at].id;
+    let membership = harness.node(new).replica.status().membership.clone().into();
     let meta = SnapshotMeta { last, membership };
-    world.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });
-    world.poll(old);
-    world.settle();
-    let outcome = world.outcome(old, lost);
+    harness.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });
+    harness.poll(old);
+    harness.settle();
+    let outcome = harness.outcome(old, lost);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
     // The snapshot's last entry is known, and differs from the proposal's.
     let expected = Outcome::Answer(Answer::Superseded { at: appended });
-    assert_eq!(world.outcome(old, superseded), expected);
-    let status = world.host(old).replica.status();
+    assert_eq!(harness.outcome(old, superseded), expected);
+    let status = harness.node(old).replica.status();
     assert_eq!((status.applied_index, status.log_start), (last.index, last));
 
     // The node continues from the snapshot.
-    world.cut.clear();
-    world.run_for(5 * HEARTBEAT);
-    let request = world.propose(old, "after", LONG);
-    world.run_for(5 * HEARTBEAT);
-    assert!(matches!(world.outcome(old, request), Outcome::Applied { .. }));
+    harness.partitioned.clear();
+    harness.run_for(5 * HEARTBEAT);
+    let request = harness.propose(old, "after", LONG);
+    harness.run_for(5 * HEARTBEAT);
+    assert!(matches!(harness.outcome(old, request), Outcome::Applied { .. }));
 }
 
 /// An overloaded cluster may need a membership change to recover.
 #[test]
 fn a_change_is_accepted_while_the_proposal_queue_is_full() {
-    let mut world = World::tuned(3, |config| {
+    let mut harness = Harness::tuned(3, |config| {
         config.entry_bytes_max = 1000;
         config.uncommitted_bytes_max = 1000;
     });
-    world.propose(1, "x".repeat(1000), LONG);
-    let request = change(&mut world, 1, 0, learner("new"), LONG);
-    world.elect();
-    world.run_for(5 * HEARTBEAT);
-    changed(world.outcome(1, request));
+    harness.propose(1, "x".repeat(1000), LONG);
+    let request = change(&mut harness, 1, 0, learner("new"), LONG);
+    harness.elect();
+    harness.run_for(5 * HEARTBEAT);
+    changed(harness.outcome(1, request));
 }
 
 /// Once the core is notified of a full disk, it rejects proposals and still serves reads.
 #[test]
 fn a_single_voter_with_a_full_disk_rejects_writes_and_serves_reads() {
-    let mut world = World::new(1);
-    let leader = world.elect();
-    world.handle(leader, Event::StorageSpace { is_full: true });
-    let refused = world.propose(leader, "no room", LONG);
-    let read = world.read(leader, LONG);
-    world.settle();
+    let mut harness = Harness::new(1);
+    let leader = harness.elect();
+    harness.handle(leader, Event::StorageSpace { is_full: true });
+    let refused = harness.propose(leader, "no room", LONG);
+    let read = harness.read(leader, LONG);
+    harness.settle();
     let no_space = Outcome::Answer(Answer::Rejected(Rejection::NoSpace));
-    assert_eq!(world.outcome(leader, refused), no_space);
-    assert!(matches!(world.outcome(leader, read), Outcome::Answer(Answer::ReadReady { .. })));
-    world.handle(leader, Event::StorageSpace { is_full: false });
-    let taken = world.propose(leader, "room", LONG);
-    world.settle();
-    assert!(matches!(world.outcome(leader, taken), Outcome::Applied { .. }));
+    assert_eq!(harness.outcome(leader, refused), no_space);
+    assert!(matches!(harness.outcome(leader, read), Outcome::Answer(Answer::ReadReady { .. })));
+    harness.handle(leader, Event::StorageSpace { is_full: false });
+    let taken = harness.propose(leader, "room", LONG);
+    harness.settle();
+    assert!(matches!(harness.outcome(leader, taken), Outcome::Applied { .. }));
 }
 
 /// Leaders ignore a removed node. Forwarding a request would only make the client wait for a
 /// timeout, with an unknown outcome.
 #[test]
 fn a_removed_node_rejects_requests_immediately() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let follower = leader % 3 + 1;
-    let remove = change(&mut world, leader, 0, Change::Remove(NodeId(follower)), LONG);
-    world.run_for(5 * HEARTBEAT);
-    changed(world.outcome(leader, remove));
+    let remove = change(&mut harness, leader, 0, Change::Remove(NodeId(follower)), LONG);
+    harness.run_for(5 * HEARTBEAT);
+    changed(harness.outcome(leader, remove));
     let asked = [
-        world.propose(follower, "x", LONG),
-        world.read(follower, LONG),
-        change(&mut world, follower, 1, learner("new"), LONG),
+        harness.propose(follower, "x", LONG),
+        harness.read(follower, LONG),
+        change(&mut harness, follower, 1, learner("new"), LONG),
     ];
     for request in asked {
         let refused = Outcome::Answer(Answer::Rejected(Rejection::Stopped));
-        assert_eq!(world.outcome(follower, request), refused);
+        assert_eq!(harness.outcome(follower, request), refused);
     }
 }

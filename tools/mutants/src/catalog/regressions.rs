@@ -7,7 +7,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "delay a vote behind entries that wait for disk space (regression)",
         krate: "kontiki",
         patches: &[(
-            "hold_up",
+            "on_disk_full",
             "let voted = self.write_hard_state(&ticket, events);",
             "let voted: Result<(), Failed> = Ok(());",
         )],

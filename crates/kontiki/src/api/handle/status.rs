@@ -179,8 +179,8 @@ impl<S: StateMachine> Raft<S> {
     pub async fn removed(&self) -> Result<(), ReadError> {
         let wait = async {
             let mut statuses = self.watch_status().await?;
-            let heard = statuses.wait_for(Status::is_removed).await;
-            heard.map(|_| ()).map_err(|_| ReadError::Stopped(self.fault()))
+            let removal = statuses.wait_for(Status::is_removed).await;
+            removal.map(|_| ()).map_err(|_| ReadError::Stopped(self.fault()))
         };
         match wait.await {
             Err(ReadError::Stopped(Fault::Removed)) => Ok(()),

@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, io};
 
 use super::{
-    DAMAGED_MAX, Refusal, TransferError, WINDOW,
+    RETRANSMISSIONS_MAX, Refusal, TransferError, WINDOW,
     messages::{ReceiverMessage, SenderMessage},
 };
 use crate::{Bytes, codec::frame::FrameError, targets};
@@ -26,7 +26,7 @@ pub struct IncomingTransfer {
     /// A retransmission was requested. Other chunks are discarded until it arrives.
     is_skipping: bool,
     /// The number of times the next chunk has arrived corrupted.
-    damaged_count: u32,
+    corrupt_count: u32,
 }
 
 /// A blocking operation on the snapshot file.
@@ -56,7 +56,7 @@ impl IncomingTransfer {
             upto: chunk_count.min(next.saturating_add(WINDOW)),
             is_writing: false,
             is_skipping: false,
-            damaged_count: 0,
+            corrupt_count: 0,
         }
     }
 
@@ -95,14 +95,14 @@ impl IncomingTransfer {
         match result {
             Ok(()) => {
                 self.next += 1;
-                self.damaged_count = 0;
+                self.corrupt_count = 0;
                 self.upto = self.chunk_count.min(self.next.saturating_add(WINDOW));
                 Ok(self.want())
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.queue.clear();
                 self.expected = self.next;
-                self.ask_again()
+                self.request_retransmission()
             }
             Err(error) => Err(TransferError::Sink(error)),
         }
@@ -120,7 +120,7 @@ impl IncomingTransfer {
         let message = match message {
             Ok(message) => message,
             // If the length was corrupted too, the next frame will be invalid as well.
-            Err(FrameError::Checksum) => return self.ask_again().map(Some),
+            Err(FrameError::Checksum) => return self.request_retransmission().map(Some),
             Err(error) => return Err(error.into()),
         };
         let SenderMessage::Chunk { number, bytes } = SenderMessage::decode(message)? else {
@@ -141,9 +141,9 @@ impl IncomingTransfer {
     }
 
     /// Asks the sender to resume from the first chunk that was not received intact.
-    fn ask_again(&mut self) -> Result<Vec<u8>, TransferError> {
-        self.damaged_count += 1;
-        if DAMAGED_MAX < self.damaged_count {
+    fn request_retransmission(&mut self) -> Result<Vec<u8>, TransferError> {
+        self.corrupt_count += 1;
+        if RETRANSMISSIONS_MAX < self.corrupt_count {
             return Err(TransferError::Refused(Refusal::Damaged));
         }
         self.is_skipping = true;

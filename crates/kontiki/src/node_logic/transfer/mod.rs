@@ -36,7 +36,7 @@ use crate::{
 /// The maximum number of chunks that are in flight or not written yet.
 const WINDOW: u64 = 4;
 /// The maximum number of retransmissions of one corrupted chunk.
-const DAMAGED_MAX: u32 = 3;
+const RETRANSMISSIONS_MAX: u32 = 3;
 /// The maximum size of a message, which is either a chunk or an offer with its membership.
 const MESSAGE_BYTES_MAX: usize = CHUNK_BYTES_MAX + 64;
 

@@ -167,7 +167,7 @@ pub(super) async fn discover_any(
     // Reused across rounds, because a DNS lookup may outlast a round.
     let addresses: Vec<_> =
         peers.iter().map(|peer| PeerAddresses::new(peer, std::iter::empty())).collect();
-    let mut told = String::new();
+    let mut last_logged = String::new();
     loop {
         let error = match round(peers, &addresses, own_addresses, encryption).await {
             Err(error @ DiscoverError::Clusters(..)) => return Err(error),
@@ -178,12 +178,12 @@ pub(super) async fn discover_any(
             return Err(error);
         }
         let text = with_causes(&error);
-        if text != told {
+        if text != last_logged {
             tracing::info!(
                 target: targets::TCP_DISCOVER,
                 error = text, "cluster discovery failed; retrying",
             );
-            told = text;
+            last_logged = text;
         }
         sleep(ROUND_BACKOFF).await;
     }

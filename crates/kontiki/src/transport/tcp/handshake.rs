@@ -129,7 +129,7 @@ pub(crate) enum Refusal {
     #[error("{id} is not a cluster member and did not advertise an address")]
     NotAMember { id: NodeId },
     #[error("{id} is not a cluster member, and the connection limit for non-members is reached")]
-    TooManyStrangers { id: NodeId },
+    TooManyNonMembers { id: NodeId },
     #[error(
         "another process is already connected as {id}; check for two nodes that run from copies \
          of the same data directory"
@@ -342,8 +342,8 @@ impl Hello {
 
 /// Omits an overlong address, which would be unusable anyway.
 fn put_address(buf: &mut Vec<u8>, address: &str) {
-    let told = if address.len() <= ADDRESS_BYTES_MAX { address } else { "" };
-    put_bytes(buf, told.as_bytes());
+    let reported = if address.len() <= ADDRESS_BYTES_MAX { address } else { "" };
+    put_bytes(buf, reported.as_bytes());
 }
 
 fn address(reader: &mut Reader) -> Result<Arc<str>, DecodeError> {
@@ -421,7 +421,7 @@ impl Reply {
                     (6, [id.get(), known.get(), found.get()])
                 }
                 Refusal::Unrecorded => (7, [0; 3]),
-                Refusal::TooManyStrangers { id } => (8, [id.get(), 0, 0]),
+                Refusal::TooManyNonMembers { id } => (8, [id.get(), 0, 0]),
             },
         };
         buf.push(tag);
@@ -442,7 +442,7 @@ impl Reply {
             5 => Refusal::AlreadyConnected { id: NodeId(a) },
             6 => Refusal::StoreChanged { id: NodeId(a), known: StoreId(b), found: StoreId(c) },
             7 => Refusal::Unrecorded,
-            8 => Refusal::TooManyStrangers { id: NodeId(a) },
+            8 => Refusal::TooManyNonMembers { id: NodeId(a) },
             tag => return Err(DecodeError::Tag { what: "reply", tag }),
         }))
     }
@@ -472,9 +472,9 @@ mod tests {
         let hello = hello(Channel::Messages(Lane::Append));
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
         let serve = async {
-            let heard = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
+            let incoming = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
             answer(&mut acceptor, reply).await.unwrap();
-            heard
+            incoming
         };
         let mut received = BytesMut::new();
         tokio::join!(greet(&mut dialer, &hello, &mut received), serve)
@@ -482,29 +482,29 @@ mod tests {
 
     #[tokio::test]
     async fn a_welcome_carries_the_store_id_and_level() {
-        let (greeted, heard) =
+        let (greeted, incoming) =
             run_connection(&Reply::Welcome { store: StoreId(5), level: 9 }).await;
         assert_eq!(greeted.unwrap(), (StoreId(5), 9));
-        assert_eq!(heard, HandshakeRequest::Hello(hello(Channel::Messages(Lane::Append))));
+        assert_eq!(incoming, HandshakeRequest::Hello(hello(Channel::Messages(Lane::Append))));
     }
 
     #[tokio::test]
     async fn a_discovery_request_receives_an_introduction() {
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
-        for told in [
+        for reported in [
             Introduction::Member { cluster: 5, id: NodeId(2), membership },
             Introduction::Unknown { cluster: u64::MAX },
             Introduction::Bound { cluster: 0, id: NodeId(2) },
         ] {
             let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
             let serve = async {
-                let heard = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
-                introduce(&mut acceptor, &told).await.unwrap();
-                heard
+                let incoming = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
+                introduce(&mut acceptor, &reported).await.unwrap();
+                incoming
             };
-            let (answer, heard) = tokio::join!(ask(&mut dialer, "here:1"), serve);
-            assert_eq!(heard, HandshakeRequest::WhoAmI { address: "here:1".into() });
-            assert_eq!(answer.unwrap(), told);
+            let (answer, incoming) = tokio::join!(ask(&mut dialer, "here:1"), serve);
+            assert_eq!(incoming, HandshakeRequest::WhoAmI { address: "here:1".into() });
+            assert_eq!(answer.unwrap(), reported);
         }
     }
 
@@ -518,11 +518,11 @@ mod tests {
             );
         }
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
-        for told in [
+        for reported in [
             Introduction::Member { cluster: 5, id: NodeId(2), membership },
             Introduction::Bound { cluster: 5, id: NodeId(2) },
         ] {
-            damage(|buf| told.encode(buf), |reader| Introduction::decode(reader).is_ok());
+            damage(|buf| reported.encode(buf), |reader| Introduction::decode(reader).is_ok());
         }
     }
 
@@ -553,11 +553,11 @@ mod tests {
             Refusal::AlreadyConnected { id },
             Refusal::StoreChanged { id, known: StoreId(8), found: StoreId(9) },
             Refusal::Unrecorded,
-            Refusal::TooManyStrangers { id },
+            Refusal::TooManyNonMembers { id },
         ] {
             let (greeted, _) = run_connection(&Reply::Refused(refusal.clone())).await;
             match greeted {
-                Err(HandshakeError::Refused(told)) => assert_eq!(told, refusal),
+                Err(HandshakeError::Refused(reported)) => assert_eq!(reported, refusal),
                 other => panic!("{refusal}: {other:?}"),
             }
         }
@@ -573,14 +573,14 @@ mod tests {
         })
         .await
         .unwrap();
-        let heard = listen(&mut acceptor, &mut BytesMut::new()).await;
-        assert!(matches!(heard, Err(HandshakeError::Version { theirs: 9 })), "{heard:?}");
+        let incoming = listen(&mut acceptor, &mut BytesMut::new()).await;
+        assert!(matches!(incoming, Err(HandshakeError::Version { theirs: 9 })), "{incoming:?}");
 
         // Read the reply as version 9 would: the magic number, then the version.
-        let mut told = [0; 17];
-        dialer.read_exact(&mut told).await.unwrap();
-        assert_eq!(told[8..16], MAGIC);
-        assert_eq!(told[16], VERSION);
+        let mut reported = [0; 17];
+        dialer.read_exact(&mut reported).await.unwrap();
+        assert_eq!(reported[8..16], MAGIC);
+        assert_eq!(reported[16], VERSION);
     }
 
     #[tokio::test]

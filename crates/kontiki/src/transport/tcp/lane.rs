@@ -212,8 +212,8 @@ impl LaneSender {
         }
         let bytes = message_bytes(&message);
         let queued_bytes = self.gauge.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let has_room = queued_bytes == 0 || queued_bytes + bytes <= self.queue_bytes_max;
-        let refused = if has_room {
+        let has_capacity = queued_bytes == 0 || queued_bytes + bytes <= self.queue_bytes_max;
+        let refused = if has_capacity {
             self.queue.try_send(message).map_err(mpsc::error::TrySendError::into_inner)
         } else {
             Err(message)
@@ -440,8 +440,8 @@ impl LinkFrame {
         if !payload.starts_with(LISTENS) {
             return None;
         }
-        let mut told = codec::Reader(payload.slice(LISTENS.len()..));
-        Some(Self::Listens { level: told.number().unwrap_or(REVERSE_PATH_LEVEL) })
+        let mut reader = codec::Reader(payload.slice(LISTENS.len()..));
+        Some(Self::Listens { level: reader.number().unwrap_or(REVERSE_PATH_LEVEL) })
     }
 }
 

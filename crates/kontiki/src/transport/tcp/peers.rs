@@ -49,11 +49,11 @@ enum PeerState {
     Member,
     /// A removed member in its grace period. The number identifies the removal.
     Leaving(u64),
-    Stranger,
+    NonMember,
 }
 
 /// Maximum number of connected non-members. Only a few are expected, while nodes join.
-const STRANGERS_MAX: usize = 16;
+const NON_MEMBERS_MAX: usize = 16;
 
 impl Table {
     pub(super) fn new(membership: Arc<Membership>) -> Self {
@@ -166,7 +166,7 @@ impl Shared {
             return; // it is a member again
         }
         if is_connected {
-            peer.standing = PeerState::Stranger;
+            peer.standing = PeerState::NonMember;
         } else {
             table.peers.remove(&id);
         }
@@ -178,7 +178,7 @@ impl Shared {
         let id = hello.from;
         let advertised = answer_address(&hello.listen, from);
         match table.peers.get(&id) {
-            Some(peer) if peer.standing != PeerState::Stranger => {
+            Some(peer) if peer.standing != PeerState::NonMember => {
                 // A peer that moved needs responses before it can update its address in the
                 // membership.
                 if let Some(advertised) = advertised {
@@ -188,14 +188,14 @@ impl Shared {
             }
             Some(_) => {}
             None => {
-                let is_stranger = |peer: &&Peer| peer.standing == PeerState::Stranger;
-                if STRANGERS_MAX <= table.peers.values().filter(is_stranger).count() {
-                    return Err(Refusal::TooManyStrangers { id });
+                let is_non_member = |peer: &&Peer| peer.standing == PeerState::NonMember;
+                if NON_MEMBERS_MAX <= table.peers.values().filter(is_non_member).count() {
+                    return Err(Refusal::TooManyNonMembers { id });
                 }
             }
         }
         let address = advertised.ok_or(Refusal::NotAMember { id })?;
-        self.set_peer(&mut table, id, &address, PeerState::Stranger);
+        self.set_peer(&mut table, id, &address, PeerState::NonMember);
         Ok(())
     }
 
@@ -208,9 +208,9 @@ impl Shared {
         {
             lane.withdraw();
         }
-        let is_stranger =
-            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == PeerState::Stranger);
-        if is_stranger && !table.incoming.has(hello.from) {
+        let is_non_member =
+            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == PeerState::NonMember);
+        if is_non_member && !table.incoming.has(hello.from) {
             table.peers.remove(&hello.from);
         }
     }

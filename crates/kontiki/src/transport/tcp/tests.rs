@@ -22,7 +22,7 @@ mod store;
 mod transfer;
 
 const CLUSTER: u64 = 0xc1;
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A transport under test.
 struct Subject {
@@ -90,7 +90,7 @@ impl Subject {
     /// Returns the next notice that `pick` selects.
     async fn notice<T>(&mut self, mut pick: impl FnMut(Notice) -> Option<T>) -> T {
         loop {
-            let notice = timeout(PATIENCE, self.outlet.notices.recv()).await;
+            let notice = timeout(WAIT_LIMIT, self.outlet.notices.recv()).await;
             if let Some(picked) = pick(notice.expect("timed out waiting for a notice").unwrap()) {
                 return picked;
             }
@@ -137,7 +137,7 @@ fn framed(message: &Message) -> Vec<u8> {
 /// Whether the other end has closed the connection.
 async fn is_closed(stream: &mut TcpStream) -> bool {
     let mut rest = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut rest)).await.is_ok()
+    timeout(WAIT_LIMIT, stream.read_to_end(&mut rest)).await.is_ok()
 }
 
 #[tokio::test]
@@ -241,7 +241,7 @@ impl Peer {
         reply: &handshake::Reply,
     ) -> (TcpStream, Hello) {
         loop {
-            let (mut stream, _) = timeout(PATIENCE, self.0.accept()).await.unwrap().unwrap();
+            let (mut stream, _) = timeout(WAIT_LIMIT, self.0.accept()).await.unwrap().unwrap();
             let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
             let Ok(HandshakeRequest::Hello(hello)) = heard else { continue };
             handshake::answer(&mut stream, reply).await.unwrap();
@@ -403,7 +403,7 @@ async fn the_backlog_counts_queued_messages_but_not_sent_ones() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, taken).await.unwrap();
+    timeout(WAIT_LIMIT, taken).await.unwrap();
 }
 
 /// Lanes connect independently. A follower that receives from its leader on one lane may forward a
@@ -414,7 +414,7 @@ async fn control_messages_fall_back_to_the_append_lane() {
     let mut subject = subject(&address).await;
     let mut unanswered = Vec::new();
     let mut stream = loop {
-        let (mut stream, _) = timeout(PATIENCE, peer.0.accept()).await.unwrap().unwrap();
+        let (mut stream, _) = timeout(WAIT_LIMIT, peer.0.accept()).await.unwrap().unwrap();
         let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
         match heard {
             Ok(HandshakeRequest::Hello(hello))
@@ -456,7 +456,7 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
     let bulk = Message { term: Term(1), body: Body::Propose(vec![proposal]) };
     let mut streams = Vec::new();
     for _ in Lane::ALL {
-        let (mut stream, _) = timeout(PATIENCE, peer.0.accept()).await.unwrap().unwrap();
+        let (mut stream, _) = timeout(WAIT_LIMIT, peer.0.accept()).await.unwrap().unwrap();
         let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
         handshake::answer(&mut stream, &welcome).await.unwrap();
         let Ok(HandshakeRequest::Hello(Hello { channel: Channel::Messages(lane), .. })) = heard
@@ -483,7 +483,7 @@ async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
                 Some(heard) if heard.as_ref() == Ok(&answer) => lanes.push(*lane),
                 Some(_) => {}
                 None => {
-                    let read = timeout(PATIENCE, stream.read_buf(&mut received)).await;
+                    let read = timeout(WAIT_LIMIT, stream.read_buf(&mut received)).await;
                     assert_ne!(read.unwrap().unwrap(), 0, "the connection was closed");
                 }
             }
@@ -526,7 +526,7 @@ async fn a_proposal_is_returned_if_the_lane_is_disconnected() {
             tokio::task::yield_now().await;
         }
     };
-    assert_eq!(timeout(PATIENCE, given_back).await.unwrap(), forward);
+    assert_eq!(timeout(WAIT_LIMIT, given_back).await.unwrap(), forward);
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ impl Traffic {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         counts.retain(|peer, _| table.is_connected(*peer).is_some());
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let told = counts.iter().map(|(peer, counts)| PeerTraffic {
+        let traffic = counts.iter().map(|(peer, counts)| PeerTraffic {
             peer: *peer,
             sent_bytes: read(&counts.sent_bytes),
             received_bytes: read(&counts.received_bytes),
@@ -64,6 +64,6 @@ impl Traffic {
             is_connected: table.is_connected(*peer).unwrap_or(false),
             disconnections: read(&counts.disconnections),
         });
-        told.collect()
+        traffic.collect()
     }
 }

@@ -19,7 +19,7 @@ use kontiki::{
 use tokio::time::timeout;
 
 use super::{Hosts, replica};
-use crate::common::{List, PATIENCE, eventually};
+use crate::common::{List, WAIT_LIMIT, eventually};
 
 /// Blocks threads until its sender is dropped.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ async fn slow_snapshots_do_not_block_the_creation_snapshot_or_deletion_of_anothe
         list.snapshot_now().await.unwrap();
         host.delete(9).await.unwrap();
     };
-    timeout(PATIENCE, other_work).await.unwrap();
+    timeout(WAIT_LIMIT, other_work).await.unwrap();
 }
 
 #[tokio::test]
@@ -216,7 +216,7 @@ async fn a_hung_receiver_does_not_block_transfers_to_other_hosts() {
         (4 <= disk.opened.lock().unwrap().len()).then_some(())
     })
     .await;
-    timeout(PATIENCE, sender.move_replica(10, 1, 3)).await.unwrap().unwrap();
+    timeout(WAIT_LIMIT, sender.move_replica(10, 1, 3)).await.unwrap().unwrap();
     let moved = replica::<List>(&healthy, 10).await;
     assert_eq!(moved.read_stale(|list| list.0.len()).await.unwrap(), 2);
 }

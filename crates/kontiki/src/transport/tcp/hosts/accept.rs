@@ -89,12 +89,12 @@ async fn handshake(shared: Arc<Shared>, stream: TcpStream) -> io::Result<((HostI
 
 async fn read_frames(shared: Arc<Shared>, from: HostId, mut stream: Stream, sink: FrameSink) {
     let capacity = shared.settings.queue_bytes_max;
-    let (room, mut buf) = (Arc::new(Semaphore::new(capacity)), BytesMut::new());
+    let (permits, mut buf) = (Arc::new(Semaphore::new(capacity)), BytesMut::new());
     loop {
         match take_frame(&mut buf, shared.settings.frame_bytes_max) {
             Ok(Some(frame)) => {
                 let bytes = u32::try_from(frame.len().min(capacity)).unwrap_or(u32::MAX);
-                let permit = Arc::clone(&room).acquire_many_owned(bytes).await.ok();
+                let permit = Arc::clone(&permits).acquire_many_owned(bytes).await.ok();
                 sink.deliver(from, frame, permit);
             }
             Ok(None) => {

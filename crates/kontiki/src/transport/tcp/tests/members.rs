@@ -17,7 +17,7 @@ fn envelope(to: u64, batch: u64) -> Envelope {
 
 /// Sends until the message is received, because messages are dropped until the lane is connected.
 async fn sends(from: &mut Subject, to: u64, receiver: &mut Subject, batch: u64) -> NodeId {
-    timeout(PATIENCE, async {
+    timeout(WAIT_LIMIT, async {
         loop {
             from.links.send(envelope(to, batch));
             let delivery = timeout(Duration::from_millis(20), receiver.outlet.control.recv()).await;
@@ -110,7 +110,7 @@ async fn wait_for(mut is_so: impl FnMut() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.expect("timed out waiting for the condition");
+    timeout(WAIT_LIMIT, poll).await.expect("timed out waiting for the condition");
 }
 
 /// Pitfall D15.
@@ -128,7 +128,7 @@ async fn non_member_connections_are_bounded() {
         assert!(guests.len() < 100);
     };
     let id = NodeId(100 + guests.len() as u64);
-    assert_eq!(refused, Refusal::TooManyStrangers { id });
+    assert_eq!(refused, Refusal::TooManyNonMembers { id });
     greet(&subject, &hello()).await.expect("the limit does not apply to members");
 
     // A disconnect frees capacity for another non-member.
@@ -152,7 +152,7 @@ async fn added_members_are_connected_and_removed_ones_are_disconnected() {
     subject.links.send(envelope(2, 2));
     subject.links.set_members(&membership(&[(1, &at)]));
     let mut rest = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+    timeout(WAIT_LIMIT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
     assert!(rest.ends_with(&framed(&message(2))), "{rest:?}");
 
     // A member that is added again within the grace period keeps its connection.
@@ -196,7 +196,7 @@ async fn a_store_id_that_differs_from_the_membership_is_rejected() {
         Refusal::StoreChanged { id: NodeId(2), known, found }
     );
     let rightful = Hello { store: known, incarnation: 8, ..hello() };
-    timeout(PATIENCE, async {
+    timeout(WAIT_LIMIT, async {
         // This is rejected at first, because another process with the same ID was recently active.
         while greet(&subject, &rightful).await.is_err() {
             tokio::task::yield_now().await;
@@ -291,6 +291,6 @@ async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
         handshake::introduce(&mut stream, &unknown).await.unwrap();
     };
     let peers = [subject.address.clone(), other_address];
-    let (told, ()) = tokio::join!(discover(&peers, "n4:1", PATIENCE), answer);
+    let (told, ()) = tokio::join!(discover(&peers, "n4:1", WAIT_LIMIT), answer);
     assert!(matches!(told, Err(DiscoverError::Clusters(..))), "{told:?}");
 }

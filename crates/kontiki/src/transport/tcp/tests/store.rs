@@ -34,9 +34,9 @@ struct State {
     read: Mutex<Vec<u64>>,
     put_count: AtomicU64,
     /// The next chunk write fails as corrupt.
-    is_next_damaged: AtomicBool,
+    is_next_corrupt: AtomicBool,
     /// The number of chunks that can be written before the disk is full.
-    room: Mutex<Option<u64>>,
+    capacity: Mutex<Option<u64>>,
     sinks: AtomicU64,
     is_held: Mutex<bool>,
     is_let_go: Condvar,
@@ -101,12 +101,12 @@ impl Memory {
         self.0.put_count.load(Ordering::Relaxed)
     }
 
-    pub(super) fn damage_next(&self) {
-        self.0.is_next_damaged.store(true, Ordering::Relaxed);
+    pub(super) fn corrupt_next(&self) {
+        self.0.is_next_corrupt.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn set_room(&self, chunks: Option<u64>) {
-        *self.0.room.lock().unwrap() = chunks;
+    pub(super) fn set_capacity(&self, chunks: Option<u64>) {
+        *self.0.capacity.lock().unwrap() = chunks;
     }
 }
 
@@ -172,14 +172,14 @@ impl SnapshotSink for Sink {
 
     fn put(&mut self, number: u64, chunk: &[u8]) -> io::Result<()> {
         assert_eq!(number, self.next_chunk());
-        if self.0.is_next_damaged.swap(false, Ordering::Relaxed) {
+        if self.0.is_next_corrupt.swap(false, Ordering::Relaxed) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let held = self.0.is_held.lock().unwrap();
         drop(self.0.is_let_go.wait_while(held, |is_held| *is_held).unwrap());
-        match &mut *self.0.room.lock().unwrap() {
+        match &mut *self.0.capacity.lock().unwrap() {
             Some(0) => return Err(io::ErrorKind::StorageFull.into()),
-            Some(room) => *room -= 1,
+            Some(capacity) => *capacity -= 1,
             None => {}
         }
         self.0.put_count.fetch_add(1, Ordering::Relaxed);
@@ -200,7 +200,7 @@ impl SnapshotSink for Sink {
 /// A proxy that forwards connections to a node. It can break them, or corrupt the data sent to the
 /// node.
 #[derive(Debug)]
-pub(super) struct Cable {
+pub(super) struct Proxy {
     pub(super) address: String,
     faults: Arc<Faults>,
     _tasks: JoinSet<()>,
@@ -211,15 +211,15 @@ struct Faults {
     /// The node's address.
     target: Mutex<String>,
     /// The number of chunk frames after which each connection is closed.
-    cut_after: Mutex<Option<u64>>,
+    close_after: Mutex<Option<u64>>,
     /// The number of a chunk to corrupt once.
     damaged: Mutex<Option<u64>>,
-    cuts: AtomicU64,
+    closed_count: AtomicU64,
     /// The bytes that the node has sent back, across all connections.
     answered_bytes: AtomicU64,
 }
 
-impl Cable {
+impl Proxy {
     pub(super) async fn to(target: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -242,13 +242,13 @@ impl Cable {
         Self { address, faults, _tasks: tasks }
     }
 
-    pub(super) fn lead_to(&self, target: &str) {
+    pub(super) fn set_target(&self, target: &str) {
         target.clone_into(&mut self.faults.target.lock().unwrap());
     }
 
     /// Closes each connection after it has carried this many chunks.
-    pub(super) fn cut_after(&self, chunks: Option<u64>) {
-        *self.faults.cut_after.lock().unwrap() = chunks;
+    pub(super) fn close_after(&self, chunks: Option<u64>) {
+        *self.faults.close_after.lock().unwrap() = chunks;
     }
 
     pub(super) fn damage(&self, number: u64) {
@@ -259,8 +259,8 @@ impl Cable {
         self.faults.answered_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn cuts(&self) -> u64 {
-        self.faults.cuts.load(Ordering::Relaxed)
+    pub(super) fn closed_count(&self) -> u64 {
+        self.faults.closed_count.load(Ordering::Relaxed)
     }
 }
 
@@ -287,8 +287,8 @@ async fn forward(mut inlet: TcpStream, mut outlet: TcpStream, faults: Arc<Faults
                     .take_if(|damaged| *damaged == number)
                     .is_some()
                     .then(|| payload[5] ^= 0x40);
-                if faults.cut_after.lock().unwrap().is_some_and(|most| most <= chunks) {
-                    faults.cuts.fetch_add(1, Ordering::Relaxed);
+                if faults.close_after.lock().unwrap().is_some_and(|most| most <= chunks) {
+                    faults.closed_count.fetch_add(1, Ordering::Relaxed);
                     return Err(io::Error::from(io::ErrorKind::ConnectionReset));
                 }
                 chunks += 1;

@@ -3,7 +3,7 @@
 use kontiki_raft::{EntryId, Session};
 
 use super::{
-    store::{CHUNK_BYTES, Cable, Memory, snapshot, snapshot_in_chunks},
+    store::{CHUNK_BYTES, Memory, Proxy, snapshot, snapshot_in_chunks},
     *,
 };
 use crate::{SnapshotOffer, SnapshotTransfer};
@@ -14,21 +14,21 @@ struct Pair {
     receiver: Subject,
     sent: Memory,
     received: Memory,
-    cable: Cable,
+    proxy: Proxy,
     membership: Arc<Membership>,
 }
 
 async fn pair() -> Pair {
     let listener_1 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener_2 = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let cable = Cable::to(&listener_2.local_addr().unwrap().to_string()).await;
+    let proxy = Proxy::to(&listener_2.local_addr().unwrap().to_string()).await;
     let at_1 = listener_1.local_addr().unwrap().to_string();
-    let voters = [(NodeId(1), at_1.as_str()), (NodeId(2), &cable.address)];
+    let voters = [(NodeId(1), at_1.as_str()), (NodeId(2), &proxy.address)];
     let membership = Arc::new(Membership::of_voters(voters));
     let (sent, received) = (Memory::default(), Memory::default());
     let sender = start(listener_1, 1, &membership, Some(sent.clone()));
     let receiver = start(listener_2, 2, &membership, Some(received.clone()));
-    Pair { sender, receiver, sent, received, cable, membership }
+    Pair { sender, receiver, sent, received, proxy, membership }
 }
 
 const CHUNKS: usize = 20;
@@ -109,8 +109,8 @@ async fn an_unreachable_follower_fetches_its_snapshot() {
     let (sent, received) = (Memory::default(), Memory::default());
     let sender = start(listener_1, 1, &membership, Some(sent.clone()));
     let receiver = start(listener_2, 2, &membership, Some(received.clone()));
-    let cable = Cable::to(&at_1).await; // it is not used
-    let mut pair = Pair { sender, receiver, sent, received, cable, membership };
+    let proxy = Proxy::to(&at_1).await; // it is not used
+    let mut pair = Pair { sender, receiver, sent, received, proxy, membership };
     let offer = pair.offer(9);
     for session in 1.. {
         // The transfer fails until the follower has connected.
@@ -152,16 +152,16 @@ async fn a_slow_receiver_does_not_time_out() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, all_are_read).await.unwrap();
+    timeout(WAIT_LIMIT, all_are_read).await.unwrap();
     // Only this test advances the clock, so neither side times out early on a busy machine.
     tokio::time::pause();
     for _ in 0..2 * TIMEOUTS.idle.as_secs() / TIMEOUTS.alive.as_secs() {
-        let before = pair.cable.answered_bytes();
+        let before = pair.proxy.answered_bytes();
         // Advance slightly further, because timers have millisecond resolution.
         tokio::time::advance(TIMEOUTS.alive + Duration::from_millis(10)).await;
         let began = Instant::now();
-        while pair.cable.answered_bytes() == before {
-            assert!(began.elapsed() < PATIENCE, "the receiver sent no keepalive");
+        while pair.proxy.answered_bytes() == before {
+            assert!(began.elapsed() < WAIT_LIMIT, "the receiver sent no keepalive");
             tokio::task::yield_now().await;
         }
         // The proxy has forwarded the keepalive. Each yield polls for I/O, so the sender receives
@@ -203,11 +203,11 @@ async fn an_unresponsive_receiver_times_out_and_is_retried() {
 async fn an_interrupted_transfer_resumes_at_the_receivers_offset() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.cable.cut_after(Some(1));
+    pair.proxy.close_after(Some(1));
     pair.send(offer.meta.last, 1);
     pair.assert_arrives(&offer, 1).await;
     assert_eq!(pair.received.put_count(), CHUNKS as u64);
-    assert!(CHUNKS as u64 - 1 <= pair.cable.cuts(), "{} cuts", pair.cable.cuts());
+    assert!(CHUNKS as u64 - 1 <= pair.proxy.closed_count(), "{} cuts", pair.proxy.closed_count());
 }
 
 /// Pitfall M18: the partial data of a broken transfer does not affect later ones.
@@ -215,7 +215,7 @@ async fn an_interrupted_transfer_resumes_at_the_receivers_offset() {
 async fn a_restarted_receiver_keeps_its_chunks() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.received.set_room(Some(7));
+    pair.received.set_capacity(Some(7));
     pair.send(offer.meta.last, 1);
     wait_for_puts(&pair, 7).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -223,8 +223,8 @@ async fn a_restarted_receiver_keeps_its_chunks() {
     let receiver = start(listener, 2, &pair.membership, Some(pair.received.clone()));
     std::mem::replace(&mut pair.receiver, receiver).links.close().await;
     assert_eq!(pair.sent().await, (Session(1), None), "the protocol retries after the restart");
-    pair.received.set_room(None);
-    pair.cable.lead_to(&address);
+    pair.received.set_capacity(None);
+    pair.proxy.set_target(&address);
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
     assert_eq!(pair.received.put_count(), CHUNKS as u64);
@@ -236,7 +236,7 @@ async fn wait_for_reads(pair: &Pair, count: usize) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.unwrap();
+    timeout(WAIT_LIMIT, poll).await.unwrap();
 }
 
 async fn wait_for_puts(pair: &Pair, count: u64) {
@@ -245,7 +245,7 @@ async fn wait_for_puts(pair: &Pair, count: u64) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.unwrap();
+    timeout(WAIT_LIMIT, poll).await.unwrap();
 }
 
 /// The backlog counts the chunks that the receiver has not written, and is empty after the
@@ -262,14 +262,14 @@ async fn unwritten_chunks_are_reported_as_backlog() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, told).await.unwrap();
+    timeout(WAIT_LIMIT, told).await.unwrap();
     drop(hold);
     pair.assert_arrives(&offer, 1).await;
     assert_eq!(backlog_of_2(&pair.sender).snapshot, Backlog::default());
 
     // A transfer that fails on a full disk is not retried either. The protocol starts another one
     // later.
-    pair.received.set_room(Some(3));
+    pair.received.set_capacity(Some(3));
     let offer = pair.offer(10);
     pair.send(offer.meta.last, 2);
     assert_eq!(pair.sent().await, (Session(2), None));
@@ -280,7 +280,7 @@ async fn unwritten_chunks_are_reported_as_backlog() {
 async fn only_the_corrupt_chunk_is_retransmitted() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.cable.damage(4);
+    pair.proxy.damage(4);
     pair.send(offer.meta.last, 1);
     pair.assert_arrives(&offer, 1).await;
     let read = pair.sent.chunks_read();
@@ -290,7 +290,7 @@ async fn only_the_corrupt_chunk_is_retransmitted() {
 
     // The chunk is also retransmitted if the store detects the corruption.
     let offer = pair.offer(10);
-    pair.received.damage_next();
+    pair.received.corrupt_next();
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
 }
