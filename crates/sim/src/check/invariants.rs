@@ -457,8 +457,8 @@ impl InvariantChecker {
     }
 
     /// Corruption was injected, so the disk may lose acknowledged writes.
-    pub(crate) fn on_damage(&mut self, id: NodeId) {
-        self.history_mut(id).may_be_damaged = true;
+    pub(crate) fn on_corruption(&mut self, id: NodeId) {
+        self.history_mut(id).may_be_corrupt = true;
     }
 
     /// Saves this node's history for a later rollback.
@@ -470,14 +470,14 @@ impl InvariantChecker {
     /// may form a quorum with this node.
     pub(crate) fn can_roll_back(&self, id: NodeId, copy: &NodeHistory, others: &[NodeId]) -> bool {
         // With the old membership it could win an election alone or with removed members.
-        let (goes_by, _) = &self.memberships[self.membership_at(copy.durable.last())];
+        let (effective, _) = &self.memberships[self.membership_at(copy.durable.last())];
         let others = others.iter().map(|&other| self.history(other));
-        *goes_by == self.committed_membership().0 && self.history(id).can_roll_back(copy, others)
+        *effective == self.committed_membership().0 && self.history(id).can_roll_back(copy, others)
     }
 
     /// Rolls the node's history back to `copy`.
-    pub(crate) fn set_back(&mut self, id: NodeId, copy: NodeHistory) {
-        self.history_mut(id).set_back(copy);
+    pub(crate) fn roll_back(&mut self, id: NodeId, copy: NodeHistory) {
+        self.history_mut(id).roll_back(copy);
     }
 
     /// A node has durably recorded that it lost acknowledged entries.
@@ -493,7 +493,7 @@ impl InvariantChecker {
 
     /// Whether the node has lost acknowledged entries that are not repaired yet.
     pub(crate) fn is_damaged(&self, id: NodeId) -> bool {
-        self.history(id).is_damaged || self.history(id).may_be_damaged
+        self.history(id).is_damaged || self.history(id).may_be_corrupt
     }
 
     /// Whether the node's disk was rolled back and has not caught up since.

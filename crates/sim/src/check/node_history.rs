@@ -39,7 +39,7 @@ pub(crate) struct NodeHistory {
     /// participates again.
     lost: Vec<LogView>,
     /// Corruption was injected since the log was last opened.
-    pub(crate) may_be_damaged: bool,
+    pub(crate) may_be_corrupt: bool,
     /// The disk was rolled back, so a leader may report lost entries.
     pub(crate) was_rolled_back: bool,
     /// The last entry before the rollback. All peers had it, so it will be restored.
@@ -64,7 +64,7 @@ pub(crate) struct Incarnation {
     pub(crate) commit: Index,
     pub(crate) applied: Index,
     /// The last index submitted to the state machine.
-    pub(crate) handed: Index,
+    pub(crate) dispatched: Index,
     /// The snapshot that replaced the log, until it is applied.
     pub(crate) installs: Option<EntryId>,
     pub(crate) is_stopped: bool,
@@ -86,7 +86,7 @@ impl NodeHistory {
             votes: BTreeMap::new(),
             purged: Index::ZERO,
             lost: Vec::new(),
-            may_be_damaged: false,
+            may_be_corrupt: false,
             was_rolled_back: false,
             rolled_back_from: EntryId::ZERO,
             is_damaged: false,
@@ -134,7 +134,7 @@ impl NodeHistory {
     pub(crate) fn restart(&mut self, recovered: &Recovered) -> Result<bool, Violation> {
         let (found, state) = (LogView::of(recovered), recovered.hard_state);
         if let Some(damaged) = &recovered.damaged {
-            self.restart_damaged(&found, damaged)?;
+            self.restart_corrupt(&found, damaged)?;
             self.begin_incarnation(found, recovered);
             return Ok(false);
         }
@@ -206,12 +206,12 @@ impl NodeHistory {
         copy.durable.last() != last
             && ballot(self.hard_state) == ballot(copy.hard_state)
             && !copy.is_damaged
-            && !copy.may_be_damaged
+            && !copy.may_be_corrupt
             && others.all(|other| other.durable.covers(last))
     }
 
     /// Rolls back to the copy.
-    pub(crate) fn set_back(&mut self, copy: Self) {
+    pub(crate) fn roll_back(&mut self, copy: Self) {
         let (purged, lost) = (self.purged.max(copy.purged), vec![self.durable.clone()]);
         let (votes, rolled_back_from) = (std::mem::take(&mut self.votes), self.durable.last());
         *self = Self { votes, purged, lost, was_rolled_back: true, rolled_back_from, ..copy };
@@ -226,7 +226,7 @@ impl NodeHistory {
         let state = recovered.hard_state;
         self.record.clear();
         self.tried.clear();
-        self.may_be_damaged = false;
+        self.may_be_corrupt = false;
         self.durable = found.clone();
         self.view = found;
         self.hard_state = state;
@@ -234,19 +234,19 @@ impl NodeHistory {
         self.incarnation = Incarnation {
             term: state.term,
             applied: recovered.applied,
-            handed: recovered.applied,
+            dispatched: recovered.applied,
             needs_snapshot: recovered.applied < recovered.log_start.index,
             ..Incarnation::default()
         };
     }
 
     /// Checks that a corrupted log is a prefix of the acknowledged one and reports what is missing.
-    fn restart_damaged(
+    fn restart_corrupt(
         &mut self,
         found: &LogView,
         damaged: &RangeInclusive<Index>,
     ) -> Result<(), Violation> {
-        if !self.may_be_damaged && !self.is_damaged && !self.was_rolled_back {
+        if !self.may_be_corrupt && !self.is_damaged && !self.was_rolled_back {
             return Err(format!(
                 "the log of {} is corrupt, but no corruption was injected",
                 self.id
@@ -264,7 +264,7 @@ impl NodeHistory {
                 .all(|index| found.term_at(Index(index)) == held.term_at(Index(index)));
             // An earlier repair may be incomplete, or its completion record may be corrupt. A
             // leader may also have truncated the log.
-            let may_be_known = self.is_damaged || self.may_be_damaged;
+            let may_be_known = self.is_damaged || self.may_be_corrupt;
             let is_known = may_be_known && lost <= last.next();
             agrees && (is_known || (self.is_damaged && found.last() == held.last()))
         };

@@ -117,7 +117,7 @@ impl Replicas {
         group.add_nodes(genesis.next_id.max(node));
         group.writes.insert(node, VecDeque::new());
         if self.corrupted_hosts.contains(&host) {
-            group.invariants.on_damage(node);
+            group.invariants.on_corruption(node);
         }
         group.invariants.on_reopen(node, recovered)
     }

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How long a clerk waits for a response before it tries another server.
-const PATIENCE: Duration = Duration::from_millis(600);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// An operation that a clerk requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(crate) struct Clerk {
     /// The servers that the clerk can reach.
     servers: Vec<NodeId>,
     /// The index in `servers` of the server to try next.
-    favourite: usize,
+    preferred: usize,
     sequence: u64,
     draws: Draws,
     open: Option<Open>,
@@ -76,11 +76,11 @@ impl Clerk {
     /// Creates a client that can reach `servers`. `number` must be unique within the lab.
     pub(crate) fn new(lab: &Lab, number: u64, servers: Vec<NodeId>) -> Self {
         let mut draws = Draws::new(Dice::new(lab.world.setup.seed), Stream::Client, number);
-        let favourite = usize::try_from(draws.below(64)).unwrap_or_default();
+        let preferred = usize::try_from(draws.below(64)).unwrap_or_default();
         Self {
             session: number,
             servers,
-            favourite,
+            preferred,
             sequence: 0,
             draws,
             open: None,
@@ -123,9 +123,9 @@ impl Clerk {
     fn ask(&mut self, lab: &Lab) -> Stage {
         let now = lab.world.now();
         let (delay, is_lost) = self.travel(lab);
-        let server = self.servers[self.favourite % self.servers.len()];
+        let server = self.servers[self.preferred % self.servers.len()];
         if is_lost {
-            return Stage::Idles { until: now + PATIENCE };
+            return Stage::Idles { until: now + RESPONSE_TIMEOUT };
         }
         Stage::Asks { at: now + delay, server }
     }
@@ -149,11 +149,11 @@ impl Clerk {
                 }
                 Stage::Asks { server, .. } => {
                     let request = self.send(lab, server, &open.call)?;
-                    (Stage::Waits { request, until: now + PATIENCE }, None)
+                    (Stage::Waits { request, until: now + RESPONSE_TIMEOUT }, None)
                 }
-                Stage::Waits { request, until } => self.look(lab, request, until),
+                Stage::Waits { request, until } => self.poll(lab, request, until),
                 Stage::Idles { .. } => {
-                    self.favourite += 1;
+                    self.preferred += 1;
                     (self.ask(lab), None)
                 }
                 Stage::Returns { found, .. } => {
@@ -188,12 +188,12 @@ impl Clerk {
     }
 
     /// Polls for the server's response.
-    fn look(&mut self, lab: &Lab, request: u64, until: Duration) -> (Stage, Option<Duration>) {
+    fn poll(&mut self, lab: &Lab, request: u64, until: Duration) -> (Stage, Option<Duration>) {
         let now = lab.world.now();
         let found = match lab.world.request(request).and_then(|r| r.outcome.as_ref()) {
             None if now < until => {
                 // The response may arrive with any event, so poll frequently.
-                return (Stage::Waits { request, until }, Some(until.min(now + LOOK)));
+                return (Stage::Waits { request, until }, Some(until.min(now + POLL_INTERVAL)));
             }
             Some((_, Outcome::Applied(_))) => None,
             // The session is open, so the operation itself can be sent.
@@ -202,32 +202,32 @@ impl Clerk {
                 found.as_ref().map(|bytes| String::from_utf8_lossy(bytes).into_owned())
             }
             // The request timed out or failed. Try the next server.
-            None | Some(_) => return (Stage::Idles { until: now + RETRY_PAUSE }, None),
+            None | Some(_) => return (Stage::Idles { until: now + RETRY_BACKOFF }, None),
         };
         let (delay, is_lost) = self.travel(lab);
         if is_lost {
-            return (Stage::Idles { until: now + PATIENCE }, None);
+            return (Stage::Idles { until: now + RESPONSE_TIMEOUT }, None);
         }
         // Send the next request directly to the leader that this server knows.
         if let Some(leader) = self.leader_hint(lab)
             && let Some(place) = self.servers.iter().position(|&server| server == leader)
         {
-            self.favourite = place;
+            self.preferred = place;
         }
         (Stage::Returns { at: now + delay, found }, None)
     }
 
     fn leader_hint(&self, lab: &Lab) -> Option<NodeId> {
-        let server = self.servers[self.favourite % self.servers.len()];
+        let server = self.servers[self.preferred % self.servers.len()];
         lab.world.status(server)?.leader
     }
 }
 
 /// The interval at which a clerk polls for its response.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The delay before a clerk tries another server.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Runs the simulation and the clerks until `end`. `idle` supplies the next operation, if any, for
 /// an idle clerk.
@@ -248,7 +248,7 @@ pub(crate) fn run_until(
             if let Some(at) = clerk.step(lab)? {
                 wake = wake.min(at);
             } else if clerk.is_idle() {
-                wake = wake.min(lab.world.now() + LOOK);
+                wake = wake.min(lab.world.now() + POLL_INTERVAL);
             }
         }
         lab.sleep(wake.saturating_sub(lab.world.now()))?;
@@ -260,7 +260,7 @@ pub(crate) fn run_until(
 pub(crate) fn finish(lab: &mut Lab, clerks: &mut [Clerk], time: Duration) -> Done<bool> {
     let end = lab.world.now() + time;
     while lab.world.now() < end && clerks.iter().any(|clerk| !clerk.is_idle()) {
-        let until = end.min(lab.world.now() + 5 * LOOK);
+        let until = end.min(lab.world.now() + 5 * POLL_INTERVAL);
         run_until(lab, clerks, until, |_, _| Ok(None))?;
     }
     Ok(clerks.iter().all(Clerk::is_idle))

@@ -78,7 +78,7 @@ impl Lab {
     ///
     /// Returns an error if an invariant is violated.
     pub(crate) fn new(seed: u64, nodes: u64, keeps: Keeps) -> Done<Self> {
-        let mut setup = draw_setup(seed, nodes);
+        let mut setup = generate_setup(seed, nodes);
         set_keeps(&mut setup, keeps);
         let mut world = World::new(setup);
         // The course limits the log's size at all times.
@@ -495,7 +495,7 @@ fn set_keeps(setup: &mut Setup, keeps: Keeps) {
 }
 
 /// Randomizes disks, clocks and sizes for each run, so that no scenario depends on them.
-fn draw_setup(seed: u64, nodes: u64) -> Setup {
+fn generate_setup(seed: u64, nodes: u64) -> Setup {
     let mut draws = Draws::new(Dice::new(seed), Stream::Shape, 0);
     let mut setup = Setup::new(seed, nodes);
     let slowest = draws.log_uniform(100..=4_000);

@@ -69,18 +69,18 @@ impl Trial {
 }
 
 /// The time that a correct cluster may take to recover.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 impl Play {
     /// Runs the scenario's trial, if all members are available.
     pub(super) fn check_bounds(&mut self) -> Result<(), Failure> {
         let trial = self.scenario.trial;
-        if trial == Trial::None || !self.are_all_there() {
+        if trial == Trial::None || !self.are_all_available() {
             return Ok(());
         }
         let mut draws = Draws::new(Dice::new(self.scenario.setup.seed), Stream::Bounds, 0);
         let needs_snapshot = trial == Trial::SlowLink && self.scenario.setup.seed % 2 == 1;
-        self.begin_anew(trial, needs_snapshot)?;
+        self.restart_for_trial(trial, needs_snapshot)?;
         self.seen.trials += 1;
         match trial {
             Trial::None | Trial::Server => Ok(()),
@@ -97,7 +97,7 @@ impl Play {
     }
 
     /// Whether there are at least three voters, no member is lost, and no change is in progress.
-    fn are_all_there(&self) -> bool {
+    fn are_all_available(&self) -> bool {
         let (_, membership) = self.world.committed_membership();
         let is_there = |id| self.world.is_up(id) && !self.world.is_damaged(id);
         2 < membership.voters().count()
@@ -106,7 +106,7 @@ impl Play {
             && membership.replicas().into_iter().all(is_there)
     }
 
-    fn begin_anew(&mut self, trial: Trial, has_short_log: bool) -> Result<(), Failure> {
+    fn restart_for_trial(&mut self, trial: Trial, has_short_log: bool) -> Result<(), Failure> {
         let setup = &mut self.world.setup;
         setup.sync = (Duration::from_micros(50), Duration::from_micros(500));
         setup.stalls = 0;
@@ -165,11 +165,12 @@ impl Play {
             };
             leader(world).is_some() && voters.iter().all(is_up_to_date)
         };
-        if self.world.run_until(PATIENCE, is_round)? {
+        if self.world.run_until(RECOVERY_LIMIT, is_round)? {
             return Ok(());
         }
-        Err(self
-            .broken(&format!("the cluster did not converge within {PATIENCE:?} without faults")))
+        Err(self.broken(&format!(
+            "the cluster did not converge within {RECOVERY_LIMIT:?} without faults"
+        )))
     }
 
     fn broken(&self, what: &str) -> Failure {
@@ -345,11 +346,11 @@ impl Play {
     /// Measures the time until there is a leader.
     fn time_without_leader(&mut self) -> Result<Duration, Failure> {
         let since = self.world.now();
-        if self.world.run_until(PATIENCE, |world| leader(world).is_some())? {
+        if self.world.run_until(RECOVERY_LIMIT, |world| leader(world).is_some())? {
             return Ok(self.world.now() - since);
         }
         Err(self.broken(&format!(
-            "no leader was elected within {PATIENCE:?} despite a connected quorum"
+            "no leader was elected within {RECOVERY_LIMIT:?} despite a connected quorum"
         )))
     }
 
@@ -368,11 +369,11 @@ impl Play {
         }
         let bytes = usize::try_from(draws.within(1_500..=20_000)).unwrap_or_default();
         let why = format!("only large packets from {leader} were dropped");
-        self.write_and_see(3 * BOUND, BOUND, bytes, &why)
+        self.write_and_check_commits(3 * BOUND, BOUND, bytes, &why)
     }
 
     /// Writes for `time`, and checks that the gap between commits never exceeds `bound`.
-    fn write_and_see(
+    fn write_and_check_commits(
         &mut self,
         time: Duration,
         bound: Duration,
@@ -408,13 +409,18 @@ impl Play {
         }
         self.world.run_for(draws.millis(1..=5_000))?;
         self.world.transfer_leadership(old, Some(next))?;
-        self.world.run_until(PATIENCE, |world| leader(world) == Some(next))?;
+        self.world.run_until(RECOVERY_LIMIT, |world| leader(world) == Some(next))?;
         let end = self.world.now() + Duration::from_secs(1);
         while self.world.now() < end {
             self.world.change_membership(next, ChangeSet::one(Change::Remove(old)))?;
             self.world.run_for(draws.millis(1..=100))?;
         }
-        self.write_and_see(2 * BOUND, BOUND, 100, "a quorum was available before the change")?;
+        self.write_and_check_commits(
+            2 * BOUND,
+            BOUND,
+            100,
+            "a quorum was available before the change",
+        )?;
         self.start_all_again()
     }
 

@@ -70,7 +70,7 @@ pub fn draw(seed: u64) -> Scenario {
 #[doc(alias = "generate_with")]
 #[must_use]
 pub fn draw_with(seed: u64, kinds: &[Kind]) -> Scenario {
-    let mut scenario = draw_basis(seed);
+    let mut scenario = generate_base(seed);
     for &kind in Kind::ALL {
         let is_asked = kinds.contains(&kind);
         kind.add_to(&mut scenario, is_asked);
@@ -78,10 +78,10 @@ pub fn draw_with(seed: u64, kinds: &[Kind]) -> Scenario {
     scenario
 }
 
-fn draw_basis(seed: u64) -> Scenario {
+fn generate_base(seed: u64) -> Scenario {
     let dice = Dice::new(seed);
     let mut shape = Draws::new(dice, Stream::Shape, 0);
-    let setup = draw_setup(seed, &mut shape);
+    let setup = generate_setup(seed, &mut shape);
     let classes: Vec<&[What]> =
         CLASSES.iter().filter(|(percent, _)| shape.percent(*percent)).map(|(_, c)| *c).collect();
     let clients = shape.within(1..=6);
@@ -115,15 +115,15 @@ fn draw_basis(seed: u64) -> Scenario {
         if what == What::CrashAll && draws.percent(80) {
             continue;
         }
-        let args = draw_args(what, &scenario, is_repair, &mut draws);
+        let args = generate_args(what, &scenario, is_repair, &mut draws);
         scenario.steps.push(Step { at, what, args });
     }
 }
 
-fn draw_args(what: What, scenario: &Scenario, is_repair: bool, draws: &mut Draws) -> [u64; 2] {
+fn generate_args(what: What, scenario: &Scenario, is_repair: bool, draws: &mut Draws) -> [u64; 2] {
     let any = draws.within(1..=scenario.setup.nodes + 2);
     // Prefer the leader, because faults there are the most disruptive.
-    let whom = if draws.percent(35) { LEADER } else { any };
+    let target = if draws.percent(35) { LEADER } else { any };
     match what {
         What::CrashAll | What::StartAll | What::HealAll | What::DiskSpace => [0; 2],
         What::Start | What::Resume | What::Heal | What::Promote => [any, 0],
@@ -133,10 +133,10 @@ fn draw_args(what: What, scenario: &Scenario, is_repair: bool, draws: &mut Draws
         What::Loss if is_repair => [scenario.setup.network.loss, 0],
         What::Loss => [draws.log_uniform(100_000..=900_000), 0],
         What::Transfer => [if draws.percent(50) { any } else { 0 }, 0],
-        What::DiskFails => [whom, draws.below(3)],
-        What::DiskFull => [whom, draws.log_uniform(1..=20_000)],
-        What::Stall => [whom, draws.log_uniform(500..=20_000)],
-        What::Rot | What::RotInChange | What::RotAtEnd => [whom, draws.bits()],
+        What::DiskFails => [target, draws.below(3)],
+        What::DiskFull => [target, draws.log_uniform(1..=20_000)],
+        What::Stall => [target, draws.log_uniform(500..=20_000)],
+        What::Rot | What::RotInChange | What::RotAtEnd => [target, draws.bits()],
         What::AddLearner => [draws.below(2), 0],
         What::Crash
         | What::Kill
@@ -157,11 +157,11 @@ fn draw_args(what: What, scenario: &Scenario, is_repair: bool, draws: &mut Draws
         | What::Replace
         | What::Update
         | What::Upgrade
-        | What::Downgrade => [whom, 0],
+        | What::Downgrade => [target, 0],
     }
 }
 
-fn draw_setup(seed: u64, shape: &mut Draws) -> Setup {
+fn generate_setup(seed: u64, shape: &mut Draws) -> Setup {
     let micros = Duration::from_micros;
     let mut setup = Setup::new(seed, shape.within(1..=7));
     let slowest = shape.log_uniform(200..=50_000);
@@ -190,14 +190,14 @@ fn draw_setup(seed: u64, shape: &mut Draws) -> Setup {
     setup.has_priorities = shape.percent(30);
     setup.log.segment_bytes = 5_120 * shape.log_uniform(1..=12);
     setup.log.spares = usize::try_from(shape.below(3)).unwrap_or_default();
-    draw_config(&mut setup, shape);
-    draw_more(&mut setup);
+    generate_config(&mut setup, shape);
+    generate_extra_settings(&mut setup);
     setup
 }
 
 /// Generates further settings from a separate stream, so that they do not change the rest of a
 /// seed's scenario. About a third of the runs use the store.
-fn draw_more(setup: &mut Setup) {
+fn generate_extra_settings(setup: &mut Setup) {
     let mut shape = Draws::new(Dice::new(setup.seed), Stream::Shape, 1);
     setup.given_back = if shape.percent(50) { shape.log_uniform(10_000..=1_000_000) } else { 0 };
     // Without the `store` feature, the seed keeps the machine kind that it already has.
@@ -219,7 +219,7 @@ fn draw_more(setup: &mut Setup) {
     setup.lockers = shape.within(0..=3);
 }
 
-fn draw_config(setup: &mut Setup, shape: &mut Draws) {
+fn generate_config(setup: &mut Setup, shape: &mut Draws) {
     let small = |shape: &mut Draws, low, high| {
         usize::try_from(shape.log_uniform(low..=high)).unwrap_or_default()
     };

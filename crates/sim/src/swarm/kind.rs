@@ -89,12 +89,12 @@ kinds! {
 }
 
 impl Kind {
-    /// Adds this fault kind to a scenario, always if `is_asked` and otherwise at random.
-    pub(super) fn add_to(self, scenario: &mut Scenario, is_asked: bool) {
+    /// Adds this fault kind to a scenario, always if `is_requested` and otherwise at random.
+    pub(super) fn add_to(self, scenario: &mut Scenario, is_requested: bool) {
         let dice = Dice::new(scenario.setup.seed);
         let number = FIRST_KEY + self as u64;
         let mut shape = Draws::new(dice, Stream::Shape, number);
-        if !shape.percent(self.percent()) && !is_asked {
+        if !shape.percent(self.percent()) && !is_requested {
             return;
         }
         let draws = Draws::new(dice, Stream::Scenario, number);
@@ -106,11 +106,11 @@ impl Kind {
                 if shape.percent(50) {
                     setup.network.rate = shape.log_uniform(30_000..=3_000_000);
                 } else {
-                    steps.add(|d, whom| (What::Slow, [whom, d.log_uniform(3_000..=300_000)]));
+                    steps.add(|d, target| (What::Slow, [target, d.log_uniform(3_000..=300_000)]));
                 }
             }
             Self::LargePacketsLost => {
-                steps.add(|draws, whom| (What::Narrow, [whom, draws.within(1..=3)]));
+                steps.add(|draws, target| (What::Narrow, [target, draws.within(1..=3)]));
             }
             Self::SlowReads => {
                 setup.slow_reads = shape.log_uniform(100_000..=1_000_000);
@@ -130,25 +130,25 @@ impl Kind {
             Self::ForgottenDirectories => setup.disk.forgets_directories = true,
             Self::SuspendedMachines => {
                 setup.config.clock_drift_ppm_max = 0;
-                steps.add(|draws, whom| match draws.below(3) {
-                    0 => (What::Resume, [whom, 0]),
-                    1 => (What::Suspend, [whom, 0]),
-                    _ => (What::Jump, [whom, draws.log_uniform(10..=20_000)]),
+                steps.add(|draws, target| match draws.below(3) {
+                    0 => (What::Resume, [target, 0]),
+                    1 => (What::Suspend, [target, 0]),
+                    _ => (What::Jump, [target, draws.log_uniform(10..=20_000)]),
                 });
             }
             Self::FullDisks => steps.add(fill_disk),
             Self::CarelessOperators => {
                 steps.scenario.is_careless = true;
-                steps.add(|draws, whom| match draws.below(4) {
-                    0 => (What::Kill, [whom, 0]),
-                    1 => (What::Destroy, [whom, 0]),
-                    2 => (What::Demote, [whom, 0]),
-                    _ => (What::Remove, [whom, 0]),
+                steps.add(|draws, target| match draws.below(4) {
+                    0 => (What::Kill, [target, 0]),
+                    1 => (What::Destroy, [target, 0]),
+                    2 => (What::Demote, [target, 0]),
+                    _ => (What::Remove, [target, 0]),
                 });
             }
-            Self::DisksSetBack => steps.add_often(set_back),
-            Self::DamageInChanges => steps.add(damage_in_change),
-            Self::DamageInElections => steps.damage_in_elections(),
+            Self::DisksSetBack => steps.add_often(roll_back),
+            Self::DamageInChanges => steps.add(corrupt_in_change),
+            Self::DamageInElections => steps.corrupt_in_elections(),
             Self::Calm => steps.end_with(Trial::Calm),
             Self::SlowLink => steps.end_with(Trial::SlowLink),
             Self::LossyElections => steps.end_with(Trial::LossyElections),
@@ -162,29 +162,29 @@ impl Kind {
     }
 }
 
-fn fill_disk(draws: &mut Draws, whom: u64) -> (What, [u64; 2]) {
+fn fill_disk(draws: &mut Draws, target: u64) -> (What, [u64; 2]) {
     match draws.below(6) {
-        0 => (What::Crash, [whom, 0]),
-        1 => (What::Start, [whom, 0]),
-        2 => (What::Snapshot, [whom, 0]),
-        _ => (What::DiskFull, [whom, draws.log_uniform(1..=10_000)]),
+        0 => (What::Crash, [target, 0]),
+        1 => (What::Start, [target, 0]),
+        2 => (What::Snapshot, [target, 0]),
+        _ => (What::DiskFull, [target, draws.log_uniform(1..=10_000)]),
     }
 }
 
 /// Backs up or rolls back a disk. It is usually not the leader's, because the next leader could not
 /// detect the rollback.
-fn set_back(draws: &mut Draws, _: u64) -> (What, [u64; 2]) {
-    let whom = draws.within(1..=7);
-    (if draws.percent(30) { What::BackUp } else { What::SetBack }, [whom, 0])
+fn roll_back(draws: &mut Draws, _: u64) -> (What, [u64; 2]) {
+    let target = draws.within(1..=7);
+    (if draws.percent(30) { What::BackUp } else { What::SetBack }, [target, 0])
 }
 
-fn damage_in_change(draws: &mut Draws, whom: u64) -> (What, [u64; 2]) {
+fn corrupt_in_change(draws: &mut Draws, target: u64) -> (What, [u64; 2]) {
     match draws.below(6) {
         0 => (What::AddLearner, [1, 0]),
-        1 => (What::Remove, [whom, 0]),
-        2 => (What::Replace, [whom, 0]),
-        3 => (What::Demote, [whom, 0]),
-        _ => (What::RotInChange, [whom, draws.bits()]),
+        1 => (What::Remove, [target, 0]),
+        2 => (What::Replace, [target, 0]),
+        3 => (What::Demote, [target, 0]),
+        _ => (What::RotInChange, [target, draws.bits()]),
     }
 }
 
@@ -209,9 +209,9 @@ impl Steps<'_> {
     /// Occasionally upgrades a server, or downgrades it with a probability of `back` percent.
     fn change_versions(&mut self, back: u64) {
         self.scenario.setup.has_versions = true;
-        self.add(|draws, whom| {
+        self.add(|draws, target| {
             let is_back = draws.percent(back);
-            (if is_back { What::Downgrade } else { What::Upgrade }, [whom, 0])
+            (if is_back { What::Downgrade } else { What::Upgrade }, [target, 0])
         });
     }
 
@@ -225,7 +225,7 @@ impl Steps<'_> {
     /// may forget the vote before the other nodes learn of the term. After they restart, leadership
     /// is transferred to another node, or to the same candidate while it is partitioned with few
     /// peers. The original vote may arrive that late.
-    fn damage_in_elections(&mut self) {
+    fn corrupt_in_elections(&mut self) {
         let are_votes_late = self.draws.percent(50);
         let setup = &mut self.scenario.setup;
         setup.network.has_long_reordering |= are_votes_late;
@@ -273,8 +273,8 @@ impl Steps<'_> {
                 break;
             }
             let any = self.draws.within(1..=self.scenario.setup.nodes + 2);
-            let whom = if self.draws.percent(35) { LEADER } else { any };
-            let (what, args) = next(&mut self.draws, whom);
+            let target = if self.draws.percent(35) { LEADER } else { any };
+            let (what, args) = next(&mut self.draws, target);
             self.scenario.steps.push(Step { at, what, args });
         }
         self.scenario.steps.sort_by_key(|step| step.at);

@@ -70,8 +70,8 @@ impl Play {
         self.world.start_all()?;
         for step in self.scenario.steps.clone() {
             self.run_until(step.at)?;
-            self.bury_the_dead();
-            self.take(step)?;
+            self.stop_failed_nodes();
+            self.run_step(step)?;
             self.world.poll_application()?;
         }
         self.run_until(self.scenario.end)?;
@@ -111,7 +111,7 @@ impl Play {
         if arg == LEADER { leader(&self.world).unwrap_or(NodeId(1)) } else { any }
     }
 
-    fn take(&mut self, step: Step) -> Result<(), Failure> {
+    fn run_step(&mut self, step: Step) -> Result<(), Failure> {
         let [first, second] = step.args;
         let id = self.node(first);
         match step.what {
@@ -125,12 +125,12 @@ impl Play {
                     self.world.resume(id)?;
                 }
             }
-            What::Pause | What::Suspend | What::Jump => self.hold(step.what, id, second),
+            What::Pause | What::Suspend | What::Jump => self.disturb_time(step.what, id, second),
             What::Resume => self.world.resume(id)?,
             What::Cut | What::Isolate | What::Mute | What::Deafen | What::Split | What::Bridge => {
-                self.part(step.what, id, step.args);
+                self.partition(step.what, id, step.args);
             }
-            What::Narrow | What::Slow => self.hamper(step.what, id, second),
+            What::Narrow | What::Slow => self.degrade_links(step.what, id, second),
             What::Heal => {
                 for other in self.world.node_ids() {
                     self.world.heal(id, other);
@@ -148,7 +148,7 @@ impl Play {
             }
             What::Transfer => self.transfer((first != 0).then_some(id))?,
             What::DiskFails | What::DiskFull | What::DiskSpace | What::Stall => {
-                self.trouble_disk(step.what, id, second);
+                self.inject_disk_fault(step.what, id, second);
             }
             What::Rot
             | What::RotInChange
@@ -156,7 +156,7 @@ impl Play {
             | What::BackUp
             | What::SetBack
             | What::Destroy => {
-                self.harm_disk(step.what, id, second)?;
+                self.alter_disk(step.what, id, second)?;
             }
             What::Snapshot => self.world.make_snapshot(id)?,
             What::AddLearner
@@ -177,7 +177,7 @@ impl Play {
     }
 
     /// Pauses a process, suspends a machine or advances its clock.
-    fn hold(&mut self, what: What, id: NodeId, millis: u64) {
+    fn disturb_time(&mut self, what: What, id: NodeId, millis: u64) {
         match what {
             What::Pause => {
                 self.seen.pauses += 1;
@@ -200,7 +200,7 @@ impl Play {
         self.world.transfer_leadership(leader, to)
     }
 
-    fn part(&mut self, what: What, id: NodeId, [first, second]: [u64; 2]) {
+    fn partition(&mut self, what: What, id: NodeId, [first, second]: [u64; 2]) {
         let side = |bits: u64, other: NodeId| (bits >> (other.get() % 64)) & 1 == 1;
         let is_one_way = matches!(what, What::Cut | What::Mute | What::Deafen);
         self.seen.one_way_cuts += u64::from(is_one_way);
@@ -225,7 +225,7 @@ impl Play {
     }
 
     /// Limits the bandwidth or the packet size of a node's links.
-    fn hamper(&mut self, what: What, id: NodeId, arg: u64) {
+    fn degrade_links(&mut self, what: What, id: NodeId, arg: u64) {
         let is_narrow = what == What::Narrow;
         self.seen.narrow_links += u64::from(is_narrow);
         self.seen.slow_links += u64::from(!is_narrow);
@@ -266,7 +266,7 @@ impl Play {
         }
     }
 
-    fn trouble_disk(&mut self, what: What, id: NodeId, arg: u64) {
+    fn inject_disk_fault(&mut self, what: What, id: NodeId, arg: u64) {
         if what == What::DiskSpace {
             for id in self.world.node_ids() {
                 self.world.disk(id).set_capacity(self.world.disk_capacity);
@@ -291,19 +291,19 @@ impl Play {
     }
 
     /// Corrupts, backs up, rolls back or destroys a disk.
-    fn harm_disk(&mut self, what: What, id: NodeId, luck: u64) -> Result<(), Failure> {
+    fn alter_disk(&mut self, what: What, id: NodeId, random: u64) -> Result<(), Failure> {
         match what {
-            What::Rot => self.rot(id, luck, self.world.can_lose(id) && !self.is_changing()),
-            What::RotInChange => self.rot(id, luck, self.world.can_lose_in_change(id)),
+            What::Rot => self.rot(id, random, self.world.can_lose(id) && !self.is_changing()),
+            What::RotInChange => self.rot(id, random, self.world.can_lose_in_change(id)),
             What::RotAtEnd if self.world.can_lose(id) && !self.is_changing() => {
                 self.crash(id);
-                self.seen.damaged += u64::from(self.world.rot_at_end(id, luck));
+                self.seen.damaged += u64::from(self.world.rot_at_end(id, random));
             }
             What::BackUp => self.world.back_up(id),
             What::SetBack if self.world.can_roll_back(id) => {
                 self.seen.set_back += 1;
                 self.crash(id);
-                self.world.set_back(id);
+                self.world.roll_back(id);
                 self.world.start(id)?;
             }
             What::Destroy => self.destroy(id),
@@ -313,10 +313,10 @@ impl Play {
     }
 
     /// Flips a bit on a disk, if the cluster can tolerate the loss of its data.
-    fn rot(&mut self, id: NodeId, luck: u64, can_lose: bool) {
+    fn rot(&mut self, id: NodeId, random: u64, can_lose: bool) {
         if self.world.is_set_up(id) && can_lose {
             self.crash(id);
-            self.seen.damaged += u64::from(self.world.rot(id, luck));
+            self.seen.damaged += u64::from(self.world.rot(id, random));
         }
     }
 
@@ -329,7 +329,7 @@ impl Play {
     }
 
     /// Ends the processes whose disk has failed, as a real server would exit.
-    fn bury_the_dead(&mut self) {
+    fn stop_failed_nodes(&mut self) {
         for id in self.world.node_ids() {
             if self.world.has_failed(id) {
                 self.seen.disk_failures += 1;
@@ -350,7 +350,7 @@ impl Play {
     /// Ends the faults for a quorum. Depending on the scenario, the other nodes are healthy, down
     /// or partitioned.
     fn end_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
-        self.bury_the_dead();
+        self.stop_failed_nodes();
         for &id in &self.failing.clone() {
             self.crash(id);
         }
@@ -384,7 +384,7 @@ impl Play {
     /// up.
     pub(crate) fn check_liveness(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         const WIDEN_INTERVAL: Duration = Duration::from_secs(3);
-        let mut patience = Patience::new(&self.world);
+        let mut deadline = RecoveryDeadline::new(&self.world);
         for is_read in [false, true] {
             loop {
                 self.widen(core)?;
@@ -402,7 +402,7 @@ impl Play {
                 self.world.run_until(Duration::from_secs(3), has_outcome)?;
                 match outcome(&self.world) {
                     Some((_, Outcome::Applied(_) | Outcome::Read(_))) => break,
-                    other if patience.is_over(&self.world, &[id]) => {
+                    other if deadline.has_passed(&self.world, &[id]) => {
                         return Err(self.world.failure(format!(
                             "{id} is still unavailable after the faults ended: {other:?}; {}",
                             self.world.describe(core)
@@ -413,14 +413,14 @@ impl Play {
                 self.set_up()?;
             }
         }
-        let mut patience = Patience::new(&self.world);
+        let mut deadline = RecoveryDeadline::new(&self.world);
         while !self.world.run_until(WIDEN_INTERVAL, |world| is_caught_up(world, core))? {
             let count = core.len();
             self.widen(core)?;
             if count < core.len() {
-                patience = Patience::new(&self.world);
+                deadline = RecoveryDeadline::new(&self.world);
             }
-            if patience.is_over(&self.world, core) {
+            if deadline.has_passed(&self.world, core) {
                 let states = self.world.describe(core);
                 return Err(self.world.failure(format!("some nodes did not catch up: {states}")));
             }
@@ -514,13 +514,13 @@ impl Play {
 
 /// The deadline for recovery after the faults end. With only one small message in flight, a long
 /// log takes a long time to replicate, so the deadline is extended while nodes make progress.
-struct Patience {
+struct RecoveryDeadline {
     end: Duration,
     last_end: Duration,
     applied: Index,
 }
 
-impl Patience {
+impl RecoveryDeadline {
     /// Allows for one or two elections with timeouts of up to two seconds, slow disks and a
     /// snapshot.
     const LIMIT: Duration = Duration::from_secs(30);
@@ -536,7 +536,7 @@ impl Patience {
 
     /// Whether the deadline has passed. Extends it first if the slowest member in `core` has made
     /// progress.
-    fn is_over(&mut self, world: &World, core: &[NodeId]) -> bool {
+    fn has_passed(&mut self, world: &World, core: &[NodeId]) -> bool {
         let (_, membership) = world.committed_membership();
         let members = core.iter().filter(|&&id| membership.member(id).is_some());
         let applied = members.filter_map(|&id| Some(world.status(id)?.applied)).min();

@@ -53,7 +53,7 @@ pub fn shrink(
     let mut search = Search::start(scenario, tries_max, fails)?;
     search.cut_time();
     search.cut_steps();
-    calm_weather(&mut search);
+    remove_background_faults(&mut search);
     search.cut_steps();
     Some(search.best)
 }
@@ -91,7 +91,7 @@ impl Candidate for Scenario {
     }
 }
 
-fn calm_weather(search: &mut Search<'_, Scenario>) {
+fn remove_background_faults(search: &mut Search<'_, Scenario>) {
     while 1 < search.best.scenario.clients {
         let mut candidate = search.best.scenario.clone();
         candidate.clients -= 1;

@@ -42,7 +42,7 @@ impl Caller {
     }
 
     /// Returns the result once the request has completed or timed out.
-    pub(crate) fn hear(&mut self, world: &World) -> Option<Completion> {
+    pub(crate) fn poll(&mut self, world: &World) -> Option<Completion> {
         let request = world.request(self.waits_for?);
         let outcome = request.and_then(|request| request.outcome.as_ref());
         if outcome.is_none() && world.now() < self.patience {

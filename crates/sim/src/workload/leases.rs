@@ -52,9 +52,9 @@ impl Holder {
     }
 
     fn act(&mut self, world: &mut World) -> Result<(), Failure> {
-        if let Some(heard) = self.caller.hear(world) {
+        if let Some(heard) = self.caller.poll(world) {
             if let Completion { action: Some(Action::Lease(command)), applied: Some(at) } = heard {
-                self.hear(&command, world.model.is_refused(at));
+                self.on_result(&command, world.model.is_refused(at));
             }
             self.caller.rest(world.now(), u64::try_from(self.ttl).unwrap_or(1) * 500_000);
         }
@@ -64,7 +64,7 @@ impl Holder {
     }
 
     /// Handles the result of an applied request.
-    fn hear(&mut self, command: &LeaseCommand, is_refused: bool) {
+    fn on_result(&mut self, command: &LeaseCommand, is_refused: bool) {
         match command {
             // If the lease exists, an earlier attempt granted it.
             LeaseCommand::Grant { .. } => self.has_lease = true,

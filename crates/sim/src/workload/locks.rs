@@ -65,13 +65,13 @@ impl Locker {
     }
 
     fn act(&mut self, world: &mut World) -> Result<(), Failure> {
-        if let Some(Completion { action, applied }) = self.caller.hear(world) {
+        if let Some(Completion { action, applied }) = self.caller.poll(world) {
             let now = world.now();
             let taken_at = applied.and_then(|at| world.commit_times.get(index_place(at.get())));
             let is_done = applied.is_some_and(|at| !world.model.is_refused(at));
             let taken_at = taken_at.copied().map_or(now, Duration::from_nanos);
             if let Some(action) = action {
-                self.hear(&action, is_done.then_some(taken_at), world.setup.clock_drift);
+                self.on_result(&action, is_done.then_some(taken_at), world.setup.clock_drift);
             }
             self.caller.rest(now, u64::try_from(self.ttl).unwrap_or(1) * 300_000);
         }
@@ -81,7 +81,7 @@ impl Locker {
     }
 
     /// Handles the last request. `done_at` is its commit time, if it had an effect.
-    fn hear(&mut self, action: &Action, done_at: Option<Duration>, clock_drift: u64) {
+    fn on_result(&mut self, action: &Action, done_at: Option<Duration>, clock_drift: u64) {
         match (action, done_at) {
             (Action::Lease(LeaseCommand::Grant { .. } | LeaseCommand::Renew { .. }), Some(_)) => {
                 self.has_lease = true;
@@ -98,12 +98,12 @@ impl Locker {
                 self.is_holding = true;
             }
             (Action::Lock { .. }, None) => {} // somebody has it, or the lease has ended
-            _ => self.let_go(self.caller.asked_at()),
+            _ => self.release(self.caller.asked_at()),
         }
     }
 
     /// Gives up the lock and the lease.
-    fn let_go(&mut self, now: Duration) {
+    fn release(&mut self, now: Duration) {
         if let Some(held) = self.held.as_mut().filter(|_| self.is_holding) {
             held.until = held.until.min(now);
         }
@@ -114,7 +114,7 @@ impl Locker {
     fn next_action(&mut self, world: &World) -> Action {
         let (now, luck) = (world.now(), self.caller.draws.below(100));
         if self.has_lease && luck < 5 {
-            self.let_go(now); // it dies, and another client comes
+            self.release(now); // it dies, and another client comes
         }
         let lease = self.lease;
         if !self.has_lease {
@@ -127,7 +127,7 @@ impl Locker {
                 Action::Lock { key, value: number(world.requests.next_number()), lease }
             }
             5..20 => {
-                self.let_go(now);
+                self.release(now);
                 Action::Lease(LeaseCommand::Revoke { id: lease })
             }
             _ => Action::Lease(LeaseCommand::Renew { ids: vec![lease] }),

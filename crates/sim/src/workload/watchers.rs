@@ -287,7 +287,7 @@ impl Client {
         match told {
             Some(Told::Events(watchers, events)) => {
                 for watcher in watchers {
-                    self.hear(world, watcher, &events)?;
+                    self.on_events(world, watcher, &events)?;
                 }
             }
             Some(Told::Behind(watcher)) => session.behind.push_back(watcher),
@@ -305,7 +305,7 @@ impl Client {
         let Some(session) = &mut self.session else { return Ok(false) };
         if let Some((watcher, missed)) = session.missed.take() {
             session.stream.go_on(watcher, &missed);
-            self.hear(world, watcher, &missed.events)?;
+            self.on_events(world, watcher, &missed.events)?;
             return Ok(true);
         }
         let Some(watcher) = session.behind.pop_front() else { return Ok(false) };
@@ -336,7 +336,7 @@ impl Client {
     }
 
     /// Checks delivered events.
-    fn hear(
+    fn on_events(
         &mut self,
         world: &mut World,
         watcher: WatcherId,

@@ -222,7 +222,7 @@ impl World {
     }
 
     /// Flips a bit on the disk of a stopped node. Returns false if the disk is empty.
-    pub(crate) fn rot(&mut self, id: NodeId, luck: u64) -> bool {
+    pub(crate) fn rot(&mut self, id: NodeId, random: u64) -> bool {
         let disk = &self.nodes[place(id)].disk;
         let has_content = |path: &PathBuf| {
             ["wal", "snapshot", "store"].iter().any(|dir| is_in(path, dir))
@@ -232,20 +232,20 @@ impl World {
         let Some(count) = u64::try_from(files.len()).ok().filter(|&count| 0 < count) else {
             return false;
         };
-        let path = &files[usize::try_from(luck % count).unwrap_or_default()];
+        let path = &files[usize::try_from(random % count).unwrap_or_default()];
         // Nothing was written after the last non-zero byte.
         let content = disk.content(path);
         let used = content.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
         let bits = u64::try_from(used).unwrap_or_default() * 8;
-        let bit = (luck >> 8) % bits.max(1);
+        let bit = (random >> 8) % bits.max(1);
         disk.flip_bit(path, bit);
-        self.note_damage(id, path);
+        self.note_corruption(id, path);
         true
     }
 
     /// Flips a random bit and the last written bit of a stopped node's log, which may lose its
     /// latest term and vote. Returns false if there is no log.
-    pub(crate) fn rot_at_end(&mut self, id: NodeId, luck: u64) -> bool {
+    pub(crate) fn rot_at_end(&mut self, id: NodeId, random: u64) -> bool {
         let disk = &self.nodes[place(id)].disk;
         let used = |path: &PathBuf| {
             let content = disk.content(path);
@@ -255,9 +255,9 @@ impl World {
             disk.files().into_iter().filter_map(|path| Some((used(&path)?, path))).next_back();
         let Some((last, path)) = newest else { return false };
         let last = u64::try_from(last).unwrap_or_default() * 8;
-        disk.flip_bit(&path, luck % last.max(1));
+        disk.flip_bit(&path, random % last.max(1));
         disk.flip_bit(&path, last);
-        self.note_damage(id, &path);
+        self.note_corruption(id, &path);
         true
     }
 
@@ -265,16 +265,16 @@ impl World {
     /// lost.
     pub(crate) fn lose_torn(&mut self, id: NodeId) -> bool {
         let lost = self.nodes[place(id)].disk.lose_torn();
-        lost.iter().for_each(|path| self.note_damage(id, path));
+        lost.iter().for_each(|path| self.note_corruption(id, path));
         !lost.is_empty()
     }
 
-    fn note_damage(&mut self, id: NodeId, path: &Path) {
+    fn note_corruption(&mut self, id: NodeId, path: &Path) {
         if path.parent().is_some_and(|dir| dir.ends_with("store")) {
             self.nodes[place(id)].kv_is_corrupt = true;
             self.nodes[place(id)].store_rollbacks += 1;
         } else {
-            self.invariants.on_damage(id);
+            self.invariants.on_corruption(id);
         }
         self.note(Note::Fault(Fault::Rot(id)));
     }

@@ -300,7 +300,7 @@ impl SimMachine {
     }
 
     /// Whether `content` matches the log. With a store, only the store diverges.
-    pub(crate) fn is_true(&self) -> bool {
+    pub(crate) fn matches_log(&self) -> bool {
         self.flip != Flip::Done || self.kv.is_some()
     }
 
@@ -379,7 +379,7 @@ impl StateMachine for SimMachine {
                 return Err(io::Error::other(text));
             }
             let digest = self.content.digest();
-            if self.is_true() {
+            if self.matches_log() {
                 self.steps.push(Step { at: id, command: data.clone(), digest });
             }
             respond(match effect {

@@ -166,13 +166,13 @@ impl World {
     }
 
     /// Rolls a stopped node's disk back to its copy.
-    pub(crate) fn set_back(&mut self, id: NodeId) {
+    pub(crate) fn roll_back(&mut self, id: NodeId) {
         let node = &mut self.nodes[place(id)];
         let Some(copy) = node.backup.take().filter(|_| node.process.is_none()) else { return };
         let Backup { disk, saved, kv_durable, history } = *copy;
         (node.disk, node.saved, node.kv_durable) = (Arc::new(disk), saved, kv_durable);
         node.store_rollbacks += 1;
-        self.invariants.set_back(id, history);
+        self.invariants.roll_back(id, history);
         self.note(Note::Fault(Fault::SetBack(id)));
     }
 

@@ -120,7 +120,7 @@ pub(crate) struct Process {
     /// Queued apply jobs.
     pub(crate) to_apply: VecDeque<ApplyJob<SimMachine>>,
     /// The index and request of each submitted entry that has a waiter.
-    pub(crate) handed: Vec<(Index, RequestId)>,
+    pub(crate) dispatched: Vec<(Index, RequestId)>,
     /// A retry of a snapshot installation is scheduled.
     pub(crate) is_retrying: bool,
     /// A retry of a log write is scheduled.
@@ -255,7 +255,7 @@ pub(crate) enum NodeEvent {
     BulkSilence {
         incarnation: u64,
         connection: u64,
-        heard: u64,
+        deliveries: u64,
     },
     /// A disk job of an incoming snapshot completes.
     BulkWritten {

@@ -135,8 +135,8 @@ impl World {
             NodeEvent::RetryRestore { .. } => self.on_retry_restore(id),
             NodeEvent::ExpiryCheck { .. } => self.on_expiry_check(id),
             NodeEvent::SnapshotMade { .. } => self.on_snapshot_made(id),
-            NodeEvent::BulkSilence { connection, heard, .. } => {
-                self.on_bulk_silence(id, connection, heard)
+            NodeEvent::BulkSilence { connection, deliveries, .. } => {
+                self.on_bulk_silence(id, connection, deliveries)
             }
             NodeEvent::BulkWritten { connection, .. } => self.on_bulk_written(id, connection),
             NodeEvent::Bulk { from, bulk } => self.on_bulk(id, from, *bulk),
@@ -320,7 +320,7 @@ impl World {
         };
         self.note(Note::Sent { message, fate });
         if times == [None, None] {
-            self.maybe_give_back(id, envelope);
+            self.maybe_report_not_sent(id, envelope);
         }
         for at in times.into_iter().flatten() {
             self.schedule(
@@ -339,7 +339,7 @@ impl World {
     }
 
     /// A disconnected transport may report that a message was not sent.
-    fn maybe_give_back(&mut self, id: NodeId, envelope: &Envelope) {
+    fn maybe_report_not_sent(&mut self, id: NodeId, envelope: &Envelope) {
         if self.setup.given_back == 0 {
             return;
         }

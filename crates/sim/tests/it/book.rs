@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use kontiki_sim::book::{CHAPTERS, FIGURES, Moment, chapter_named, moments};
 
 /// Returns the cluster's state at each annotation and at the end, for each run of a chapter.
-fn told(chapter: &str) -> Vec<Vec<Moment>> {
+fn moments_of(chapter: &str) -> Vec<Vec<Moment>> {
     let traces = chapter_named(chapter).expect("a chapter").traces().expect("the runs pass");
     traces.iter().map(|trace| moments(trace)).collect()
 }
@@ -26,7 +26,7 @@ fn role(moment: &Moment, id: u64) -> (&str, u64) {
 
 #[test]
 fn each_term_elects_one_leader() {
-    let moments = &told("election")[0];
+    let moments = &moments_of("election")[0];
     let first = at(moments, "n1 wins term 1");
     assert_eq!((first.leader(), role(first, 1)), (Some(1), ("leader", 1)));
     let second = at(moments, "wins term 2");
@@ -36,7 +36,7 @@ fn each_term_elects_one_leader() {
 
 #[test]
 fn a_split_vote_is_resolved_in_the_next_term() {
-    let moments = &told("split-vote")[0];
+    let moments = &moments_of("split-vote")[0];
     let split = at(moments, "term 2 has no leader");
     let candidates = split.servers.keys().filter(|&&id| role(split, id) == ("candidate", 2));
     assert_eq!((candidates.count(), split.leader()), (2, None));
@@ -47,7 +47,7 @@ fn a_split_vote_is_resolved_in_the_next_term() {
 
 #[test]
 fn a_write_is_committed_when_a_majority_has_it() {
-    let moments = &told("replication")[0];
+    let moments = &moments_of("replication")[0];
     assert_eq!(at(moments, "durable only on n1").commit(1), 1);
     let committed = at(moments, "the entry is committed");
     assert_eq!((committed.commit(1), committed.commit(2), committed.commit(3)), (2, 1, 1));
@@ -70,7 +70,7 @@ const FIGURE_7: [&[u64]; 7] = [
 
 #[test]
 fn the_logs_of_figure_7_are_repaired() {
-    let moments = &told("repair")[0];
+    let moments = &moments_of("repair")[0];
     let before = at(moments, "Figure 7");
     for (id, log) in (1..).zip(FIGURE_7) {
         assert_eq!(before.log(id), log, "n{id}");
@@ -88,7 +88,7 @@ fn the_logs_of_figure_7_are_repaired() {
 /// these runs.
 #[test]
 fn an_old_entry_on_a_majority_is_not_committed_by_counting() {
-    let runs = told("counting");
+    let runs = moments_of("counting");
     let [replaced, committed] = runs.as_slice() else { panic!("two runs") };
     let counted = at(replaced, "three of five");
     assert_eq!((counted.holders(3, 2), counted.commit(1)), (3, 1));
@@ -105,7 +105,7 @@ fn an_old_entry_on_a_majority_is_not_committed_by_counting() {
 
 #[test]
 fn only_the_majority_side_of_a_partition_commits() {
-    let moments = &told("partition")[0];
+    let moments = &moments_of("partition")[0];
     let apart = at(moments, "c is committed");
     assert_eq!([1, 2, 3, 4, 5].map(|id| apart.commit(id)), [2, 2, 4, 4, 4]);
     assert_eq!((apart.log(1), apart.log(3)), (&[1, 1, 1][..], &[1, 1, 2, 2][..]));
@@ -128,7 +128,7 @@ fn a_membership_change_requires_both_majorities() {
 
 #[test]
 fn a_corrupt_log_is_repaired_before_its_server_votes() {
-    let moments = &told("damage")[0];
+    let moments = &moments_of("damage")[0];
     let alone = at(moments, "does not campaign");
     assert!(alone.log(3).len() < 5, "{alone:?}");
     assert_eq!(role(alone, 3), ("follower", 1));
@@ -144,7 +144,7 @@ fn book() -> std::path::PathBuf {
 fn every_run_has_its_page() {
     for chapter in CHAPTERS {
         let page = fs::read_to_string(book().join(chapter.name).with_extension("md")).unwrap();
-        let runs = told(chapter.name);
+        let runs = moments_of(chapter.name);
         let frame = format!("src=\"runs/{}.html", chapter.name);
         let places: Vec<&str> =
             page.split(&frame).skip(1).filter_map(|rest| rest.split('"').next()).collect();

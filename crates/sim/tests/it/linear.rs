@@ -49,7 +49,7 @@ fn request(draws: &mut Draws, number: u64, mod_revision: impl Fn(&str) -> u64) -
 
 /// Generates a valid history. Each operation takes effect at an instant between its call and its
 /// response. An operation without a response takes effect late or never.
-fn honest(
+fn valid_history(
     draws: &mut Draws,
     count: u64,
     overlap: u64,
@@ -86,7 +86,7 @@ fn honest(
 }
 
 /// Alters one response, or shifts one operation in time.
-fn falsify(draws: &mut Draws, history: &mut [Call<Exchange>]) {
+fn alter(draws: &mut Draws, history: &mut [Call<Exchange>]) {
     let places: Vec<usize> = (0..history.len()).collect();
     let call = &mut history[*draws.pick(&places)];
     let Some(Answer { revision, is_changed, found }) = &mut call.action.answer else {
@@ -114,9 +114,9 @@ fn the_checkers_agree_with_brute_force() {
     let mut verdicts = [0_u32; 2];
     for round in 0..10_000 {
         let count = draws.within(1..=6);
-        let mut history = honest(&mut draws, count, 40, 25);
+        let mut history = valid_history(&mut draws, count, 40, 25);
         for _ in 0..draws.below(3) {
-            falsify(&mut draws, &mut history);
+            alter(&mut draws, &mut history);
         }
         let truth = brute_force(&Store::empty(), &history);
         let found = search(&Store::empty(), &history, STEPS_MAX);
@@ -134,12 +134,13 @@ fn the_checkers_agree_with_brute_force() {
 #[test]
 fn an_altered_long_history_is_rejected() {
     let mut draws = Draws::new(Dice::new(22), Stream::Client, 0);
-    let mut lies = 0;
+    let mut rejected = 0;
     for round in 0..200 {
-        let honest = honest(&mut draws, 300, 60, 4);
-        store::check(&Store::empty(), &honest).unwrap_or_else(|lie| panic!("round {round}: {lie}"));
-        let mut history = honest.clone();
-        falsify(&mut draws, &mut history);
+        let valid_history = valid_history(&mut draws, 300, 60, 4);
+        store::check(&Store::empty(), &valid_history)
+            .unwrap_or_else(|lie| panic!("round {round}: {lie}"));
+        let mut history = valid_history.clone();
+        alter(&mut draws, &mut history);
         match store::check(&Store::empty(), &history) {
             Ok(()) => {
                 // Changing a timestamp or a lost request may leave the history valid.
@@ -149,11 +150,11 @@ fn an_altered_long_history_is_rejected() {
             }
             Err(unexplained) => {
                 assert!(unexplained.is_decided, "round {round}: {unexplained}");
-                lies += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(100 < lies, "only {lies} altered histories were rejected");
+    assert!(100 < rejected, "only {rejected} altered histories were rejected");
 }
 
 /// An outage leaves hundreds of requests without a response, and a few of them took effect. The

@@ -34,7 +34,7 @@ fn write(world: &mut World, id: NodeId, value: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn cut_off(world: &mut World, id: NodeId) {
+fn isolate(world: &mut World, id: NodeId) {
     for other in world.node_ids() {
         world.cut(id, other);
         world.cut(other, id);
@@ -65,7 +65,7 @@ fn a_leader_that_was_paused_serves_no_stale_read() {
         let (mut world, former) = cluster(seed).unwrap();
         world.pause(former);
         write_elsewhere(&mut world, former).unwrap();
-        cut_off(&mut world, former);
+        isolate(&mut world, former);
         let read = world.read(former, 0).unwrap();
         world.run_for(Duration::from_secs(3)).unwrap();
         // The simulator's own checks would fail on a stale response.
@@ -80,13 +80,13 @@ fn a_leader_that_was_paused_serves_no_stale_read() {
 /// transfer succeeded. No election timeout has elapsed, so a lease would not have expired either.
 #[test]
 fn a_leader_serves_no_stale_read_after_a_transfer() {
-    let mut handed_over = 0;
+    let mut transferred = 0;
     for seed in 1..=40 {
         let (mut world, former) = cluster(seed).unwrap();
         world.run_for(Duration::from_millis(500)).unwrap();
         world.set_network(NetworkSettings { keeps_in_flight: true, ..NetworkSettings::reliable() });
         world.transfer_leadership(former, None).unwrap();
-        cut_off(&mut world, former);
+        isolate(&mut world, former);
         let is_other = |world: &World| {
             world
                 .node_ids()
@@ -95,14 +95,14 @@ fn a_leader_serves_no_stale_read_after_a_transfer() {
         if !world.run_until(Duration::from_millis(300), is_other).unwrap() {
             continue;
         }
-        handed_over += 1;
+        transferred += 1;
         write_elsewhere(&mut world, former).unwrap();
         let read = world.read(former, 0).unwrap();
         world.run_for(Duration::from_secs(6)).unwrap();
         let outcome = outcome(&world, read);
         assert!(matches!(outcome, Some(Outcome::Rejected(_))), "seed {seed}: {outcome:?}");
     }
-    assert!(20 < handed_over, "only {handed_over} of 40 transfers succeeded");
+    assert!(20 < transferred, "only {transferred} of 40 transfers succeeded");
 }
 
 /// Every node serves reads, and each read observes all earlier writes.

@@ -18,9 +18,9 @@ impl InvariantChecker {
     ) -> Result<(), Violation> {
         let committed = self.committed_index();
         let history = self.history(id);
-        if first != history.incarnation.handed.next() || last < first {
-            let handed = history.incarnation.handed;
-            return Err(format!("{id} applied {first} to {last} out of order, after {handed}"));
+        if first != history.incarnation.dispatched.next() || last < first {
+            let dispatched = history.incarnation.dispatched;
+            return Err(format!("{id} applied {first} to {last} out of order, after {dispatched}"));
         }
         if committed < last {
             return Err(format!("{id} applied {last}, but the commit index is {committed}"));
@@ -31,7 +31,7 @@ impl InvariantChecker {
                 "{id} applied {last}, but its log is only durable up to {durable}"
             ));
         }
-        self.history_mut(id).incarnation.handed = last;
+        self.history_mut(id).incarnation.dispatched = last;
         Ok(())
     }
 
@@ -40,16 +40,16 @@ impl InvariantChecker {
     pub(crate) fn on_apply_snapshot(&mut self, id: NodeId, last: EntryId) -> Result<(), Violation> {
         let is_committed = position(last.index).and_then(|at| self.committed.get(at));
         let history = self.history(id);
-        let (handed, start) = (history.incarnation.handed, history.durable.start());
+        let (dispatched, start) = (history.incarnation.dispatched, history.durable.start());
         // A node that has lost only its state keeps its log.
-        let goes_on = history.incarnation.needs_snapshot && start.index <= last.index;
-        let is_held = start == last || (goes_on && history.durable.holds(last));
-        if is_committed != Some(&last.term) || last.index <= handed || !is_held {
+        let continues = history.incarnation.needs_snapshot && start.index <= last.index;
+        let is_held = start == last || (continues && history.durable.holds(last));
+        if is_committed != Some(&last.term) || last.index <= dispatched || !is_held {
             return Err(format!(
-                "{id} applied invalid snapshot {last} (applied index {handed}, log start {start})"
+                "{id} applied invalid snapshot {last} (applied index {dispatched}, log start {start})"
             ));
         }
-        self.history_mut(id).incarnation.handed = last.index;
+        self.history_mut(id).incarnation.dispatched = last.index;
         Ok(())
     }
 
@@ -240,7 +240,7 @@ impl InvariantChecker {
             leads,
             commit: status.commit_index,
             applied: status.applied_index,
-            handed: incarnation.handed,
+            dispatched: incarnation.dispatched,
             installs: incarnation.installs.filter(|last| status.applied_index < last.index),
             is_stopped: status.soft_state.role == Role::Stopped,
             needs_snapshot: incarnation.needs_snapshot

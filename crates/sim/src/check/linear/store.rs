@@ -199,7 +199,7 @@ impl Model for Store {
     fn step(&self, state: &Self, exchange: &Exchange) -> Option<Self> {
         let mut after = state.clone();
         let answer = after.apply(&exchange.request);
-        exchange.answer.as_ref().is_none_or(|told| *told == answer).then_some(after)
+        exchange.answer.as_ref().is_none_or(|prefix| *prefix == answer).then_some(after)
     }
 
     fn is_read(&self, exchange: &Exchange) -> bool {
@@ -354,7 +354,7 @@ impl<'a> Limits<'a> {
 
 /// A partial linearization.
 #[derive(Clone)]
-struct Told {
+struct Prefix {
     store: Store,
     used: Vec<bool>,
     /// The linearized operation that was invoked last.
@@ -418,23 +418,23 @@ impl<'a> Ordered<'a> {
 
     fn explain(&mut self, initial: &Store) -> Result<(), Box<Unexplained>> {
         let start =
-            Told { store: initial.clone(), used: vec![false; self.unknown.len()], latest: None };
+            Prefix { store: initial.clone(), used: vec![false; self.unknown.len()], latest: None };
         // The stack of alternatives.
-        let mut open = vec![self.tell_reads(start)?];
+        let mut open = vec![self.linearize_reads(start)?];
         let mut visited = BTreeSet::new();
-        while let Some(told) = open.pop() {
-            if told.store.revision == self.last {
+        while let Some(prefix) = open.pop() {
+            if prefix.store.revision == self.last {
                 return Ok(());
             }
             let Some(fewer) = self.steps_left.checked_sub(1) else {
                 let what = "the search budget was exhausted";
-                let mut undecided = self.unexplained(told.store.revision, what, None, None);
+                let mut undecided = self.unexplained(prefix.store.revision, what, None, None);
                 undecided.is_decided = false;
                 return Err(undecided);
             };
             self.steps_left = fewer;
-            let is_given = self.changes.contains_key(&(told.store.revision + 1));
-            for next in self.next(&told).into_iter().rev() {
+            let is_given = self.changes.contains_key(&(prefix.store.revision + 1));
+            for next in self.next(&prefix).into_iter().rev() {
                 // The remaining search depends only on this state. A state can only repeat after a
                 // choice point.
                 if is_given
@@ -449,30 +449,31 @@ impl<'a> Ordered<'a> {
         }))
     }
 
-    fn start_of(&self, told: &Told) -> Option<u64> {
-        told.latest.map(|at| self.history[at].start)
+    fn start_of(&self, prefix: &Prefix) -> Option<u64> {
+        prefix.latest.map(|at| self.history[at].start)
     }
 
     /// The candidates for the next revision, each with the reads that follow it.
-    fn next(&mut self, told: &Told) -> Vec<Told> {
-        let revision = told.store.revision + 1;
+    fn next(&mut self, prefix: &Prefix) -> Vec<Prefix> {
+        let revision = prefix.store.revision + 1;
         if let Some(&at) = self.changes.get(&revision) {
-            let told = self.tell(told.clone(), at).and_then(|told| self.tell_reads(told));
-            return told.map_err(|unexplained| self.note(unexplained)).into_iter().collect();
+            let prefix =
+                self.linearize(prefix.clone(), at).and_then(|prefix| self.linearize_reads(prefix));
+            return prefix.map_err(|unexplained| self.note(unexplained)).into_iter().collect();
         }
         let seen = self.seen.get(&revision).cloned().unwrap_or_default();
         let mut all = Vec::new();
         let mut refused = None;
         for (number, at) in self.unknown.clone().into_iter().enumerate() {
-            if told.used[number]
+            if prefix.used[number]
                 || !self.limits.allow(at, &self.history[at], revision)
                 || !seen.iter().all(|&pair| self.writes(at, pair))
             {
                 continue;
             }
-            let mut next = told.clone();
+            let mut next = prefix.clone();
             next.used[number] = true;
-            match self.tell(next, at).and_then(|next| self.tell_reads(next)) {
+            match self.linearize(next, at).and_then(|next| self.linearize_reads(next)) {
                 Ok(next) => all.push(next),
                 Err(unexplained) => refused = Some(unexplained),
             }
@@ -498,17 +499,17 @@ impl<'a> Ordered<'a> {
     }
 
     /// Linearizes one operation.
-    fn tell(&self, mut told: Told, at: usize) -> Result<Told, Box<Unexplained>> {
-        let (call, before) = (&self.history[at], told.store.revision);
-        if let (Some(end), Some(latest)) = (call.end, told.latest)
+    fn linearize(&self, mut prefix: Prefix, at: usize) -> Result<Prefix, Box<Unexplained>> {
+        let (call, before) = (&self.history[at], prefix.store.revision);
+        if let (Some(end), Some(latest)) = (call.end, prefix.latest)
             && end < self.history[latest].start
         {
             let what = "an operation completed before one with an earlier revision was invoked";
             return Err(self.unexplained(before, what, Some(at), Some(latest)));
         }
-        let answer = told.store.apply(&call.action.request);
+        let answer = prefix.store.apply(&call.action.request);
         let is_right = match &call.action.answer {
-            Some(told) => *told == answer,
+            Some(prefix) => *prefix == answer,
             // An operation that modifies nothing does not create a revision.
             None => answer.is_changed,
         };
@@ -520,26 +521,26 @@ impl<'a> Ordered<'a> {
                 None,
             ));
         }
-        if told.latest.is_none_or(|latest| self.history[latest].start < call.start) {
-            told.latest = Some(at);
+        if prefix.latest.is_none_or(|latest| self.history[latest].start < call.start) {
+            prefix.latest = Some(at);
         }
-        Ok(told)
+        Ok(prefix)
     }
 
     /// Linearizes the reads at this revision. Their order is irrelevant.
-    fn tell_reads(&self, mut told: Told) -> Result<Told, Box<Unexplained>> {
-        let reads = self.reads.get(&told.store.revision).map_or(&[][..], Vec::as_slice);
-        let latest = told.latest;
+    fn linearize_reads(&self, mut prefix: Prefix) -> Result<Prefix, Box<Unexplained>> {
+        let reads = self.reads.get(&prefix.store.revision).map_or(&[][..], Vec::as_slice);
+        let latest = prefix.latest;
         let mut last = latest;
         for &at in reads {
-            told.latest = latest;
-            told = self.tell(told, at)?;
+            prefix.latest = latest;
+            prefix = self.linearize(prefix, at)?;
             let start = |at: usize| self.history[at].start;
-            if told.latest.map(start) > last.map(start) {
-                last = told.latest;
+            if prefix.latest.map(start) > last.map(start) {
+                last = prefix.latest;
             }
         }
-        told.latest = last;
-        Ok(told)
+        prefix.latest = last;
+        Ok(prefix)
     }
 }

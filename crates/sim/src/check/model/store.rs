@@ -28,7 +28,7 @@ pub(super) struct History {
     /// Sorted by revision.
     events: Vec<KvEvent>,
     /// The version information of each event.
-    lives: Vec<KeyVersion>,
+    key_versions: Vec<KeyVersion>,
     /// The last event of each key.
     newest: BTreeMap<Bytes, usize>,
 }
@@ -109,7 +109,7 @@ impl ReferenceModel {
         let last = events.last().map_or(next - 1, |event| event.kv.mod_revision);
         let expected: Vec<usize> = self.history.watched(keys, next, last).collect();
         let is_right = |(event, &at): (&Arc<WatchEvent>, &usize)| {
-            let before = self.history.lives.get(at).and_then(|life| life.before);
+            let before = self.history.key_versions.get(at).and_then(|life| life.before);
             let is_prev_right = match (before, &event.prev_kv) {
                 _ if !keys.wants_prev => true,
                 (Some(before), Some(prev)) => self.history.is(before, prev),
@@ -196,13 +196,13 @@ impl History {
 
     fn push(&mut self, event: KvEvent) {
         let before = self.live(&event.key);
-        let old = before.and_then(|at| self.lives.get(at)).copied().unwrap_or_default();
+        let old = before.and_then(|at| self.key_versions.get(at)).copied().unwrap_or_default();
         let (create_revision, version) = match before {
             _ if event.is_deletion() => (0, 0),
             Some(_) => (old.create_revision, old.version + 1),
             None => (event.revision, 1),
         };
-        self.lives.push(KeyVersion { create_revision, version, before });
+        self.key_versions.push(KeyVersion { create_revision, version, before });
         self.newest.insert(event.key.clone(), self.events.len());
         self.events.push(event);
     }
@@ -223,7 +223,7 @@ impl History {
 
     /// Whether `kv` matches the event at this position.
     fn is(&self, at: usize, kv: &KeyValue) -> bool {
-        let (Some(event), Some(life)) = (self.events.get(at), self.lives.get(at)) else {
+        let (Some(event), Some(life)) = (self.events.get(at), self.key_versions.get(at)) else {
             return false;
         };
         (&event.key, &event.value, event.revision) == (&kv.key, &kv.value, kv.mod_revision)

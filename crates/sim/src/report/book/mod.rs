@@ -22,7 +22,7 @@ use crate::{
     },
     world::Setup,
 };
-use stage::{Stage, Stop, Told};
+use stage::{ScriptResult, Stage, Stop};
 
 /// The maximum number of seeds tried for a chapter.
 const SEEDS_MAX: u64 = 2_000;
@@ -45,7 +45,7 @@ pub struct Story {
     pub nodes: u64,
     /// Each message carries one entry, and the next is sent only after the response.
     is_stepwise: bool,
-    play: fn(&mut Stage) -> Told,
+    play: fn(&mut Stage) -> ScriptResult,
 }
 
 impl fmt::Debug for Story {
@@ -54,7 +54,7 @@ impl fmt::Debug for Story {
     }
 }
 
-const fn story(title: &'static str, nodes: u64, play: fn(&mut Stage) -> Told) -> Story {
+const fn story(title: &'static str, nodes: u64, play: fn(&mut Stage) -> ScriptResult) -> Story {
     Story { title, nodes, is_stepwise: false, play }
 }
 
@@ -134,7 +134,7 @@ impl Chapter {
         };
         let replay = format!("cargo run -p kontiki-sim --example book -- {}", self.name);
         let run = RunName { name: story.title.to_owned(), seed, nodes: story.nodes, replay };
-        let broken = |told: &Told| match told {
+        let broken = |told: &ScriptResult| match told {
             Err(Stop::Violation(failure)) => Some(failure.what.clone()),
             Ok(()) | Err(Stop::OtherStory(_)) => None,
         };
@@ -146,7 +146,7 @@ impl Chapter {
     }
 }
 
-fn play(story: &Story, seed: u64, recorder: Recorder) -> Told {
+fn play(story: &Story, seed: u64, recorder: Recorder) -> ScriptResult {
     let mut setup = Setup::new(seed, story.nodes);
     if story.is_stepwise {
         setup.config.append_bytes_max = 1;

@@ -2,16 +2,16 @@
 
 use kontiki_raft::{Bytes, Change, ChangeSet, NodeId, Role};
 
-use super::stage::{Stage, Told, is, leader};
+use super::stage::{ScriptResult, Stage, is, leader};
 
-pub(super) fn members(stage: &mut Stage) -> Told {
+pub(super) fn members(stage: &mut Stage) -> ScriptResult {
     let all = [1, 2, 3];
     stage.world.start_all()?;
     stage.elect(1, 1, &all)?;
     stage.part(&[&all]);
     stage.write(1, "a")?;
     stage.until_committed(&all, 2)?;
-    stage.say(
+    stage.note(
         "n1, n2 and n3 are voters, so a majority is two. The membership configuration is \
          replicated through the log, like any command.",
     );
@@ -21,7 +21,7 @@ pub(super) fn members(stage: &mut Stage) -> Told {
     stage.until("n4 is a member", |world| {
         world.committed_membership().1.member(NodeId(4)).is_some()
     })?;
-    stage.say(
+    stage.note(
         "A new node, n4, joins as a learner. It receives the log but does not vote. An empty voter \
          would increase the quorum size before it could acknowledge new entries.",
     );
@@ -32,7 +32,7 @@ pub(super) fn members(stage: &mut Stage) -> Told {
         let leader = world.nodes.first().and_then(|node| node.process.as_ref());
         leader.is_some_and(|process| process.membership.is_joint())
     })?;
-    stage.say(
+    stage.note(
         "n4 has caught up, and the cluster enters joint consensus. Every decision now needs a \
          majority of the old voters and a majority of the new voters, so neither group can decide \
          alone.",
@@ -41,28 +41,29 @@ pub(super) fn members(stage: &mut Stage) -> Told {
         let (_, members) = world.committed_membership();
         !members.is_joint() && members.is_voter(NodeId(4))
     })?;
-    stage
-        .say("The cluster leaves joint consensus. It now has four voters, so a majority is three.");
+    stage.note(
+        "The cluster leaves joint consensus. It now has four voters, so a majority is three.",
+    );
     stage.world.change_membership(NodeId(1), ChangeSet::one(Change::Remove(NodeId(1))))?;
     stage.until("n1 is removed", |world| {
         let (_, members) = world.committed_membership();
         !members.is_joint() && members.member(NodeId(1)).is_none()
     })?;
-    stage.say(
+    stage.note(
         "n1 is asked to remove itself. It remains the leader until the new configuration is \
          committed, and then steps down.",
     );
     stage.until("another leader", |world| {
         leader(world).is_some_and(|(id, _)| id != 1) && !is(world, 1, Role::Leader)
     })?;
-    stage.say(
+    stage.note(
         "The remaining voters elect a new leader. The cluster has three voters again, with n4 in \
          place of n1.",
     );
     stage.wait(200)
 }
 
-pub(super) fn damage(stage: &mut Stage) -> Told {
+pub(super) fn damage(stage: &mut Stage) -> ScriptResult {
     let all = [1, 2, 3];
     stage.world.start_all()?;
     stage.elect(1, 1, &all)?;
@@ -71,7 +72,7 @@ pub(super) fn damage(stage: &mut Stage) -> Told {
         stage.write(1, value)?;
         stage.until_committed(&all, index)?;
     }
-    stage.say("Three nodes have the same five committed entries.");
+    stage.note("Three nodes have the same five committed entries.");
     stage.world.stop(NodeId(3));
     let luck = stage.world.setup.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     stage.world.rot(NodeId(3), luck);
@@ -80,25 +81,25 @@ pub(super) fn damage(stage: &mut Stage) -> Told {
     stage.expect("n3 runs with a corrupt log", |world| {
         world.is_up(NodeId(3)) && world.is_damaged(NodeId(3))
     })?;
-    stage.say(
+    stage.note(
         "While n3 is down, a bit flips on its disk. At startup, n3 detects a checksum mismatch. It \
          has lost entries that it had already acknowledged.",
     );
     stage.wait(4_000)?;
     stage.expect("n3 remains a follower", |world| is(world, 3, Role::Follower))?;
-    stage.say(
+    stage.note(
         "n3 receives no heartbeats, but it does not campaign. A node that has lost acknowledged \
          entries must not vote or become the leader.",
     );
     stage.part(&[&all]);
     stage.until("the term jumps", |world| leader(world).is_some_and(|(_, term)| 1_000 < term))?;
     stage.expect("n1 remains the leader", |world| leader(world).is_some_and(|(id, _)| id == 1))?;
-    stage.say(
+    stage.note(
         "n3 reconnects. It may also have lost a vote, so n1 wins a new election without it. The \
          new term is a million higher, beyond any term in which n3 could have voted.",
     );
     stage.until("the log of n3 is repaired", |world| !world.is_damaged(NodeId(3)))?;
-    stage.say(
+    stage.note(
         "The leader has resent the lost entries. They are durable on n3, so it can vote again.",
     );
     stage.until_committed(&all, 5)?;

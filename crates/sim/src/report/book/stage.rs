@@ -14,7 +14,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of running a script.
-pub(super) type Told = Result<(), Stop>;
+pub(super) type ScriptResult = Result<(), Stop>;
 
 /// The reason why a script stopped early.
 #[derive(Debug)]
@@ -45,12 +45,12 @@ impl Stage {
     }
 
     /// Adds a remark to the trace.
-    pub(super) fn say(&self, text: &'static str) {
+    pub(super) fn note(&self, text: &'static str) {
         self.world.note(Note::Remark(text));
     }
 
     /// Runs until the condition holds. Rejects the seed on a timeout.
-    pub(super) fn until(&mut self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
+    pub(super) fn until(&mut self, what: &str, condition: impl Fn(&World) -> bool) -> ScriptResult {
         if self.world.run_until(TIMEOUT, condition)? {
             return Ok(());
         }
@@ -58,7 +58,7 @@ impl Stage {
     }
 
     /// Rejects the seed unless the condition holds.
-    pub(super) fn expect(&self, what: &str, condition: impl Fn(&World) -> bool) -> Told {
+    pub(super) fn expect(&self, what: &str, condition: impl Fn(&World) -> bool) -> ScriptResult {
         if condition(&self.world) {
             Ok(())
         } else {
@@ -66,12 +66,12 @@ impl Stage {
         }
     }
 
-    pub(super) fn wait(&mut self, millis: u64) -> Told {
+    pub(super) fn wait(&mut self, millis: u64) -> ScriptResult {
         Ok(self.world.run_for(Duration::from_millis(millis))?)
     }
 
     /// Isolates all servers until there is no leader.
-    pub(super) fn silence(&mut self) -> Told {
+    pub(super) fn silence(&mut self) -> ScriptResult {
         self.part(&[]);
         self.until("the leader steps down", |world| leader(world).is_none())
     }
@@ -102,27 +102,27 @@ impl Stage {
     }
 
     /// Makes a server win the election for `term` with the votes of `voters`.
-    pub(super) fn elect(&mut self, id: u64, term: u64, voters: &[u64]) -> Told {
+    pub(super) fn elect(&mut self, id: u64, term: u64, voters: &[u64]) -> ScriptResult {
         self.gather(id, voters);
         self.until("the chosen node becomes the leader", |world| leads(world, id, term))
     }
 
     /// Writes a value through a server.
-    pub(super) fn write(&mut self, id: u64, value: &'static str) -> Told {
+    pub(super) fn write(&mut self, id: u64, value: &'static str) -> ScriptResult {
         let action = Action::Put { key: 1, value: value.into() };
         self.world.call(NodeId(id), action, None)?;
         Ok(())
     }
 
     /// Runs until the logs of these servers are durable up to `index`.
-    pub(super) fn until_held(&mut self, ids: &[u64], index: u64) -> Told {
+    pub(super) fn until_held(&mut self, ids: &[u64], index: u64) -> ScriptResult {
         self.until("an entry is replicated", |world| {
             ids.iter().all(|&id| index <= world.durable_last(NodeId(id)).index.get())
         })
     }
 
     /// Runs until the commit index of these servers reaches `index`.
-    pub(super) fn until_committed(&mut self, ids: &[u64], index: u64) -> Told {
+    pub(super) fn until_committed(&mut self, ids: &[u64], index: u64) -> ScriptResult {
         self.until("an entry is committed", |world| {
             ids.iter().all(|&id| {
                 world.status(NodeId(id)).is_some_and(|status| index <= status.commit.get())

@@ -84,12 +84,12 @@ pub(crate) struct JsonLines {
     /// The output since the buffer was last cleared.
     pub(crate) text: String,
     /// Entries whose content was already written.
-    told: BTreeSet<(Index, Term)>,
+    written_entries: BTreeSet<(Index, Term)>,
 }
 
 impl JsonLines {
     pub(crate) fn begin(&mut self, run: &RunName) {
-        self.told.clear();
+        self.written_entries.clear();
         Line::new(&mut self.text)
             .text("run", &run.name)
             .field("version", VERSION)
@@ -102,7 +102,7 @@ impl JsonLines {
     pub(crate) fn event(&mut self, event: &Event<'_>) {
         if let Detail::Write(batch) = event.detail {
             for entry in &batch.entries {
-                if self.told.insert((entry.id.index, entry.id.term)) {
+                if self.written_entries.insert((entry.id.index, entry.id.term)) {
                     let line = Line::event(&mut self.text, event.at, "entry");
                     line.text("id", entry.id).text("holds", content(entry)).end();
                 }

@@ -76,7 +76,7 @@ impl World {
             Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
             Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
         }
-        self.process(id)?.handed.extend(waiters);
+        self.process(id)?.dispatched.extend(waiters);
         Ok(())
     }
 
@@ -196,7 +196,7 @@ impl World {
                 "{id} reports applied index {applied}, but its state machine differs"
             ));
         }
-        if !applier.machine().is_true() {
+        if !applier.machine().matches_log() {
             return Ok(());
         }
         self.model.assert_machine(id, &applier.machine().content)?;
@@ -215,9 +215,9 @@ impl World {
             return Ok(());
         }
         let upto = process.applied();
-        let count = process.handed.partition_point(|(index, _)| *index <= upto);
-        let Process { handed, node, .. } = process;
-        match handed.drain(..count).find(|(_, request)| node.is_pending(*request)) {
+        let count = process.dispatched.partition_point(|(index, _)| *index <= upto);
+        let Process { dispatched, node, .. } = process;
+        match dispatched.drain(..count).find(|(_, request)| node.is_pending(*request)) {
             Some((index, _)) => Err(format!("{id} applied {index}, but did not respond to it")),
             None => Ok(()),
         }

@@ -82,7 +82,7 @@ struct Connection {
     number: u64,
     received: Received,
     /// The number of deliveries.
-    heard: u64,
+    deliveries: u64,
     /// Incoming data was lost, so nothing more arrives.
     is_deaf: bool,
     /// Outgoing data was lost, so nothing more is delivered.
@@ -91,7 +91,13 @@ struct Connection {
 
 impl Connection {
     fn new(number: u64) -> Self {
-        Self { number, received: Received::default(), heard: 0, is_deaf: false, is_broken: false }
+        Self {
+            number,
+            received: Received::default(),
+            deliveries: 0,
+            is_deaf: false,
+            is_broken: false,
+        }
     }
 }
 
@@ -307,7 +313,7 @@ impl World {
             match next {
                 Ok(None) => {}
                 Ok(Some(frame)) => {
-                    let frame = self.maybe_damage(id, frame);
+                    let frame = self.maybe_corrupt(id, frame);
                     self.send_on(id, to, number, BulkPart::ToReceiver(frame))?;
                 }
                 Err(error) => return self.on_sender_end(id, number, Some(&error)),
@@ -316,7 +322,7 @@ impl World {
     }
 
     /// Occasionally flips a bit in transit.
-    fn maybe_damage(&mut self, id: NodeId, mut frame: Vec<u8>) -> Vec<u8> {
+    fn maybe_corrupt(&mut self, id: NodeId, mut frame: Vec<u8>) -> Vec<u8> {
         let count = self.count(id);
         if !self.dice.chance(self.setup.chunk_damage, Stream::Snapshot, !id.get(), count) {
             return frame;
@@ -364,16 +370,16 @@ impl World {
     }
 
     /// Schedules the idle timeout.
-    fn set_idle_timeout(&mut self, id: NodeId, connection: u64, heard: u64) -> Checked {
+    fn set_idle_timeout(&mut self, id: NodeId, connection: u64, deliveries: u64) -> Checked {
         let incarnation = self.process(id)?.incarnation;
         let at = self.now + nanos(TIMEOUT);
-        self.schedule(at, id, NodeEvent::BulkSilence { incarnation, connection, heard });
+        self.schedule(at, id, NodeEvent::BulkSilence { incarnation, connection, deliveries });
         Ok(())
     }
 
-    pub(super) fn on_bulk_silence(&mut self, id: NodeId, number: u64, heard: u64) -> Checked {
+    pub(super) fn on_bulk_silence(&mut self, id: NodeId, number: u64, deliveries: u64) -> Checked {
         match self.connection(id, number)? {
-            Some(connection) if connection.heard == heard => self.on_closed(id, number),
+            Some(connection) if connection.deliveries == deliveries => self.on_closed(id, number),
             _ => Ok(()),
         }
     }
@@ -405,9 +411,9 @@ impl World {
             return Ok(());
         }
         connection.received.push(&bytes);
-        connection.heard += 1;
-        let heard = connection.heard;
-        self.set_idle_timeout(id, number, heard)?;
+        connection.deliveries += 1;
+        let deliveries = connection.deliveries;
+        self.set_idle_timeout(id, number, deliveries)?;
         while let Some(connection) = self.connection(id, number)? {
             let message = match connection.received.take_message() {
                 Ok(None) => break,
@@ -428,9 +434,9 @@ impl World {
             let outgoing = transfers.outgoing.iter_mut().find(|o| o.connection.number == number);
             let Some(outgoing) = outgoing else { break };
             let (session, last) = (outgoing.session, outgoing.last);
-            let heard = message.map_err(TransferError::from);
-            let heard = heard.and_then(|message| outgoing.transfer.on_message(message));
-            match heard {
+            let deliveries = message.map_err(TransferError::from);
+            let deliveries = deliveries.and_then(|message| outgoing.transfer.on_message(message));
+            match deliveries {
                 Ok(false) => self.read_chunks(id, number)?,
                 Ok(true) => {
                     transfers.outgoing.retain(|outgoing| outgoing.connection.number != number);

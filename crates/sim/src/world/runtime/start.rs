@@ -88,7 +88,7 @@ impl Found {
             purge_asked: log_start,
             is_filling: false,
             to_apply: VecDeque::new(),
-            handed: Vec::new(),
+            dispatched: Vec::new(),
             is_retrying: false,
             is_retrying_write: false,
             timer: None,
@@ -110,7 +110,7 @@ impl World {
         let (log, opened) = match self.open_log(id, Arc::clone(&disk), count) {
             Ok(opened) => opened,
             Err(error) if error.is_damage() && self.invariants.is_damaged(id) => {
-                return self.give_up_disk(id);
+                return self.abandon_disk(id);
             }
             Err(LogError::NoSpace { .. }) => return self.stay_down(id),
             Err(error) => return Err(format!("cannot open the log of {id}: {error}")),
@@ -125,7 +125,7 @@ impl World {
         let start = match recovered_at {
             Ok(start) => start,
             Err(StartError::NoSnapshot { .. }) if self.may_lack_state(id) => {
-                return self.give_up_disk(id);
+                return self.abandon_disk(id);
             }
             Err(error) if is_full(&error) => return self.stay_down(id),
             Err(error) => return Err(format!("{id} cannot recover: {}", with_causes(&error))),
@@ -147,7 +147,7 @@ impl World {
         let replica = match Replica::restore(config, recovered, has_had_peers, clock.at(self.now)) {
             Ok(replica) => replica,
             Err(RestoreError::DamagedAlone { .. }) if !has_had_peers => {
-                return self.give_up_disk(id);
+                return self.abandon_disk(id);
             }
             Err(error) => return Err(format!("cannot start {id}: {error}")),
         };
@@ -278,7 +278,7 @@ impl World {
     }
 
     /// Injected corruption has made the disk unusable, so the member must be replaced.
-    fn give_up_disk(&mut self, id: NodeId) -> Checked {
+    fn abandon_disk(&mut self, id: NodeId) -> Checked {
         self.note(Note::Lost { node: id });
         let node = self.node_mut(id);
         node.is_dead = true;
