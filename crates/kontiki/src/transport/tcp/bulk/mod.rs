@@ -1,8 +1,8 @@
 //! Snapshot transfers. Each uses a dedicated connection, so it blocks no messages and a failure
 //! leaves no partially read stream (pitfall M18).
 //!
-//! [`node_logic::transfer`](crate::node_logic::transfer) implements the protocol. This module provides sockets
-//! and runs file I/O on the blocking pool (pitfall M17).
+//! [`node_logic::transfer`](crate::node_logic::transfer) implements the protocol. This module
+//! provides sockets and runs file I/O on the blocking pool (pitfall M17).
 
 mod invite;
 mod receive;
