@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     Applied, ProposeError, Raft, SessionCommand, SessionError, SessionId, SessionRefusal,
-    StateMachine, host::Reply,
+    StateMachine, node_logic::Reply,
 };
 
 /// A client session, which deduplicates retried commands for exactly-once semantics.
@@ -382,7 +382,7 @@ impl Drop for SequenceGuard {
 }
 
 fn lock(numbers: &Mutex<Numbers>) -> MutexGuard<'_, Numbers> {
-    // Nothing panics while it is held.
+    // No code panics while holding the lock.
     numbers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,4 +1,4 @@
-//! When the entries of the log were written, durable, committed and applied at this node.
+//! Records when log entries were written, persisted, committed and applied on this node.
 //!
 //! Times are recorded once per batch. A slow request can be analyzed afterwards without adding
 //! per-request overhead.
@@ -79,7 +79,7 @@ impl Samples {
         self.0.push_back((upto, now));
     }
 
-    /// When this index was reached, if that was not before `since`.
+    /// Returns when `index` was reached, unless that was before `since`.
     pub(crate) fn when(&self, index: Index, since: Timestamp) -> Option<Timestamp> {
         let first = self.0.partition_point(|(upto, _)| *upto < index);
         self.0.range(first..).map(|(_, at)| *at).find(|at| since <= *at)
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_reached_with_its_batch() {
+    fn an_entry_has_the_time_of_its_batch() {
         let mut reached = Samples::default();
         for (upto, millis) in [(3, 10), (3, 11), (7, 20)] {
             reached.note(Index(upto), at(millis));
@@ -110,11 +110,11 @@ mod tests {
             [when(1), when(3), when(4), when(8)],
             [Some(at(10)), Some(at(10)), Some(at(20)), None]
         );
-        assert_eq!(reached.when(Index(2), at(11)), Some(at(20)), "it was another entry before");
+        assert_eq!(reached.when(Index(2), at(11)), Some(at(20)), "the entry was overwritten");
     }
 
     #[test]
-    fn what_is_replaced_is_reached_again() {
+    fn an_overwritten_entry_gets_a_new_time() {
         let mut reached = Samples::default();
         for (upto, millis) in [(5, 10), (9, 20), (6, 30), (9, 40)] {
             reached.note(Index(upto), at(millis));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_ago_is_known_less_exactly() {
+    fn old_samples_are_downsampled() {
         let mut reached = Samples::default();
         let count = 20 * SAMPLES_MAX as u64;
         for index in 1..=count {

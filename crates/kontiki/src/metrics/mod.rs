@@ -308,13 +308,13 @@ impl NodeMetrics {
         counter.increment(1);
     }
 
-    /// The transfer of a snapshot to a peer has ended.
-    pub(crate) fn on_snapshot_sent(&mut self, to: NodeId, is_whole: bool) {
-        if is_whole {
+    /// Records the result of a snapshot transfer to a peer.
+    pub(crate) fn on_snapshot_sent(&mut self, to: NodeId, is_complete: bool) {
+        if is_complete {
             self.snapshots.sent.increment(1);
         }
         let [sent, failed, _] = &self.peer(to).snapshots;
-        (if is_whole { sent } else { failed }).increment(1);
+        (if is_complete { sent } else { failed }).increment(1);
     }
 
     pub(crate) fn on_snapshot_received(&mut self, from: NodeId) {
@@ -387,13 +387,13 @@ impl NodeMetrics {
 impl NodeMetrics {
     /// Updates the per-peer traffic counters.
     pub(crate) fn set_traffic(&mut self, traffic: &[PeerTraffic]) {
-        for told in traffic {
-            let peer = self.peer(told.peer);
-            peer.sent_bytes.absolute(told.sent_bytes);
-            peer.received_bytes.absolute(told.received_bytes);
-            peer.unsent_messages.absolute(told.unsent_messages);
-            peer.disconnections.absolute(told.disconnections);
-            peer.is_connected.set(flag(told.is_connected));
+        for reported in traffic {
+            let peer = self.peer(reported.peer);
+            peer.sent_bytes.absolute(reported.sent_bytes);
+            peer.received_bytes.absolute(reported.received_bytes);
+            peer.unsent_messages.absolute(reported.unsent_messages);
+            peer.disconnections.absolute(reported.disconnections);
+            peer.is_connected.set(flag(reported.is_connected));
         }
     }
 }
@@ -403,7 +403,7 @@ fn flag(is_set: bool) -> f64 {
 }
 
 /// Gauges are floats: exact up to 2⁵³.
-#[expect(clippy::cast_precision_loss, reason = "a gauge is looked at, not calculated with")]
+#[expect(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn number(value: u64) -> f64 {
     value as f64
 }
@@ -431,15 +431,15 @@ mod tests {
     use super::*;
     use crate::{Backlog, NodeIdentity};
 
-    /// Remembers what it is told, by name and labels; and the kinds and names that were
-    /// registered, and described.
+    /// A recorder that stores values by name and labels. It also stores the kinds and names of the
+    /// registered and described metrics.
     #[derive(Clone, Debug, Default)]
-    struct Notes(Arc<Mutex<Vec<(String, f64)>>>, Arc<Mutex<[BTreeSet<String>; 2]>>);
+    struct TestRecorder(Arc<Mutex<Vec<(String, f64)>>>, Arc<Mutex<[BTreeSet<String>; 2]>>);
 
     #[derive(Debug)]
-    struct Note(Notes, String);
+    struct Note(TestRecorder, String);
 
-    impl Notes {
+    impl TestRecorder {
         fn note(&self, key: &Key) -> Arc<Note> {
             let labels = key.labels().map(|label| format!(" {}={}", label.key(), label.value()));
             Arc::new(Note(self.clone(), format!("{}{}", key.name(), labels.collect::<String>())))
@@ -450,13 +450,13 @@ mod tests {
         }
 
         fn note_help(&self, kind: &str, name: &KeyName, help: &SharedString) {
-            assert!(help.ends_with('.'), "{} is described by a sentence", name.as_str());
+            assert!(help.ends_with('.'), "the help text of {} must be a sentence", name.as_str());
             self.1.lock().unwrap()[1].insert(format!("{kind} {}", name.as_str()));
         }
 
         fn of(&self, name: &str) -> Vec<f64> {
-            let notes = self.0.lock().unwrap();
-            notes.iter().filter(|(of, _)| of == name).map(|(_, value)| *value).collect()
+            let recorded = self.0.lock().unwrap();
+            recorded.iter().filter(|(of, _)| of == name).map(|(_, value)| *value).collect()
         }
     }
 
@@ -496,7 +496,7 @@ mod tests {
         }
     }
 
-    impl Recorder for Notes {
+    impl Recorder for TestRecorder {
         fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
             self.note_help("counter", &name, &help);
         }
@@ -532,10 +532,10 @@ mod tests {
     }
 
     #[test]
-    fn a_timed_proposal_tells_how_long_each_stage_took() {
-        let notes = Notes::default();
+    fn a_sampled_proposal_records_each_stage_duration() {
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(3), None, HEARTBEAT));
         let (timed, untimed) = (RequestId(SAMPLE), RequestId(SAMPLE + 1));
         meters.on_proposed(at(0), timed);
         meters.on_proposed(at(0), untimed);
@@ -548,13 +548,13 @@ mod tests {
             [("persisted", 0.004), ("committed", 0.005), ("applied", 0.008), ("answered", 0.009)]
         {
             let name = format!("kontiki_proposal_seconds node=3 stage={stage}");
-            assert_eq!(notes.of(&name), [expected], "{stage}");
+            assert_eq!(recorded.of(&name), [expected], "{stage}");
         }
         assert!(meters.timed.is_empty());
     }
 
     #[test]
-    fn a_proposal_that_was_not_applied_is_forgotten() {
+    fn a_failed_proposal_is_no_longer_tracked() {
         let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
         meters.on_proposed(at(0), RequestId(0));
         assert!(meters.forget(RequestId(0)).is_some());
@@ -562,34 +562,34 @@ mod tests {
     }
 
     #[test]
-    fn each_change_of_leader_counts_once() {
-        let notes = Notes::default();
+    fn each_leader_change_is_counted_once() {
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         let role = Role::Follower;
         for (term, leader) in [(1, Some(2)), (2, None), (3, Some(2)), (4, Some(3))] {
             let (term, leader) = (kontiki_raft::Term(term), leader.map(NodeId));
             meters.on_soft_state(SoftState { role, term, leader });
         }
-        assert_eq!(notes.of("kontiki_leader_changes_total node=1"), [1.0, 1.0]);
+        assert_eq!(recorded.of("kontiki_leader_changes_total node=1"), [1.0, 1.0]);
     }
 
     #[test]
-    fn a_leader_that_was_kept_from_its_heartbeats_counts_that() {
-        let notes = Notes::default();
+    fn late_heartbeats_are_counted() {
+        let recorded = TestRecorder::default();
         let mut meters =
-            with_local_recorder(&notes, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
+            with_local_recorder(&recorded, || NodeMetrics::new(NodeId(1), None, HEARTBEAT));
         meters.on_turn(at(1_000)); // nobody waits for them
         meters.heartbeats.are_due = true;
         for millis in [1_100, 1_290, 1_600, 1_700] {
             meters.on_turn(at(millis));
         }
-        assert_eq!(notes.of("kontiki_late_heartbeats_total node=1"), [1.0]);
+        assert_eq!(recorded.of("kontiki_late_heartbeats_total node=1"), [1.0]);
     }
 
     #[test]
-    fn what_goes_to_a_peer_is_counted() {
-        let notes = Notes::default();
+    fn peer_traffic_is_counted() {
+        let recorded = TestRecorder::default();
         let traffic = PeerTraffic {
             peer: NodeId(2),
             sent_bytes: 10,
@@ -598,7 +598,7 @@ mod tests {
             is_connected: true,
             disconnections: 4,
         };
-        with_local_recorder(&notes, || {
+        with_local_recorder(&recorded, || {
             let mut meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             meters.set_traffic(&[traffic]);
             meters.on_snapshot_sent(NodeId(2), false);
@@ -611,16 +611,16 @@ mod tests {
             ("is_connected", 1.0),
         ] {
             let name = format!("kontiki_peer_{name} node=1 peer=2");
-            assert_eq!(notes.of(&name), [value], "{name}");
+            assert_eq!(recorded.of(&name), [value], "{name}");
         }
-        assert_eq!(notes.of("kontiki_peer_snapshots_total node=1 peer=2 what=failed"), [1.0]);
+        assert_eq!(recorded.of("kontiki_peer_snapshots_total node=1 peer=2 what=failed"), [1.0]);
     }
 
-    /// Two groups of a program have a node 1 each.
+    /// Two groups in one process can use the same node ID.
     #[test]
-    fn the_figures_of_a_group_with_a_name_are_its_own() {
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+    fn metrics_of_a_named_group_have_a_group_label() {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             for group in [Some("orders"), None] {
                 NodeMetrics::new(NodeId(1), group, HEARTBEAT).on_snapshot_sent(NodeId(2), true);
                 log_sync_seconds(NodeId(1), group).record(0.5);
@@ -630,14 +630,14 @@ mod tests {
             "kontiki_snapshots_total node=1 group=orders what=sent",
             "kontiki_snapshots_total node=1 what=sent",
         ] {
-            assert_eq!(notes.of(name), [1.0], "{name}");
+            assert_eq!(recorded.of(name), [1.0], "{name}");
         }
-        assert_eq!(notes.of("kontiki_log_sync_seconds node=1 group=orders"), [0.5]);
+        assert_eq!(recorded.of("kontiki_log_sync_seconds node=1 group=orders"), [0.5]);
     }
 
-    /// What is said of a peer is unsaid when this node does not lead any more, or it is gone.
+    /// A peer's metrics are reset when this node steps down or the peer is removed.
     #[test]
-    fn each_peer_has_its_lag_its_round_trip_and_its_lanes() {
+    fn peer_gauges_report_lag_round_trip_time_and_queues() {
         let (node, peer) = (NodeId(1), NodeId(2));
         let membership = Membership::of_voters([(node, "a"), (peer, "b")]);
         let recovered = Recovered {
@@ -668,25 +668,25 @@ mod tests {
             snapshot: waiting(2, 2 << 20),
         };
 
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             let mut meters = NodeMetrics::new(node, None, HEARTBEAT);
             meters.set_peers(&leads, &[backlog]);
             meters.set_peers(&follows, &[backlog]);
             meters.set_peers(&follows, &[]);
             meters.set_peers(&is_silent, &[]);
         });
-        let told = |name: &str| -> Vec<Option<f64>> {
-            let told = notes.of(name).into_iter();
-            told.map(|value| (!value.is_nan()).then_some(value)).collect()
+        let reported = |name: &str| -> Vec<Option<f64>> {
+            let reported = recorded.of(name).into_iter();
+            reported.map(|value| (!value.is_nan()).then_some(value)).collect()
         };
-        // What a dead peer lacks is known, and how long it takes to answer is not.
+        // The lag of an unresponsive peer is known, but its round-trip time is not.
         for (name, value, silent) in [
             ("kontiki_follower_lag_entries", 2.0, Some(2.0)),
             ("kontiki_round_trip_seconds", 0.002, None),
         ] {
             let name = format!("{name} node=1 peer=2");
-            assert_eq!(told(&name), [Some(value), None, None, silent], "{name}");
+            assert_eq!(reported(&name), [Some(value), None, None, silent], "{name}");
         }
         for (lane, Backlog { count, bytes }) in [
             ("control", backlog.control),
@@ -696,24 +696,25 @@ mod tests {
             for (name, value) in [("length", count), ("bytes", bytes)] {
                 let name = format!("kontiki_lane_{name} node=1 peer=2 lane={lane}");
                 let value = Some(number(value));
-                assert_eq!(told(&name), [value, value, None, None], "{name}");
+                assert_eq!(reported(&name), [value, value, None, None], "{name}");
             }
         }
     }
 
     #[test]
     fn every_metric_is_described() {
-        let notes = Notes::default();
-        with_local_recorder(&notes, || {
+        let recorded = TestRecorder::default();
+        with_local_recorder(&recorded, || {
             let meters = NodeMetrics::new(NodeId(1), None, HEARTBEAT);
             drop(PeerGauges::new(&meters.labels, NodeId(2)));
             drop(log_sync_seconds(NodeId(1), None));
         });
-        let [registered, described] = &*notes.1.lock().unwrap();
+        let [registered, described] = &*recorded.1.lock().unwrap();
         assert_eq!(registered, described);
     }
 
-    /// The names are an interface: those of the page and those of the code are the same.
+    /// Metric names are a public interface, so the documentation and the code must list the same
+    /// ones.
     #[test]
     fn every_metric_is_documented() {
         let names = |text: &str, quote: char| -> BTreeSet<String> {

@@ -1,4 +1,4 @@
-//! Client sessions over real sockets: what is tried twice is applied once.
+//! Tests client sessions over real sockets: a retried command is applied once.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, PATIENCE, eventually, free_address, leader, quick},
+    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick},
     faults::Durable,
 };
 
@@ -19,9 +19,9 @@ fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {
         .compaction(Compaction { snapshot_after_bytes: 50_000, ..Compaction::default() })
 }
 
-/// The leader is killed again and again under a client that tries until it has an answer.
+/// The leader is killed repeatedly while a client retries until it gets a response.
 #[tokio::test]
-async fn a_command_of_a_session_is_applied_once_whoever_leads() {
+async fn a_session_command_is_applied_once_across_leader_changes() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -30,14 +30,14 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
     leader(&nodes).await;
     let session = nodes[0].session().await.unwrap().with_patience(Duration::from_secs(60));
     let client = {
-        // It talks to whichever node is there.
+        // The client uses any running node.
         let through = nodes.iter().map(|node| session.through(node.clone())).collect::<Vec<_>>();
         drop(session);
         tokio::spawn(async move {
             let mut at = 0;
             for count in 0..300u32 {
                 let command = format!("{count:06} {}", "x".repeat(1000));
-                // The command has one number, so it is tried through one node only.
+                // The session retries internally. Switch nodes only if this one has stopped.
                 loop {
                     match through[at % 3].propose(command.clone()).await {
                         Ok(_) => break,
@@ -64,13 +64,14 @@ async fn a_command_of_a_session_is_applied_once_whoever_leads() {
     }
 }
 
-/// They are a part of what the cluster is: a node with others would forget other sessions.
+/// The limits are part of the cluster's identity, because a node with different limits would evict
+/// different sessions.
 #[tokio::test]
-async fn the_limits_of_sessions_can_be_chosen_once() {
+async fn session_limits_are_fixed_at_bootstrap() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let node = with_sessions(&cluster, 1).session_limits(limits).start().await.unwrap();
-    let first = node.session_within(PATIENCE).await.unwrap();
+    let first = node.session_within(WAIT_LIMIT).await.unwrap();
     let second = node.session().await.unwrap();
     let expired = first.propose("x").await;
     assert!(matches!(expired, Err(SessionError::Expired)), "{expired:?}");
@@ -81,16 +82,16 @@ async fn the_limits_of_sessions_can_be_chosen_once() {
     assert!(matches!(other, Err(StartError::Log(_))), "{other:?}");
 }
 
-/// The table is the same on every node, so a joiner has no say in its limits: neither one that
-/// applies the log from its beginning, nor one that begins with a snapshot.
+/// The session table is replicated, so a joining node's own limits are ignored. This holds whether
+/// it replays the entire log or starts from a snapshot.
 #[tokio::test]
-async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
+async fn a_joiner_uses_the_clusters_session_limits() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
     let with_limits = with_sessions(&cluster, 1).session_limits(limits).compaction(compaction);
     let node = with_limits.start().await.unwrap();
-    let expired = node.session_within(PATIENCE).await.unwrap();
+    let expired = node.session_within(WAIT_LIMIT).await.unwrap();
     for (name, others) in [("second", SessionLimits::default()), ("third", LARGE)] {
         let address = free_address();
         let (to, context) = ((*address).into(), Bytes::new());
@@ -104,7 +105,7 @@ async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
             .session_limits(others)
             .tune(quick);
         let joined = joiner.start().await.unwrap();
-        let newest = joined.session_within(PATIENCE).await.unwrap();
+        let newest = joined.session_within(WAIT_LIMIT).await.unwrap();
         for through in [&node, &joined] {
             let refused = expired.through(through.clone()).propose("x").await;
             assert!(matches!(refused, Err(SessionError::Expired)), "{name}: {refused:?}");
@@ -116,12 +117,12 @@ async fn a_node_that_joins_has_the_limits_of_sessions_of_the_cluster() {
     }
 }
 
-/// More than any cluster here has.
+/// Higher than the limits of any cluster in these tests.
 const LARGE: SessionLimits = SessionLimits { session_count_max: 9, answer_bytes_max: 1 << 30 };
 
-/// What was answered before the restart is known after it: the table is a part of the snapshot.
+/// Cached responses survive a restart, because snapshots include the session table.
 #[tokio::test]
-async fn the_table_of_sessions_survives_in_the_snapshot() {
+async fn the_session_table_is_restored_from_a_snapshot() {
     let cluster = Cluster::new(1);
     let node = with_sessions(&cluster, 1).start().await.unwrap();
     let session = node.session().await.unwrap();
@@ -138,7 +139,7 @@ async fn the_table_of_sessions_survives_in_the_snapshot() {
 }
 
 #[tokio::test]
-async fn sessions_are_refused_where_they_cannot_be_kept() {
+async fn sessions_are_rejected_if_unsupported() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let error = node.session().await.unwrap_err();
@@ -154,9 +155,9 @@ async fn sessions_are_refused_where_they_cannot_be_kept() {
     assert!(error.to_string().contains("in-memory"), "{error}");
 }
 
-/// Many commands at once, each with its own number.
+/// Proposes many commands concurrently, each with its own sequence number.
 #[tokio::test]
-async fn commands_of_one_session_may_overtake_each_other() {
+async fn commands_of_one_session_can_run_concurrently() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -179,9 +180,10 @@ async fn commands_of_one_session_may_overtake_each_other() {
     .await;
 }
 
-/// A node that was started otherwise than the rest is told so, and stops nobody.
+/// A node whose session setting differs from the cluster's gets an error, and does not stop the
+/// other nodes.
 #[tokio::test]
-async fn a_leader_that_keeps_no_sessions_takes_none_from_others() {
+async fn a_leader_without_sessions_rejects_forwarded_session_commands() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=2 {

@@ -1,4 +1,4 @@
-//! The examples, run as their users run them.
+//! Runs the examples as separate processes.
 
 use std::{
     collections::BTreeSet,
@@ -8,27 +8,27 @@ use std::{
     sync::mpsc,
 };
 
-use crate::common::{PATIENCE, free_port};
+use crate::common::{WAIT_LIMIT, free_port};
 
-/// A process that does not outlive its test.
+/// A process that is killed when this is dropped.
 struct Killed(Child);
 
 impl Drop for Killed {
-    /// `kill -9`, and wait until it is gone with its locks and ports.
+    /// Sends `SIGKILL`, and waits until the process has released its locks and ports.
     fn drop(&mut self) {
-        // It may be dead already.
+        // The process may have exited already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// Cargo builds the examples along with the tests, next to them.
+/// Returns the path of an example. Cargo builds the examples together with the tests.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("examples").join(name)
 }
 
-/// The three ports after it are unused.
+/// Returns a port that is followed by three unused ones.
 fn base_port() -> u16 {
     let ports = std::iter::repeat_with(|| [free_port(), free_port(), free_port()]);
     ports.filter(|[first, _, last]| first + 2 == *last).map(|[first, ..]| first - 1).next().unwrap()
@@ -59,7 +59,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
         let restarted = nodes[victim - 1].as_ref().unwrap().0.id();
         let mut is_serving = false;
         while !is_serving {
-            let (id, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+            let (id, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             leader = if line.starts_with("leading") { id } else { leader };
             is_serving = pid == restarted && line.starts_with("submitted");
             lines.push(line);
@@ -69,7 +69,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
     let auditors = [1, 2, 3].map(|id| start(id, "audit"));
     let mut stored = Vec::new();
     while stored.last().is_none_or(|line| line != "end of audit") {
-        let (_, pid, line) = printed.recv_timeout(PATIENCE).unwrap();
+        let (_, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
         if pid == auditors[0].as_ref().unwrap().0.id() { &mut stored } else { &mut lines }
             .push(line);
     }
@@ -114,9 +114,9 @@ fn the_counter_survives_kill_9_of_any_node() {
         nodes[at] = None;
         while printed.try_recv().is_ok() {} // from before
         nodes[at] = start(victim);
-        // It counts from where the others are, and so it has what was counted before.
+        // The restarted node continues from the cluster's count, which shows that it has caught up.
         last = loop {
-            let (id, count) = printed.recv_timeout(PATIENCE).unwrap();
+            let (id, count) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             if id == victim && last < count {
                 break count;
             }
@@ -126,11 +126,11 @@ fn the_counter_survives_kill_9_of_any_node() {
 }
 
 #[test]
-fn the_other_examples_end_well() {
+fn the_other_examples_exit_successfully() {
     for name in ["three_nodes", "custom_log", "tour"] {
         let output = Command::new(example(name)).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");
-        assert!(!output.stdout.is_empty(), "{name} says nothing");
+        assert!(!output.stdout.is_empty(), "{name} printed nothing");
     }
 }
 

@@ -1,4 +1,4 @@
-//! How a node comes, leads, hands over, and goes.
+//! Tests node startup, leadership, leadership transfer and shutdown.
 
 use std::{
     fs, io,
@@ -12,7 +12,7 @@ use kontiki::{
 };
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::common::{Cluster, PATIENCE, eventually, leader, small_log};
+use crate::common::{Cluster, WAIT_LIMIT, eventually, leader, small_log};
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -22,7 +22,7 @@ fn runtime() -> tokio::runtime::Runtime {
 fn threads_of(id: u64) -> Vec<String> {
     let prefix = format!("kontiki-n{id}-");
     let threads = fs::read_dir("/proc/self/task").unwrap().flatten();
-    // A thread that ends while we look is gone, which is what we want to know.
+    // Ignore threads that exit during the scan.
     threads
         .filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok())
         .filter(|name| name.starts_with(&prefix))
@@ -30,7 +30,7 @@ fn threads_of(id: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_shutdown_leaves_nothing_behind() {
+async fn shutdown_releases_all_resources() {
     let mut cluster = Cluster::new(3);
     for (member, id) in cluster.members.iter_mut().zip([971, 972, 973]) {
         member.0 = id; // no other test has these, so their threads are known by name
@@ -45,7 +45,7 @@ async fn a_shutdown_leaves_nothing_behind() {
         node.shutdown().await.unwrap();
     }
     for (id, address) in &cluster.members {
-        // Joined, so they are gone already.
+        // The threads were joined, so they have already exited.
         assert_eq!(threads_of(*id), Vec::<String>::new());
         TcpListener::bind(address).unwrap();
         fs::File::open(cluster.data_dir(*id).join("LOCK")).unwrap().try_lock().unwrap();
@@ -68,7 +68,7 @@ async fn a_node_stops_when_its_last_handle_is_dropped() {
 }
 
 #[tokio::test]
-async fn after_a_shutdown_every_handle_says_so() {
+async fn every_handle_reports_the_shutdown() {
     let cluster = Cluster::new(1);
     let node = cluster.start(1).await;
     let other = node.clone();
@@ -80,9 +80,9 @@ async fn after_a_shutdown_every_handle_says_so() {
     other.shutdown().await.unwrap();
 }
 
-/// As in a test that shares a node with another one: each has a runtime of its own.
+/// This happens if tests share a node, because each test has its own runtime.
 #[test]
-fn a_node_whose_runtime_has_ended_says_so() {
+fn a_node_reports_that_its_runtime_has_ended() {
     let cluster = Cluster::new(1);
     let first = runtime();
     let node = first.block_on(cluster.start(1));
@@ -92,7 +92,7 @@ fn a_node_whose_runtime_has_ended_says_so() {
     assert!(matches!(runtime().block_on(node.stopped()), Fault::RuntimeEnded));
 }
 
-/// A machine that asks its own node while it applies, and waits for the answer.
+/// A state machine that sends a request to its own node from `apply`, and waits for the response.
 #[derive(Debug, Default)]
 struct Introspective(Arc<OnceLock<Raft<Self>>>);
 
@@ -121,9 +121,9 @@ impl StateMachine for Introspective {
     }
 }
 
-/// It would wait for itself.
+/// The request would deadlock.
 #[tokio::test]
-async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
+async fn a_request_from_the_state_machine_fails_instead_of_deadlocking() {
     let cluster = Cluster::new(1);
     let own = Arc::new(OnceLock::new());
     let node = Raft::builder(1, Introspective(Arc::clone(&own)))
@@ -141,9 +141,9 @@ async fn a_machine_that_asks_its_own_node_is_told_that_it_must_not() {
     }
 }
 
-/// The ports are known before any node is.
+/// The ports are allocated before any node starts.
 #[tokio::test]
-async fn nodes_take_sockets_that_are_bound_already() {
+async fn nodes_accept_bound_listeners() {
     let mut cluster = Cluster::new(3);
     let mut sockets = Vec::new();
     for (_, address) in &mut cluster.members {
@@ -160,13 +160,14 @@ async fn nodes_take_sockets_that_are_bound_already() {
     }
 }
 
-/// With an election timeout of minutes nobody would lead in time, were it not handed over.
+/// The election timeout is minutes long, so only a leadership transfer can produce a leader in
+/// time.
 #[tokio::test]
-async fn a_leader_that_is_shut_down_hands_its_leadership_over() {
+async fn a_leader_transfers_leadership_on_shutdown() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let patient = |config: &mut kontiki::Config| config.election_timeout = 20 * PATIENCE;
+        let patient = |config: &mut kontiki::Config| config.election_timeout = 20 * WAIT_LIMIT;
         nodes.push(cluster.builder(id).tune(patient).start().await.unwrap());
     }
     nodes[1].campaign().unwrap();
@@ -183,11 +184,11 @@ async fn a_leader_that_is_shut_down_hands_its_leadership_over() {
     let start = Instant::now();
     old.shutdown().await.unwrap();
     leader(&nodes).await;
-    assert!(start.elapsed() < PATIENCE);
+    assert!(start.elapsed() < WAIT_LIMIT);
 }
 
 #[tokio::test]
-async fn leadership_can_be_watched_and_handed_over() {
+async fn leadership_can_be_watched_and_transferred() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     let old = leader(&nodes).await;
@@ -200,13 +201,13 @@ async fn leadership_can_be_watched_and_handed_over() {
     assert!(matches!(follower, Err(TransferError::NotLeader { .. })), "{follower:?}");
     assert_eq!(nodes[old].transfer_leadership(Some(id)).await.unwrap(), id);
     let leads = watch.wait_for(|state| state.role == Role::Leader);
-    let state = *tokio::time::timeout(PATIENCE, leads).await.unwrap().unwrap();
+    let state = *tokio::time::timeout(WAIT_LIMIT, leads).await.unwrap().unwrap();
     assert_eq!(state.leader, Some(id));
     nodes[old].propose("forwarded now").await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_tells_about_itself() {
+async fn status_describes_the_node() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     let at = leader(&nodes).await;
@@ -220,9 +221,9 @@ async fn a_node_tells_about_itself() {
     assert_eq!(status.identity, nodes[at].identity());
 }
 
-/// A follower that was away gets what the leader does not hold in memory any more: from the log.
+/// Entries that are no longer in the leader's cache are read from its log.
 #[tokio::test]
-async fn a_follower_that_is_far_behind_is_fed_from_the_log() {
+async fn a_lagging_follower_catches_up_from_the_stored_log() {
     let cluster = Cluster::new(3);
     let forgetful = |config: &mut kontiki::Config| {
         config.log_cache_bytes_max = 1000;
@@ -250,7 +251,7 @@ async fn a_follower_that_is_far_behind_is_fed_from_the_log() {
 }
 
 #[tokio::test]
-async fn many_proposals_at_once_are_all_answered_and_in_order() {
+async fn concurrent_proposals_all_complete_in_order() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -262,7 +263,7 @@ async fn many_proposals_at_once_are_all_answered_and_in_order() {
             let mut last = 0;
             for _ in 0..20 {
                 let applied = node.propose(client.to_string()).await.unwrap();
-                assert!(last < applied.response, "what comes later is applied later");
+                assert!(last < applied.response, "a later proposal must be applied later");
                 last = applied.response;
             }
         });
@@ -275,9 +276,9 @@ async fn many_proposals_at_once_are_all_answered_and_in_order() {
     }
 }
 
-/// Reads by barrier: the caller looks at its own structure, and must see what was acknowledged.
+/// After a read barrier, a direct read of the state must observe every acknowledged write.
 #[tokio::test]
-async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
+async fn a_read_barrier_covers_writes_acknowledged_on_other_nodes() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all().await;
     leader(&nodes).await;
@@ -287,11 +288,11 @@ async fn a_read_barrier_covers_what_was_acknowledged_elsewhere() {
         let index = reader.read_barrier().await.unwrap();
         assert!(applied.at.index <= index);
         let count = reader.read_stale(|list| list.0.len()).await.unwrap();
-        assert!(round <= count, "{round} were acknowledged, {count} are seen");
+        assert!(round <= count, "{round} writes were acknowledged, but {count} are visible");
     }
 }
 
-/// Fails as its commands say, and reports the name of the thread that drops it.
+/// Fails on command, and reports the name of the thread that drops it.
 struct DropReporter {
     is_brief: bool,
     dropped_on: mpsc::Sender<String>,
@@ -313,7 +314,7 @@ impl StateMachine for DropReporter {
         for command in batch.commands {
             match &command.data[..] {
                 b"error" => return Err(io::Error::other("as it was told")),
-                b"panic" => panic!("as it was told"),
+                b"panic" => panic!("injected panic"),
                 _ => respond(()),
             }
         }
@@ -352,7 +353,7 @@ fn the_state_machine_is_dropped_on_the_apply_thread_however_the_node_ends() {
                     assert_eq!(node.shutdown().await.is_err(), has_failed);
                 }
             });
-            let thread = dropped.recv_timeout(PATIENCE).unwrap();
+            let thread = dropped.recv_timeout(WAIT_LIMIT).unwrap();
             assert_eq!(thread, "kontiki-n1-apply", "{end}, brief: {is_brief}");
         }
     }

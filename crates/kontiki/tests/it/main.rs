@@ -1,18 +1,21 @@
-//! Nodes as their users run them: real sockets, real disks, real threads.
+//! Integration tests of nodes with real sockets, disks and threads.
 
-#![expect(clippy::unwrap_used, reason = "in the helpers of tests, too, a panic is the verdict")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 mod applier;
 mod cluster;
 mod codec;
 mod common;
 mod conformance;
+mod corruption;
 mod custom_log;
-mod damaged;
-mod diverged;
+mod custom_transport;
+mod disk_faults;
+mod divergence;
 mod exactly_once;
 mod examples;
 mod faults;
+mod harness;
 mod hosts;
 mod leadership;
 mod lease_reads;
@@ -27,9 +30,6 @@ mod replica_members;
 mod sessions;
 mod snapshots;
 mod stored_reads;
-mod swapped;
 #[cfg(feature = "tls")]
 mod tls;
-mod trouble;
 mod typed;
-mod world;

@@ -1,7 +1,7 @@
-//! What a program stored through the library opens in every later version, whole.
+//! Tests that data written by a released version of the library opens intact in every later one.
 //!
 //! `tests/released/program.rs` is the program that wrote it. `.ci/run` compiles it, unchanged,
-//! against today's library.
+//! against the current library.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::free_port;
 
-/// The state machine of the program: names with counts. A command is a name, its answer the new
+/// The program's state machine: a count per name. A command is a name, and its response is the new
 /// count.
 #[derive(Default)]
 struct Counts(BTreeMap<String, u64>);
@@ -53,17 +53,17 @@ fn unpack(archive: &[u8], into: &Path) {
 }
 
 #[tokio::test]
-async fn a_node_of_033d645_opens_with_all_that_it_stored() {
+async fn data_of_033d645_opens_intact() {
     check_fixture(include_bytes!("../released/033d645-library.tar.zst")).await;
 }
 
 #[tokio::test]
-async fn a_node_of_206c5d1_opens_with_all_that_it_stored() {
+async fn data_of_206c5d1_opens_intact() {
     check_fixture(include_bytes!("../released/206c5d1-library.tar.zst")).await;
 }
 
 #[tokio::test]
-async fn a_node_of_462a811_opens_with_all_that_it_stored() {
+async fn data_of_462a811_opens_intact() {
     check_fixture(include_bytes!("../released/462a811-library.tar.zst")).await;
 }
 
@@ -86,7 +86,7 @@ async fn check_fixture(archive: &[u8]) {
     let pending = fs::read(dir.path().join("pending")).unwrap();
     let pending = NumberedCommand::from_bytes(pending).unwrap();
     let answer = raft.propose_numbered(&pending).await.unwrap();
-    assert_eq!(answer.response, 1, "it was applied a second time");
+    assert_eq!(answer.response, 1, "the command was applied twice");
 
     let counts = raft.read(|counts| counts.0.clone()).await.unwrap();
     let expected = [("after the snapshot", 30), ("before the snapshot", 50), ("numbered", 1)];
@@ -124,7 +124,7 @@ async fn assert_ledger(raft: &Raft<Typed<Ledger>>, amount: u64) {
 /// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have
 /// a snapshot, and group 5 was deleted.
 #[tokio::test]
-async fn typed_applications_and_hosts_of_462a811_open_with_all_that_they_stored() {
+async fn typed_applications_and_hosts_of_462a811_open_intact() {
     let dir = tempfile::tempdir().unwrap();
     unpack(include_bytes!("../released/462a811-groups.tar.zst"), dir.path());
     let single = Raft::builder(1, Typed::new(Ledger::default()))

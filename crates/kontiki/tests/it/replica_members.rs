@@ -1,5 +1,4 @@
-//! What a replica owes those who change the membership, and those whose entries a snapshot
-//! skips.
+//! Tests the outcomes of membership changes, and of proposals whose entries a snapshot skips.
 
 use std::time::Duration;
 
@@ -8,21 +7,21 @@ use kontiki::{
     Rejection, RequestId, SnapshotMeta,
 };
 
-use crate::world::{ELECTION_TIMEOUT, HEARTBEAT, Outcome, World};
+use crate::harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome};
 
 const LONG: Duration = Duration::from_secs(60);
 
 fn change(
-    world: &mut World,
+    harness: &mut Harness,
     id: u64,
     number: u64,
     change: Change,
     patience: Duration,
 ) -> RequestId {
     let request = RequestId(1_000_000 + number);
-    let (change, deadline) = (ChangeSet::one(change), world.now + patience);
-    world.handle(id, Event::ChangeMembership { id: request, change, deadline });
-    world.poll(id);
+    let (change, deadline) = (ChangeSet::one(change), harness.now + patience);
+    harness.handle(id, Event::ChangeMembership { id: request, change, deadline });
+    harness.poll(id);
     request
 }
 
@@ -31,7 +30,7 @@ fn changed(outcome: Outcome) -> (EntryId, Membership) {
         Outcome::Answer(Answer::MembershipChanged { at, membership }) => {
             (at, Membership::clone(&membership))
         }
-        outcome => panic!("not changed: {outcome:?}"),
+        outcome => panic!("the change failed: {outcome:?}"),
     }
 }
 
@@ -40,20 +39,20 @@ fn learner(address: &str) -> Change {
     Change::AddLearner { address, context, auto_promote: false }
 }
 
-/// Pitfall M1: the answer comes with the last step of the change, on whichever node was asked.
+/// Pitfall M1: the request completes with the final step of the change, on any node.
 #[test]
-fn a_change_is_answered_when_its_last_step_is_committed() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+fn a_change_completes_when_its_last_step_is_committed() {
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let follower = leader % 3 + 1;
     for (number, id) in (0..).zip([leader, follower]) {
         let other = NodeId((follower % 3) + 1);
         let what = if number == 0 { Change::Demote(other) } else { Change::Promote(other) };
-        let request = change(&mut world, id, number, what, LONG);
-        assert_eq!(world.outcomes(id, request), [], "not before it is committed");
-        world.run_for(5 * HEARTBEAT);
-        let (at, membership) = changed(world.outcome(id, request));
-        assert!(!membership.is_joint(), "the joint one is a step on the way");
+        let request = change(&mut harness, id, number, what, LONG);
+        assert_eq!(harness.outcomes(id, request), [], "the change is not committed yet");
+        harness.run_for(5 * HEARTBEAT);
+        let (at, membership) = changed(harness.outcome(id, request));
+        assert!(!membership.is_joint(), "the joint membership is only an intermediate step");
         assert_ne!(at, EntryId::ZERO);
         let is_voter = membership.member(other).unwrap().role == MemberRole::Voter;
         assert_eq!(is_voter, number == 1);
@@ -61,133 +60,134 @@ fn a_change_is_answered_when_its_last_step_is_committed() {
 }
 
 #[test]
-fn changes_that_come_together_are_carried_out_one_after_the_other() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+fn concurrent_changes_run_sequentially() {
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let requests: Vec<RequestId> = (0..4)
-        .map(|number| change(&mut world, leader, number, learner(&format!("new{number}")), LONG))
+        .map(|number| change(&mut harness, leader, number, learner(&format!("new{number}")), LONG))
         .collect();
-    world.run_for(10 * HEARTBEAT);
+    harness.run_for(10 * HEARTBEAT);
     let mut ids: Vec<EntryId> =
-        requests.iter().map(|request| changed(world.outcome(leader, *request)).0).collect();
+        requests.iter().map(|request| changed(harness.outcome(leader, *request)).0).collect();
     ids.sort_unstable_by_key(|id| id.index);
     ids.dedup();
-    assert_eq!(ids.len(), 4, "each has an entry of its own");
-    let members = world.host(leader).replica.status().membership.members.len();
+    assert_eq!(ids.len(), 4, "each change has its own entry");
+    let members = harness.node(leader).replica.status().membership.members.len();
     assert_eq!(members, 7);
 }
 
 #[test]
-fn a_change_that_makes_no_sense_is_refused_at_once() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+fn an_invalid_change_is_rejected_immediately() {
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let nobody = NodeId(99);
-    let request = change(&mut world, leader, 0, Change::Remove(nobody), LONG);
-    world.settle();
+    let request = change(&mut harness, leader, 0, Change::Remove(nobody), LONG);
+    harness.settle();
     let why = Rejection::InvalidChange(ChangeError::NoSuchMember(nobody));
-    assert_eq!(world.outcome(leader, request), Outcome::Answer(Answer::Rejected(why)));
+    assert_eq!(harness.outcome(leader, request), Outcome::Answer(Answer::Rejected(why)));
 }
 
 #[test]
-fn a_change_that_cannot_be_committed_in_time_may_take_place_yet() {
-    let mut world = World::new(3);
-    let leader = world.elect();
-    world.cut.insert(NodeId(leader));
-    let request = change(&mut world, leader, 0, learner("new"), ELECTION_TIMEOUT / 2);
-    world.run_for(ELECTION_TIMEOUT);
-    let outcome = world.outcome(leader, request);
+fn a_change_that_times_out_has_an_unknown_outcome() {
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
+    harness.partitioned.insert(NodeId(leader));
+    let request = change(&mut harness, leader, 0, learner("new"), ELECTION_TIMEOUT / 2);
+    harness.run_for(ELECTION_TIMEOUT);
+    let outcome = harness.outcome(leader, request);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
-/// Pitfall M19: who waits for an entry that a snapshot stands for is told what is certain.
+/// Pitfall M19: a request whose entry is skipped by a snapshot gets the most precise outcome that
+/// is known.
 #[test]
-fn those_whose_entries_a_snapshot_skips_are_told_that_nobody_knows() {
-    let mut world = World::new(3);
-    let old = world.elect();
-    world.cut.insert(NodeId(old));
-    let lost = world.propose(old, "in the way", LONG);
-    let superseded = world.propose(old, "at the end", LONG);
-    world.settle();
-    let appended = world.host(old).log.last().unwrap().id;
-    let new = world.elect();
+fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
+    let mut harness = Harness::new(3);
+    let old = harness.elect();
+    harness.partitioned.insert(NodeId(old));
+    let lost = harness.propose(old, "in the way", LONG);
+    let superseded = harness.propose(old, "at the end", LONG);
+    harness.settle();
+    let appended = harness.node(old).log.last().unwrap().id;
+    let new = harness.elect();
     assert_ne!(old, new);
-    // Committed by the others, in the places of both.
-    while world.host(new).log.last().unwrap().id.index < appended.index {
-        world.propose(new, "instead", LONG);
-        world.settle();
+    // The other nodes commit entries at both indexes.
+    while harness.node(new).log.last().unwrap().id.index < appended.index {
+        harness.propose(new, "instead", LONG);
+        harness.settle();
     }
     let at = usize::try_from(appended.index.get() - 1).unwrap();
-    let last = world.host(new).log[at].id;
-    let membership = world.host(new).replica.status().membership.clone().into();
+    let last = harness.node(new).log[at].id;
+    let membership = harness.node(new).replica.status().membership.clone().into();
     let meta = SnapshotMeta { last, membership };
-    world.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });
-    world.poll(old);
-    world.settle();
-    let outcome = world.outcome(old, lost);
+    harness.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });
+    harness.poll(old);
+    harness.settle();
+    let outcome = harness.outcome(old, lost);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
-    // The last entry of the snapshot is known, and it is another one.
+    // The snapshot's last entry is known, and differs from the proposal's.
     let expected = Outcome::Answer(Answer::Superseded { at: appended });
-    assert_eq!(world.outcome(old, superseded), expected);
-    let status = world.host(old).replica.status();
+    assert_eq!(harness.outcome(old, superseded), expected);
+    let status = harness.node(old).replica.status();
     assert_eq!((status.applied_index, status.log_start), (last.index, last));
 
-    // It goes on from there.
-    world.cut.clear();
-    world.run_for(5 * HEARTBEAT);
-    let request = world.propose(old, "after", LONG);
-    world.run_for(5 * HEARTBEAT);
-    assert!(matches!(world.outcome(old, request), Outcome::Applied { .. }));
+    // The node continues from the snapshot.
+    harness.partitioned.clear();
+    harness.run_for(5 * HEARTBEAT);
+    let request = harness.propose(old, "after", LONG);
+    harness.run_for(5 * HEARTBEAT);
+    assert!(matches!(harness.outcome(old, request), Outcome::Applied { .. }));
 }
 
-/// Whoever has more writes than the cluster can take may need another member.
+/// An overloaded cluster may need a membership change to recover.
 #[test]
-fn a_change_of_members_finds_room_beside_the_writes_that_wait() {
-    let mut world = World::tuned(3, |config| {
+fn a_change_is_accepted_while_the_proposal_queue_is_full() {
+    let mut harness = Harness::tuned(3, |config| {
         config.entry_bytes_max = 1000;
         config.uncommitted_bytes_max = 1000;
     });
-    world.propose(1, "x".repeat(1000), LONG);
-    let request = change(&mut world, 1, 0, learner("new"), LONG);
-    world.elect();
-    world.run_for(5 * HEARTBEAT);
-    changed(world.outcome(1, request));
+    harness.propose(1, "x".repeat(1000), LONG);
+    let request = change(&mut harness, 1, 0, learner("new"), LONG);
+    harness.elect();
+    harness.run_for(5 * HEARTBEAT);
+    changed(harness.outcome(1, request));
 }
 
-/// A full disk is told to the core, which takes no proposals then, and serves reads.
+/// Once the core is notified of a full disk, it rejects proposals and still serves reads.
 #[test]
-fn a_leader_alone_with_a_full_disk_refuses_writes_and_serves_reads() {
-    let mut world = World::new(1);
-    let leader = world.elect();
-    world.handle(leader, Event::StorageSpace { is_full: true });
-    let refused = world.propose(leader, "no room", LONG);
-    let read = world.read(leader, LONG);
-    world.settle();
+fn a_single_voter_with_a_full_disk_rejects_writes_and_serves_reads() {
+    let mut harness = Harness::new(1);
+    let leader = harness.elect();
+    harness.handle(leader, Event::StorageSpace { is_full: true });
+    let refused = harness.propose(leader, "no room", LONG);
+    let read = harness.read(leader, LONG);
+    harness.settle();
     let no_space = Outcome::Answer(Answer::Rejected(Rejection::NoSpace));
-    assert_eq!(world.outcome(leader, refused), no_space);
-    assert!(matches!(world.outcome(leader, read), Outcome::Answer(Answer::ReadReady { .. })));
-    world.handle(leader, Event::StorageSpace { is_full: false });
-    let taken = world.propose(leader, "room", LONG);
-    world.settle();
-    assert!(matches!(world.outcome(leader, taken), Outcome::Applied { .. }));
+    assert_eq!(harness.outcome(leader, refused), no_space);
+    assert!(matches!(harness.outcome(leader, read), Outcome::Answer(Answer::ReadReady { .. })));
+    harness.handle(leader, Event::StorageSpace { is_full: false });
+    let taken = harness.propose(leader, "room", LONG);
+    harness.settle();
+    assert!(matches!(harness.outcome(leader, taken), Outcome::Applied { .. }));
 }
 
-/// No leader listens to it any more: to pass a request on would only cost its client the time until
-/// nobody has answered, and the certainty.
+/// Leaders ignore a removed node. Forwarding a request would only make the client wait for a
+/// timeout, with an unknown outcome.
 #[test]
-fn a_node_that_was_removed_refuses_at_once_and_certainly() {
-    let mut world = World::new(3);
-    let leader = world.elect();
+fn a_removed_node_rejects_requests_immediately() {
+    let mut harness = Harness::new(3);
+    let leader = harness.elect();
     let follower = leader % 3 + 1;
-    let remove = change(&mut world, leader, 0, Change::Remove(NodeId(follower)), LONG);
-    world.run_for(5 * HEARTBEAT);
-    changed(world.outcome(leader, remove));
+    let remove = change(&mut harness, leader, 0, Change::Remove(NodeId(follower)), LONG);
+    harness.run_for(5 * HEARTBEAT);
+    changed(harness.outcome(leader, remove));
     let asked = [
-        world.propose(follower, "x", LONG),
-        world.read(follower, LONG),
-        change(&mut world, follower, 1, learner("new"), LONG),
+        harness.propose(follower, "x", LONG),
+        harness.read(follower, LONG),
+        change(&mut harness, follower, 1, learner("new"), LONG),
     ];
     for request in asked {
         let refused = Outcome::Answer(Answer::Rejected(Rejection::Stopped));
-        assert_eq!(world.outcome(follower, request), refused);
+        assert_eq!(harness.outcome(follower, request), refused);
     }
 }

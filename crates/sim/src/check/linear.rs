@@ -43,7 +43,7 @@ pub struct Operation<K, V> {
 
 /// A register read or write. `None` means that the register has no value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a register can do nothing else")]
+#[expect(clippy::exhaustive_enums, reason = "a register has only these operations")]
 pub enum Action<V> {
     /// Writes this value.
     Write(Option<V>),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_once_seen_does_not_go_back() {
+    fn a_read_cannot_return_an_older_value_than_an_earlier_read() {
         let history = [write(1, 0, 1), write(2, 2, 9), read(2, 3, 4), read(1, 5, 6)];
         let error = check(&history).unwrap_err();
         assert_eq!(error.stuck, read(1, 5, 6));
@@ -234,7 +234,7 @@ mod tests {
         let early = [write(1, 0, 1), read(2, 3, 4), write(2, 5, None)];
         assert!(check(&early).is_err(), "a write cannot precede its call");
         let back = [write(1, 0, 1), write(2, 2, None), read(2, 3, 4), read(1, 5, 6)];
-        assert!(check(&back).is_err(), "and only once");
+        assert!(check(&back).is_err(), "a write cannot be undone");
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
 
     /// A history produced by a real register is accepted. It is rejected after one read is altered.
     #[test]
-    fn long_histories_are_judged_in_time() {
+    fn long_histories_are_checked_within_the_budget() {
         let mut draws = Draws::new(Dice::new(12), Stream::Client, 0);
         let mut register = None;
         let mut history = Vec::new();

@@ -86,12 +86,12 @@ impl LogView {
         Ok(())
     }
 
-    /// Drops the whole log, which starts again after `last`.
+    /// Discards the entire log, which restarts after `last`.
     pub(crate) fn reset(&mut self, last: EntryId) {
         *self = Self { start: last, terms: Vec::new() };
     }
 
-    /// Whether it holds this committed entry, or begins after it.
+    /// Whether the log contains this committed entry, or starts after it.
     pub(crate) fn covers(&self, id: EntryId) -> bool {
         id.index < self.start.index || self.holds(id)
     }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_replaces_what_follows_and_leaves_no_hole() {
+    fn a_write_truncates_later_entries_and_leaves_no_gap() {
         let mut view = LogView::new();
         view.write(&delta(1, &[1, 1, 1])).unwrap();
         view.write(&delta(2, &[2])).unwrap();

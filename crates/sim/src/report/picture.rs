@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_become_one() {
+    fn modules_are_concatenated() {
         let source = "import {\n  a,\n} from \"./a.js\";\nimport { b } from \"./b.js\";\n\
                       export function c() {}\nconst d = \"import x\";\n";
         assert_eq!(joined(source), "function c() {}\nconst d = \"import x\";\n");
@@ -122,7 +122,7 @@ mod tests {
 
     /// The modules are concatenated, so their top-level names must be unique.
     #[test]
-    fn names_of_modules_differ() {
+    fn top_level_names_are_unique_across_modules() {
         let mut names = std::collections::BTreeSet::new();
         for (module, source) in MODULES {
             for line in source.lines() {
@@ -130,7 +130,10 @@ mod tests {
                 let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$');
                 if matches!(words.next(), Some("const" | "let" | "function" | "class")) {
                     let name = words.next().unwrap_or_default();
-                    assert!(name.is_empty() || names.insert(name), "{module} has another {name}");
+                    assert!(
+                        name.is_empty() || names.insert(name),
+                        "{module} defines a duplicate name {name}"
+                    );
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Plays a scenario: first everything goes wrong, then enough of it ends.
+//! Runs a scenario: the safety phase injects faults, and the liveness phase ends them for a quorum.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use crate::{
     world::{World, disk, network::NetworkSettings},
 };
 
-/// A scenario that is being played.
+/// A scenario in progress.
 pub(crate) struct Play {
     pub(crate) world: World,
     pub(super) seen: Seen,
     pub(super) scenario: Scenario,
     clients: Vec<Client>,
-    /// Writes to a disk that will fail, and have not yet.
+    /// The nodes with a scheduled disk failure.
     failing: Vec<NodeId>,
-    /// The committed membership that was looked at last.
+    /// The entry of the last committed membership that was observed.
     pub(super) membership_at: EntryId,
-    /// How many addresses were given to servers that join.
+    /// The number of addresses assigned to joining servers.
     pub(super) addresses: u64,
-    /// When a change of the membership was last asked for.
+    /// The time of the last membership change request.
     pub(super) last_change: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Play {
         }
     }
 
-    /// Plays a scenario in a prepared world, without the built-in clients.
+    /// Prepares to run a scenario on an existing cluster, without the built-in clients.
     pub(crate) fn with_world(scenario: &Scenario, world: World) -> Self {
         Self {
             world,
@@ -55,7 +55,7 @@ impl Play {
         }
     }
 
-    /// The whole run. What it has seen, and the digest of all that happened.
+    /// Runs all phases. Returns the event counts and the digest of the run.
     pub(super) fn run(mut self) -> Result<(Seen, u64), Failure> {
         let mut core = self.inject_faults()?;
         self.check_liveness(&mut core)?;
@@ -65,13 +65,13 @@ impl Play {
         self.finish()
     }
 
-    /// Plays all steps, and then ends the faults for a quorum. Returns its nodes.
+    /// Runs all steps, and then ends the faults for a quorum. Returns the nodes of that quorum.
     pub(crate) fn inject_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
         self.world.start_all()?;
         for step in self.scenario.steps.clone() {
             self.run_until(step.at)?;
-            self.bury_the_dead();
-            self.take(step)?;
+            self.stop_failed_nodes();
+            self.run_step(step)?;
             self.world.poll_application()?;
         }
         self.run_until(self.scenario.end)?;
@@ -104,14 +104,14 @@ impl Play {
 
     // ------------------------------------------------------------------------- faults
 
-    /// The node that an argument means.
+    /// Maps a step's argument to a node.
     fn node(&self, arg: u64) -> NodeId {
         let count = u64::try_from(self.world.node_ids().count()).unwrap_or(1).max(1);
         let any = NodeId((arg.wrapping_sub(1)) % count + 1);
         if arg == LEADER { leader(&self.world).unwrap_or(NodeId(1)) } else { any }
     }
 
-    fn take(&mut self, step: Step) -> Result<(), Failure> {
+    fn run_step(&mut self, step: Step) -> Result<(), Failure> {
         let [first, second] = step.args;
         let id = self.node(first);
         match step.what {
@@ -125,12 +125,12 @@ impl Play {
                     self.world.resume(id)?;
                 }
             }
-            What::Pause | What::Suspend | What::Jump => self.hold(step.what, id, second),
+            What::Pause | What::Suspend | What::Jump => self.disturb_time(step.what, id, second),
             What::Resume => self.world.resume(id)?,
             What::Cut | What::Isolate | What::Mute | What::Deafen | What::Split | What::Bridge => {
-                self.part(step.what, id, step.args);
+                self.partition(step.what, id, step.args);
             }
-            What::Narrow | What::Slow => self.hamper(step.what, id, second),
+            What::Narrow | What::Slow => self.degrade_links(step.what, id, second),
             What::Heal => {
                 for other in self.world.node_ids() {
                     self.world.heal(id, other);
@@ -148,7 +148,7 @@ impl Play {
             }
             What::Transfer => self.transfer((first != 0).then_some(id))?,
             What::DiskFails | What::DiskFull | What::DiskSpace | What::Stall => {
-                self.trouble_disk(step.what, id, second);
+                self.inject_disk_fault(step.what, id, second);
             }
             What::Rot
             | What::RotInChange
@@ -156,7 +156,7 @@ impl Play {
             | What::BackUp
             | What::SetBack
             | What::Destroy => {
-                self.harm_disk(step.what, id, second)?;
+                self.alter_disk(step.what, id, second)?;
             }
             What::Snapshot => self.world.make_snapshot(id)?,
             What::AddLearner
@@ -165,8 +165,8 @@ impl Play {
             | What::Remove
             | What::Replace
             | What::Update => {
-                // What is asked for is decided before the faults end: nobody takes away a server
-                // that the others cannot do without any more.
+                // The change must be decided before the faults end. Otherwise, it could remove a
+                // server that the liveness phase needs for its quorum.
                 let decided = step.at + self.world.setup.request_timeout + Duration::from_secs(2);
                 if decided < self.scenario.end {
                     self.change_members(step.what, first)?;
@@ -176,8 +176,8 @@ impl Play {
         Ok(())
     }
 
-    /// A process or a machine stands still, or its clock jumps.
-    fn hold(&mut self, what: What, id: NodeId, millis: u64) {
+    /// Pauses a process, suspends a machine or advances its clock.
+    fn disturb_time(&mut self, what: What, id: NodeId, millis: u64) {
         match what {
             What::Pause => {
                 self.seen.pauses += 1;
@@ -200,7 +200,7 @@ impl Play {
         self.world.transfer_leadership(leader, to)
     }
 
-    fn part(&mut self, what: What, id: NodeId, [first, second]: [u64; 2]) {
+    fn partition(&mut self, what: What, id: NodeId, [first, second]: [u64; 2]) {
         let side = |bits: u64, other: NodeId| (bits >> (other.get() % 64)) & 1 == 1;
         let is_one_way = matches!(what, What::Cut | What::Mute | What::Deafen);
         self.seen.one_way_cuts += u64::from(is_one_way);
@@ -224,8 +224,8 @@ impl Play {
         }
     }
 
-    /// The links of a node get worse, and are not cut.
-    fn hamper(&mut self, what: What, id: NodeId, arg: u64) {
+    /// Limits the bandwidth or the packet size of a node's links.
+    fn degrade_links(&mut self, what: What, id: NodeId, arg: u64) {
         let is_narrow = what == What::Narrow;
         self.seen.narrow_links += u64::from(is_narrow);
         self.seen.slow_links += u64::from(!is_narrow);
@@ -256,7 +256,7 @@ impl Play {
     }
 
     pub(super) fn kill(&mut self, id: NodeId) {
-        // A fault that is still to come must not hit the next process while it recovers.
+        // A pending disk fault must not hit the next process during recovery.
         if self.failing.contains(&id) {
             return self.crash(id);
         }
@@ -266,7 +266,7 @@ impl Play {
         }
     }
 
-    fn trouble_disk(&mut self, what: What, id: NodeId, arg: u64) {
+    fn inject_disk_fault(&mut self, what: What, id: NodeId, arg: u64) {
         if what == What::DiskSpace {
             for id in self.world.node_ids() {
                 self.world.disk(id).set_capacity(self.world.disk_capacity);
@@ -290,20 +290,20 @@ impl Play {
         }
     }
 
-    /// What is on a disk is damaged, goes back to what it was, or is gone.
-    fn harm_disk(&mut self, what: What, id: NodeId, luck: u64) -> Result<(), Failure> {
+    /// Corrupts, backs up, rolls back or destroys a disk.
+    fn alter_disk(&mut self, what: What, id: NodeId, random: u64) -> Result<(), Failure> {
         match what {
-            What::Rot => self.rot(id, luck, self.world.can_lose(id) && !self.is_changing()),
-            What::RotInChange => self.rot(id, luck, self.world.can_lose_in_change(id)),
+            What::Rot => self.rot(id, random, self.world.can_lose(id) && !self.is_changing()),
+            What::RotInChange => self.rot(id, random, self.world.can_lose_in_change(id)),
             What::RotAtEnd if self.world.can_lose(id) && !self.is_changing() => {
                 self.crash(id);
-                self.seen.damaged += u64::from(self.world.rot_at_end(id, luck));
+                self.seen.damaged += u64::from(self.world.rot_at_end(id, random));
             }
             What::BackUp => self.world.back_up(id),
             What::SetBack if self.world.can_roll_back(id) => {
                 self.seen.set_back += 1;
                 self.crash(id);
-                self.world.set_back(id);
+                self.world.roll_back(id);
                 self.world.start(id)?;
             }
             What::Destroy => self.destroy(id),
@@ -312,11 +312,11 @@ impl Play {
         Ok(())
     }
 
-    /// A bit flips on a disk, if the others can do without what it held.
-    fn rot(&mut self, id: NodeId, luck: u64, can_lose: bool) {
+    /// Flips a bit on a disk, if the cluster can tolerate the loss of its data.
+    fn rot(&mut self, id: NodeId, random: u64, can_lose: bool) {
         if self.world.is_set_up(id) && can_lose {
             self.crash(id);
-            self.seen.damaged += u64::from(self.world.rot(id, luck));
+            self.seen.damaged += u64::from(self.world.rot(id, random));
         }
     }
 
@@ -328,13 +328,13 @@ impl Play {
         }
     }
 
-    /// A node whose disk has failed takes part no more; its process exits, as the real one does.
-    fn bury_the_dead(&mut self) {
+    /// Ends the processes whose disk has failed, as a real server would exit.
+    fn stop_failed_nodes(&mut self) {
         for id in self.world.node_ids() {
             if self.world.has_failed(id) {
                 self.seen.disk_failures += 1;
-                // With the machine, or alone: then the next process may read back what the disk
-                // has never got (fsyncgate).
+                // Either the machine crashes, or only the process exits. In the second case, the
+                // next process may read data that never reached the disk (fsyncgate).
                 self.failing.retain(|&other| other != id);
                 if (self.world.event_count() + id.get()).is_multiple_of(2) {
                     self.crash(id);
@@ -347,9 +347,10 @@ impl Play {
 
     // ------------------------------------------------------------------------ liveness
 
-    /// The faults end for a quorum; the others are healed, down or cut off, as the scenario says.
+    /// Ends the faults for a quorum. Depending on the scenario, the other nodes are healthy, down
+    /// or partitioned.
     fn end_faults(&mut self) -> Result<Vec<NodeId>, Failure> {
-        self.bury_the_dead();
+        self.stop_failed_nodes();
         for &id in &self.failing.clone() {
             self.crash(id);
         }
@@ -379,14 +380,15 @@ impl Play {
         Ok(core)
     }
 
-    /// Clients that try again are served soon, and all that run catch up.
+    /// Checks that a retrying client is served in bounded time, and that the nodes in `core` catch
+    /// up.
     pub(crate) fn check_liveness(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         const WIDEN_INTERVAL: Duration = Duration::from_secs(3);
-        let mut patience = Patience::new(&self.world);
+        let mut deadline = RecoveryDeadline::new(&self.world);
         for is_read in [false, true] {
             loop {
                 self.widen(core)?;
-                // A change that was under way may have removed whoever was asked last.
+                // A change in flight may have removed the node that received the last request.
                 let Some(id) = self.world.any_member(core) else { return Ok(()) };
                 let number = if is_read {
                     self.world.read(id, 0)?
@@ -400,7 +402,7 @@ impl Play {
                 self.world.run_until(Duration::from_secs(3), has_outcome)?;
                 match outcome(&self.world) {
                     Some((_, Outcome::Applied(_) | Outcome::Read(_))) => break,
-                    other if patience.is_over(&self.world, &[id]) => {
+                    other if deadline.has_passed(&self.world, &[id]) => {
                         return Err(self.world.failure(format!(
                             "{id} is still unavailable after the faults ended: {other:?}; {}",
                             self.world.describe(core)
@@ -411,25 +413,26 @@ impl Play {
                 self.set_up()?;
             }
         }
-        let mut patience = Patience::new(&self.world);
+        let mut deadline = RecoveryDeadline::new(&self.world);
         while !self.world.run_until(WIDEN_INTERVAL, |world| is_caught_up(world, core))? {
             let count = core.len();
             self.widen(core)?;
             if count < core.len() {
-                patience = Patience::new(&self.world);
+                deadline = RecoveryDeadline::new(&self.world);
             }
-            if patience.is_over(&self.world, core) {
+            if deadline.has_passed(&self.world, core) {
                 let states = self.world.describe(core);
                 return Err(self.world.failure(format!("some nodes did not catch up: {states}")));
             }
         }
-        // Whatever is still open is answered by its deadline.
+        // Every pending request must complete by its deadline.
         self.world.run_for(Duration::from_secs(9))?;
         self.world.finish_leases()?;
         self.world.finish_watchers()
     }
 
-    /// A change that was on its way when the nodes were chosen may ask for more of them.
+    /// Adds nodes to `core` if a change that was in flight when it was chosen requires a different
+    /// quorum.
     fn widen(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
         let needed = self.world.choose_core(self.scenario.first, false);
         if needed.iter().all(|id| core.contains(id)) || self.world.is_quorum(core) {
@@ -509,20 +512,20 @@ impl Play {
     }
 }
 
-/// Whether all members among these nodes have applied what is committed.
-/// How long all may take to be well after the faults. With one small message in flight a long log
-/// takes its time: whoever is on its way through it is waited for.
-struct Patience {
+/// The deadline for recovery after the faults end. With only one small message in flight, a long
+/// log takes a long time to replicate, so the deadline is extended while nodes make progress.
+struct RecoveryDeadline {
     end: Duration,
     last_end: Duration,
     applied: Index,
 }
 
-impl Patience {
-    /// An election or two, with timeouts of up to two seconds each, slow disks, a snapshot.
+impl RecoveryDeadline {
+    /// Allows for one or two elections with timeouts of up to two seconds, slow disks and a
+    /// snapshot.
     const LIMIT: Duration = Duration::from_secs(30);
     const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
-    /// Whoever applies fewer in a second or three is not on its way.
+    /// The number of newly applied entries that counts as progress and extends the deadline.
     const ENTRIES_MIN: u64 = 100;
 
     fn new(world: &World) -> Self {
@@ -531,8 +534,9 @@ impl Patience {
         Self { end, last_end, applied: Index::ZERO }
     }
 
-    /// Whether these have had their time.
-    fn is_over(&mut self, world: &World, core: &[NodeId]) -> bool {
+    /// Whether the deadline has passed. Extends it first if the slowest member in `core` has made
+    /// progress.
+    fn has_passed(&mut self, world: &World, core: &[NodeId]) -> bool {
         let (_, membership) = world.committed_membership();
         let members = core.iter().filter(|&&id| membership.member(id).is_some());
         let applied = members.filter_map(|&id| Some(world.status(id)?.applied)).min();
@@ -548,7 +552,7 @@ impl Patience {
 fn is_caught_up(world: &World, core: &[NodeId]) -> bool {
     let (_, membership) = world.committed_membership();
     let counts = |id| membership.member(id).is_some() && !world.is_dead(id);
-    // Who has lost something is let in when every other voter was heard of.
+    // A node that has lost data is only guaranteed to be readmitted if every voter is reachable.
     let can_repair = membership.voters().all(|id| core.contains(&id) && world.is_up(id));
     core.iter().all(|&id| !world.is_unaware_of_removal(id))
         && core.iter().filter(|&&id| counts(id)).all(|&id| {

@@ -1,8 +1,8 @@
-//! Makes a failing scenario smaller, as long as it fails in the same way.
+//! Minimizes a failing scenario while preserving its failure.
 //!
-//! First everything after the failure goes, then faults by halves, quarters and so on (delta
-//! debugging), then clients, then whole classes of weather. What remains is what a person has to
-//! understand.
+//! The search first removes the steps after the failure. It then removes halves, quarters and ever
+//! smaller runs of the remaining steps (delta debugging), then clients, and finally whole classes
+//! of background faults. The result contains only what is needed to understand the failure.
 
 use std::{ops::Range, time::Duration};
 
@@ -53,7 +53,7 @@ pub fn shrink(
     let mut search = Search::start(scenario, tries_max, fails)?;
     search.cut_time();
     search.cut_steps();
-    calm_weather(&mut search);
+    remove_background_faults(&mut search);
     search.cut_steps();
     Some(search.best)
 }
@@ -91,7 +91,7 @@ impl Candidate for Scenario {
     }
 }
 
-fn calm_weather(search: &mut Search<'_, Scenario>) {
+fn remove_background_faults(search: &mut Search<'_, Scenario>) {
     while 1 < search.best.scenario.clients {
         let mut candidate = search.best.scenario.clone();
         candidate.clients -= 1;
@@ -126,7 +126,7 @@ mod tests {
     };
 
     #[test]
-    fn what_has_no_part_in_a_failure_is_left_out() {
+    fn irrelevant_steps_are_removed() {
         let mut scenario = draw(3);
         let step = |at, what| Step { at: Duration::from_millis(at), what, args: [2, 0] };
         scenario.steps = (1..60).map(|at| step(at, What::Heal)).collect();
@@ -138,7 +138,7 @@ mod tests {
             (has(What::Destroy) && has(What::Rot))
                 .then(|| (at, format!("n{} fails", scenario.clients)))
         };
-        let shrunk = shrink(&scenario, 500, &mut fails).expect("it fails");
+        let shrunk = shrink(&scenario, 500, &mut fails).expect("the scenario fails");
         assert_eq!(shrunk.scenario.steps.len(), 2, "{}", shrunk.scenario);
         assert_eq!(shrunk.scenario.clients, 1);
         assert_eq!(shrunk.what, "n1 fails");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_that_differ_in_numbers_are_of_one_kind() {
+    fn failure_signatures_ignore_numbers() {
         assert_eq!(kind_of("n1 commits 12@3\nmore"), kind_of("n4 commits 7@11"));
         assert_ne!(kind_of("n1 commits 12@3"), kind_of("n1 applies 12@3"));
     }

@@ -9,8 +9,8 @@ use std::{
 
 use kontiki::{
     Event, RequestId,
-    host::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
     host_parts::SteppedNode,
+    node_logic::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
 };
 use kontiki_log::{LogReader, Snapshots, SpareMaker};
 use kontiki_raft::{
@@ -21,13 +21,13 @@ use crate::{
     check::{node_history::NodeHistory, watched_log::WatchedLog},
     world::{
         disk::SimDisk,
-        host::{
+        kv::Kv,
+        machine::{Machine, SimMachine},
+        runtime::{
             apply::WatchedReader,
             calls::Calls,
             snapshots::{Bulk, SnapshotTransfers},
         },
-        kv::Kv,
-        machine::{Machine, SimMachine},
     },
 };
 
@@ -73,7 +73,7 @@ pub(crate) struct Node {
     pub(crate) other_count: u64,
 }
 
-/// What a durable state machine has saved.
+/// The state that a durable state machine has persisted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Saved {
     pub(crate) content: Machine,
@@ -120,7 +120,7 @@ pub(crate) struct Process {
     /// Queued apply jobs.
     pub(crate) to_apply: VecDeque<ApplyJob<SimMachine>>,
     /// The index and request of each submitted entry that has a waiter.
-    pub(crate) handed: Vec<(Index, RequestId)>,
+    pub(crate) dispatched: Vec<(Index, RequestId)>,
     /// A retry of a snapshot installation is scheduled.
     pub(crate) is_retrying: bool,
     /// A retry of a log write is scheduled.
@@ -255,7 +255,7 @@ pub(crate) enum NodeEvent {
     BulkSilence {
         incarnation: u64,
         connection: u64,
-        heard: u64,
+        deliveries: u64,
     },
     /// A disk job of an incoming snapshot completes.
     BulkWritten {
@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_has_passed_when_its_moment_has_come() {
+    fn the_clock_has_reached_a_deadline_at_its_wakeup_time() {
         for rate in [950_000, 999_999, 1_000_000, 1_050_001] {
             let clock = Clock { started: 77, offset: 1_234_567, rate, jumped: 0 };
             for deadline in [1_234_567, 1_234_568, 5_000_000_001] {

@@ -1,4 +1,4 @@
-//! The same seed gives the same run: every event, every action, every byte on every disk.
+//! The same seed must produce the same events, actions and disk contents.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use kontiki_sim::{
 };
 
 #[test]
-fn a_seed_is_a_run() {
+fn a_swarm_run_is_deterministic() {
     let mut digests = BTreeSet::new();
     for seed in 1..=30 {
         let first = swarm::run_with_digest(seed).expect("the run passes");
@@ -16,11 +16,11 @@ fn a_seed_is_a_run() {
         assert_eq!(first, second, "seed {seed}");
         digests.insert(first.1);
     }
-    assert_eq!(digests.len(), 30, "different seeds are different runs");
+    assert_eq!(digests.len(), 30, "different seeds must produce different runs");
 }
 
 #[test]
-fn a_scenario_with_a_seed_is_a_run() {
+fn a_lab_run_is_deterministic() {
     for scenario in &SCENARIOS {
         let digests: Vec<u64> = [5, 5, 6].map(|seed| run_one(scenario, seed).digest).into();
         assert_eq!(digests[0], digests[1], "{}", scenario.name);

@@ -49,7 +49,7 @@ fn request(draws: &mut Draws, number: u64, mod_revision: impl Fn(&str) -> u64) -
 
 /// Generates a valid history. Each operation takes effect at an instant between its call and its
 /// response. An operation without a response takes effect late or never.
-fn honest(
+fn valid_history(
     draws: &mut Draws,
     count: u64,
     overlap: u64,
@@ -86,7 +86,7 @@ fn honest(
 }
 
 /// Alters one response, or shifts one operation in time.
-fn falsify(draws: &mut Draws, history: &mut [Call<Exchange>]) {
+fn alter(draws: &mut Draws, history: &mut [Call<Exchange>]) {
     let places: Vec<usize> = (0..history.len()).collect();
     let call = &mut history[*draws.pick(&places)];
     let Some(Answer { revision, is_changed, found }) = &mut call.action.answer else {
@@ -114,9 +114,9 @@ fn the_checkers_agree_with_brute_force() {
     let mut verdicts = [0_u32; 2];
     for round in 0..10_000 {
         let count = draws.within(1..=6);
-        let mut history = honest(&mut draws, count, 40, 25);
+        let mut history = valid_history(&mut draws, count, 40, 25);
         for _ in 0..draws.below(3) {
-            falsify(&mut draws, &mut history);
+            alter(&mut draws, &mut history);
         }
         let truth = brute_force(&Store::empty(), &history);
         let found = search(&Store::empty(), &history, STEPS_MAX);
@@ -132,14 +132,15 @@ fn the_checkers_agree_with_brute_force() {
 /// Uses long histories with many clients and lost responses. A valid history is accepted. An
 /// altered one is rejected, unless the generic search shows that it is still valid.
 #[test]
-fn a_lie_in_a_long_history_is_found() {
+fn an_altered_long_history_is_rejected() {
     let mut draws = Draws::new(Dice::new(22), Stream::Client, 0);
-    let mut lies = 0;
+    let mut rejected = 0;
     for round in 0..200 {
-        let honest = honest(&mut draws, 300, 60, 4);
-        store::check(&Store::empty(), &honest).unwrap_or_else(|lie| panic!("round {round}: {lie}"));
-        let mut history = honest.clone();
-        falsify(&mut draws, &mut history);
+        let valid_history = valid_history(&mut draws, 300, 60, 4);
+        store::check(&Store::empty(), &valid_history)
+            .unwrap_or_else(|lie| panic!("round {round}: {lie}"));
+        let mut history = valid_history.clone();
+        alter(&mut draws, &mut history);
         match store::check(&Store::empty(), &history) {
             Ok(()) => {
                 // Changing a timestamp or a lost request may leave the history valid.
@@ -149,17 +150,17 @@ fn a_lie_in_a_long_history_is_found() {
             }
             Err(unexplained) => {
                 assert!(unexplained.is_decided, "round {round}: {unexplained}");
-                lies += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(100 < lies, "only {lies} lies were found");
+    assert!(100 < rejected, "only {rejected} altered histories were rejected");
 }
 
 /// An outage leaves hundreds of requests without a response, and a few of them took effect. The
 /// checker must infer which from the rest of the history, without an exhaustive search.
 #[test]
-fn an_outage_under_load_is_explained() {
+fn a_history_with_many_lost_responses_is_accepted() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
     for round in 0..20 {
         let (mut store, mut history) = (Store::empty(), Vec::new());
@@ -188,7 +189,7 @@ fn an_outage_under_load_is_explained() {
 
 /// The report for an invalid history identifies the operation and the reason.
 #[test]
-fn the_report_names_what_cannot_follow() {
+fn the_report_identifies_the_invalid_operation() {
     let put = |value: &str, revision, start, end| Call {
         action: Exchange {
             request: Request::Put { key: "k".to_owned(), value: value.to_owned() },
@@ -245,7 +246,7 @@ impl Model for Counters {
 
 /// Checking disjoint groups of keys separately gives the same verdict as checking them together.
 #[test]
-fn parts_are_judged_as_the_whole() {
+fn a_partitioned_check_agrees_with_an_unpartitioned_one() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
     let mut verdicts = [0_u32; 2];
     for _ in 0..10_000 {
@@ -275,7 +276,7 @@ fn parts_are_judged_as_the_whole() {
 
 /// A search that exhausts its budget is undecided. It never reports success.
 #[test]
-fn a_search_that_is_cut_short_decides_nothing() {
+fn a_search_that_exhausts_its_budget_is_undecided() {
     let call = |told| Call { action: (vec![0], told), start: 0, end: Some(9) };
     let mut history: Vec<_> = (0..40).map(|_| call(None)).collect();
     history.push(call(Some(99)));

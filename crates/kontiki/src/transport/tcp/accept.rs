@@ -97,11 +97,11 @@ pub(super) enum End {
 
 /// Accepts connections until it is cancelled.
 pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {} // reap finished tasks
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, address)) => {
                 let shared = Arc::clone(&shared);
@@ -333,7 +333,7 @@ impl Incoming {
         Ok(Registration { serial, last_active_ms, replaced })
     }
 
-    /// Whether this node is connected to us.
+    /// Whether node `id` has an inbound connection.
     pub(super) fn has(&self, id: NodeId) -> bool {
         self.of(id).next().is_some()
     }
@@ -370,25 +370,25 @@ mod tests {
     }
 
     #[test]
-    fn a_reconnect_takes_the_place_of_the_old_connection() {
+    fn a_reconnect_replaces_the_old_connection() {
         let mut incoming = Incoming::default();
         let mut old = incoming.register(&hello(7, Lane::Control), 0).unwrap();
         let mut new = incoming.register(&hello(7, Lane::Control), 10).unwrap();
         assert_eq!(old.replaced.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(new.replaced.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        // The old one ends late and must not take the new one with it.
+        // Closing the old connection late must not unregister the new one.
         incoming.remove(NodeId(2), Channel::Messages(Lane::Control), old.serial);
         assert_eq!(new.replaced.try_recv(), Err(oneshot::error::TryRecvError::Empty));
     }
 
     #[test]
-    fn a_second_process_is_refused_while_the_first_is_heard_of() {
+    fn a_second_process_is_rejected_while_the_first_is_active() {
         let mut incoming = Incoming::default();
         let first = incoming.register(&hello(7, Lane::Control), 0).unwrap();
         first.last_active_ms.store(5_000, Ordering::Relaxed);
         let refusal = incoming.register(&hello(8, Lane::Append), 5_500).unwrap_err();
         assert_eq!(refusal, Refusal::AlreadyConnected { id: NodeId(2) });
-        // It has fallen silent: a host that died takes no leave.
+        // The first process has become idle. A machine that crashes does not close its connections.
         incoming.register(&hello(8, Lane::Append), 6_000).unwrap();
     }
 }

@@ -241,7 +241,8 @@ mod tests {
 
     use super::*;
 
-    /// A place that neither accepts nor refuses, as behind a firewall that drops packets.
+    /// An address that neither accepts nor rejects connections, as if a firewall dropped the
+    /// packets.
     struct Silent {
         at: SocketAddr,
         _keep: (Socket, Vec<Socket>),
@@ -270,7 +271,7 @@ mod tests {
         (listener, at)
     }
 
-    /// A name whose look-up is under way.
+    /// Returns a name with a DNS lookup in flight.
     fn sought(resolved: Vec<SocketAddr>) -> Arc<PeerAddresses> {
         let name = Name { resolved, is_resolving: true, ..Name::new("peer.test:1") };
         Arc::new(PeerAddresses {
@@ -290,33 +291,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_address_does_not_keep_from_the_next_one() {
+    async fn an_unresponsive_address_does_not_block_the_next_one() {
         let ((_listener, good), silent) = (listener().await, Silent::new());
         let addresses = sought(vec![silent.at, good]);
         let began = Instant::now();
         assert_eq!(next(&mut addresses.race()).await.unwrap(), good);
         assert!(began.elapsed() < CONNECT_TIMEOUT);
-        // It is the first to be tried from now on.
+        // Later attempts try this address first.
         addresses.found(good);
         assert_eq!(addresses.known.borrow().next(&[]), Some(good));
     }
 
     #[tokio::test]
-    async fn a_name_server_may_take_its_time() {
+    async fn a_slow_dns_lookup_is_tolerated() {
         let (_listener, good) = listener().await;
         let addresses = sought(Vec::new());
         let mut race = addresses.race();
         let waits = timeout(Duration::from_millis(10), race.next()).await;
-        assert!(waits.is_err(), "there is no address yet");
+        assert!(waits.is_err(), "the lookup has not returned an address yet");
         drop(race);
         answer(&addresses, vec![good]);
         let mut race = addresses.race();
-        assert_eq!(next(&mut race).await.unwrap(), good, "what was found is kept");
+        assert_eq!(next(&mut race).await.unwrap(), good, "the resolved address is cached");
     }
 
-    /// The host has moved, and another one has its address now.
+    /// The peer has moved, and another machine now has its old address.
     #[tokio::test]
-    async fn whoever_is_not_the_peer_is_followed_by_the_next_place() {
+    async fn the_next_address_is_tried_after_reaching_the_wrong_peer() {
         let ((_other, stale), (_listener, good)) = (listener().await, listener().await);
         let addresses = sought(vec![good]);
         addresses.found(stale);
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_is_not_known_is_named() {
+    async fn a_lookup_error_includes_the_name() {
         let addresses = sought(Vec::new());
         addresses.known.send_modify(|known| {
             known.names[0].error = Some(io::Error::other("no such name"));
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_come_early() {
+    fn ipv4_and_ipv6_addresses_are_interleaved() {
         let at = |text: &str| text.parse().unwrap();
         let [a, b, c, d] = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.1:1"].map(at);
         assert_eq!(alternating(&[a, b, c, d]).collect::<Vec<_>>(), [a, d, b, c]);

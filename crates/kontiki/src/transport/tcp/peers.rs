@@ -1,6 +1,6 @@
 //! The peer table shared by all tasks of the transport.
 //!
-//! Members keep their lanes until shortly after their removal. A *stranger* is a node of this
+//! Members keep their lanes until shortly after their removal. A *non-member* is a node of this
 //! cluster that is missing from the local membership, such as a new member or a leader with a newer
 //! membership. Its messages are delivered, and it has lanes to its advertised address while it
 //! stays connected.
@@ -34,7 +34,7 @@ pub(super) struct Table {
 /// A node that we send to.
 #[derive(Debug)]
 struct Peer {
-    /// From the membership, or from a stranger's handshake.
+    /// From the membership, or from a non-member's handshake.
     address: String,
     addresses: Arc<PeerAddresses>,
     standing: PeerState,
@@ -49,11 +49,11 @@ enum PeerState {
     Member,
     /// A removed member in its grace period. The number identifies the removal.
     Leaving(u64),
-    Stranger,
+    NonMember,
 }
 
 /// Maximum number of connected non-members. Only a few are expected, while nodes join.
-const STRANGERS_MAX: usize = 16;
+const NON_MEMBERS_MAX: usize = 16;
 
 impl Table {
     pub(super) fn new(membership: Arc<Membership>) -> Self {
@@ -166,7 +166,7 @@ impl Shared {
             return; // it is a member again
         }
         if is_connected {
-            peer.standing = PeerState::Stranger;
+            peer.standing = PeerState::NonMember;
         } else {
             table.peers.remove(&id);
         }
@@ -178,7 +178,7 @@ impl Shared {
         let id = hello.from;
         let advertised = answer_address(&hello.listen, from);
         match table.peers.get(&id) {
-            Some(peer) if peer.standing != PeerState::Stranger => {
+            Some(peer) if peer.standing != PeerState::NonMember => {
                 // A peer that moved needs responses before it can update its address in the
                 // membership.
                 if let Some(advertised) = advertised {
@@ -188,18 +188,18 @@ impl Shared {
             }
             Some(_) => {}
             None => {
-                let is_stranger = |peer: &&Peer| peer.standing == PeerState::Stranger;
-                if STRANGERS_MAX <= table.peers.values().filter(is_stranger).count() {
-                    return Err(Refusal::TooManyStrangers { id });
+                let is_non_member = |peer: &&Peer| peer.standing == PeerState::NonMember;
+                if NON_MEMBERS_MAX <= table.peers.values().filter(is_non_member).count() {
+                    return Err(Refusal::TooManyNonMembers { id });
                 }
             }
         }
         let address = advertised.ok_or(Refusal::NotAMember { id })?;
-        self.set_peer(&mut table, id, &address, PeerState::Stranger);
+        self.set_peer(&mut table, id, &address, PeerState::NonMember);
         Ok(())
     }
 
-    /// Unregisters a connection. A stranger is removed with its last connection.
+    /// Unregisters a connection. A non-member is removed with its last connection.
     pub(super) fn part(&self, hello: &Hello, serial: u64) {
         let mut table = self.table();
         table.incoming.remove(hello.from, hello.channel, serial);
@@ -208,9 +208,9 @@ impl Shared {
         {
             lane.withdraw();
         }
-        let is_stranger =
-            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == PeerState::Stranger);
-        if is_stranger && !table.incoming.has(hello.from) {
+        let is_non_member =
+            table.peers.get(&hello.from).is_some_and(|peer| peer.standing == PeerState::NonMember);
+        if is_non_member && !table.incoming.has(hello.from) {
             table.peers.remove(&hello.from);
         }
     }
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_is_answered_where_it_listens() {
+    fn a_non_member_is_dialed_at_its_listen_address() {
         let from = IpAddr::from([10, 0, 0, 7]);
         let advertised = |listen| answer_address(listen, from);
         assert_eq!(advertised("10.0.0.9:7001").as_deref(), Some("10.0.0.9:7001"));
@@ -277,10 +277,10 @@ mod tests {
         assert_eq!(advertised("10.0.0.9:0"), None);
     }
 
-    /// While a member is replaced at its own address there are two of them, and the one that
-    /// asks is the new one.
+    /// While a member is replaced, two members share its address. A discovery request comes from
+    /// the new one.
     #[test]
-    fn the_newest_member_without_a_store_is_who_asks() {
+    fn discovery_returns_the_newest_member_without_a_store_id() {
         let voters = [(NodeId(1), "a"), (NodeId(2), "b"), (NodeId(4), "b")];
         let mut membership = Membership::of_voters(voters);
         membership.members[1].store = Some(StoreId(7));

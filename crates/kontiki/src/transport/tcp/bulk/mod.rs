@@ -1,8 +1,8 @@
 //! Snapshot transfers. Each uses a dedicated connection, so it blocks no messages and a failure
 //! leaves no partially read stream (pitfall M18).
 //!
-//! [`host::transfer`](crate::host::transfer) implements the protocol. This module provides sockets
-//! and runs file I/O on the blocking pool (pitfall M17).
+//! [`node_logic::transfer`](crate::node_logic::transfer) implements the protocol. This module
+//! provides sockets and runs file I/O on the blocking pool (pitfall M17).
 
 mod invite;
 mod receive;
@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     Bytes,
-    host::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
+    node_logic::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
 };
 pub(super) use invite::{Invited, start_fetch};
 pub(super) use receive::receive;
@@ -53,7 +53,7 @@ enum Broken {
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
     slot: Mutex<Slot>,
-    /// Held for as long as anything of a transfer may still touch the disk.
+    /// Held while a transfer may still have disk I/O in flight.
     files: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -109,7 +109,8 @@ fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Joi
     tokio::task::spawn_blocking(work)
 }
 
-/// Takes the next message from a connection. Cancel safe: what was read stays in `received`.
+/// Reads the next message from a connection. Cancel safe, because partial input stays in
+/// `received`.
 async fn read_message<R>(
     reader: &mut R,
     received: &mut BytesMut,

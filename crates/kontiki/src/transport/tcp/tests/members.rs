@@ -1,4 +1,4 @@
-//! Members that come and go, strangers, and nodes that ask who they are.
+//! Tests of membership changes, connections from non-members, and discovery.
 
 use std::slice::from_ref;
 
@@ -15,9 +15,9 @@ fn envelope(to: u64, batch: u64) -> Envelope {
     Envelope { to: NodeId(to), message: message(batch) }
 }
 
-/// Sends until the other node has it: what is sent before there is a connection is dropped.
+/// Sends until the message is received, because messages are dropped until the lane is connected.
 async fn sends(from: &mut Subject, to: u64, receiver: &mut Subject, batch: u64) -> NodeId {
-    timeout(PATIENCE, async {
+    timeout(WAIT_LIMIT, async {
         loop {
             from.links.send(envelope(to, batch));
             let delivery = timeout(Duration::from_millis(20), receiver.outlet.control.recv()).await;
@@ -28,7 +28,7 @@ async fn sends(from: &mut Subject, to: u64, receiver: &mut Subject, batch: u64) 
         }
     })
     .await
-    .expect("nothing arrives")
+    .expect("timed out waiting for the message")
 }
 
 async fn listener() -> (TcpListener, String) {
@@ -37,29 +37,30 @@ async fn listener() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// A node that has been added knows of an older membership at first, so to it the leader is a
-/// stranger. It is heard, and it is answered.
+/// A newly added node starts with an older membership, which may not include the leader. It must
+/// still receive the leader's messages and respond to them.
 #[tokio::test]
-async fn a_stranger_of_the_same_cluster_is_heard_and_answered() {
+async fn a_non_member_of_the_same_cluster_can_exchange_messages() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
     let mut leader = start(listener_1, 1, &membership(&[(1, &at_1), (4, &at_4)]), None);
     let mut joiner = start(listener_4, 4, &membership(&[(4, &at_4), (9, "127.0.0.1:1")]), None);
     assert_eq!(sends(&mut leader, 4, &mut joiner, 1).await, NodeId(1));
     assert_eq!(sends(&mut joiner, 1, &mut leader, 2).await, NodeId(4));
 
-    // The stranger becomes a member, and nothing has to be made anew for it.
+    // The non-member becomes a member and keeps its lanes.
     joiner.links.set_members(&membership(&[(1, &at_1), (4, &at_4)]));
     assert_eq!(sends(&mut joiner, 1, &mut leader, 3).await, NodeId(4));
 
-    // It is not one any more, and is gone.
+    // The peer leaves the membership and shuts down.
     joiner.links.set_members(&membership(&[(4, &at_4)]));
     leader.links.close().await;
     wait_for(|| joiner.links.shared.table().addresses(NodeId(1)).is_none()).await;
 }
 
-/// It was started at another address than the membership has. Only it can tell the others.
+/// The member was started at an address that differs from the one in the membership. Its peers can
+/// only learn the new address from it.
 #[tokio::test]
-async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
+async fn a_moved_member_is_dialed_at_its_advertised_address() {
     let ((listener_1, at_1), (listener_2, at_2)) = (listener().await, listener().await);
     let (other, elsewhere) = listener().await; // the port is another program's by now
     let known = membership(&[(1, &at_1), (2, &elsewhere)]);
@@ -70,9 +71,9 @@ async fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     drop(other);
 }
 
-/// A firewall lets `n2` reach the others, and nobody reach it.
+/// A firewall allows outgoing connections from `n2`, and blocks incoming ones.
 #[tokio::test]
-async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
+async fn an_unreachable_member_receives_on_its_own_connections() {
     let (listener_1, at_1) = listener().await;
     let known = membership(&[(1, &at_1), (2, "127.0.0.1:1")]);
     let hints = Hints { advertised: Some("127.0.0.1:1".to_owned()), ..Hints::default() };
@@ -86,7 +87,7 @@ async fn a_member_that_cannot_be_reached_is_answered_on_its_own_connections() {
     }
 }
 
-/// Neither is where the membership says, but one was told where there are others.
+/// Neither node is at its membership address, but one is configured with fallback addresses.
 #[tokio::test]
 async fn members_that_have_all_moved_find_each_other() {
     let ((listener_1, at_1), (listener_2, at_2)) = (listener().await, listener().await);
@@ -109,12 +110,12 @@ async fn wait_for(mut is_so: impl FnMut() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.expect("it does not come about");
+    timeout(WAIT_LIMIT, poll).await.expect("timed out waiting for the condition");
 }
 
 /// Pitfall D15.
 #[tokio::test]
-async fn strangers_are_not_let_in_without_a_bound() {
+async fn non_member_connections_are_bounded() {
     let subject = subject("127.0.0.1:1").await;
     let mut guests = Vec::new();
     let refused = loop {
@@ -127,10 +128,10 @@ async fn strangers_are_not_let_in_without_a_bound() {
         assert!(guests.len() < 100);
     };
     let id = NodeId(100 + guests.len() as u64);
-    assert_eq!(refused, Refusal::TooManyStrangers { id });
-    greet(&subject, &hello()).await.expect("a member has room");
+    assert_eq!(refused, Refusal::TooManyNonMembers { id });
+    greet(&subject, &hello()).await.expect("the limit does not apply to members");
 
-    // When one goes there is room for another.
+    // A disconnect frees capacity for another non-member.
     let (gone, stream) = guests.pop().unwrap();
     drop(stream);
     wait_for(|| subject.links.shared.table().addresses(gone).is_none()).await;
@@ -138,7 +139,7 @@ async fn strangers_are_not_let_in_without_a_bound() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_any_more() {
+async fn added_members_are_connected_and_removed_ones_are_disconnected() {
     let mut subject = subject("127.0.0.1:1").await;
     let (peer, address) = Peer::new().await;
     let at = subject.address.clone();
@@ -147,14 +148,14 @@ async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_a
     assert_eq!((hello.to, &*hello.listen), (NodeId(2), at.as_str()));
     receive(&mut subject, &mut stream, &message(1)).await;
 
-    // What was said before it was removed gets out.
+    // Messages queued before the removal are still delivered.
     subject.links.send(envelope(2, 2));
     subject.links.set_members(&membership(&[(1, &at)]));
     let mut rest = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+    timeout(WAIT_LIMIT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
     assert!(rest.ends_with(&framed(&message(2))), "{rest:?}");
 
-    // One that comes back in time is not parted from.
+    // A member that is added again within the grace period keeps its connection.
     subject.links.set_members(&membership(&[(1, &at), (2, &address)]));
     let (mut stream, _) = peer.accept(Lane::Control, &WELCOME).await;
     receive(&mut subject, &mut stream, &message(3)).await;
@@ -164,12 +165,12 @@ async fn a_member_that_is_added_is_connected_to_and_one_that_is_removed_is_not_a
     subject.links.send(envelope(2, 4));
     let mut received = bytes::BytesMut::new();
     while !received.ends_with(&framed(&message(4))) {
-        assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "it was parted from");
+        assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "the connection was closed");
     }
 }
 
 #[tokio::test]
-async fn a_member_that_has_moved_is_found() {
+async fn a_moved_member_is_dialed_at_its_new_address() {
     let (old, old_address) = Peer::new().await;
     let mut subject = subject(&old_address).await;
     let (mut stream, _) = old.accept(Lane::Control, &WELCOME).await;
@@ -181,9 +182,9 @@ async fn a_member_that_has_moved_is_found() {
     assert_eq!(receive(&mut subject, &mut stream, &message(2)).await, message(2));
 }
 
-/// Pitfall M7: what stands in the membership counts, whatever was seen or not seen before.
+/// Pitfall M7: the store ID in the membership takes precedence over any that was seen earlier.
 #[tokio::test]
-async fn a_member_with_another_store_than_the_membership_says_is_refused() {
+async fn a_store_id_that_differs_from_the_membership_is_rejected() {
     let mut subject = subject("127.0.0.1:1").await;
     greet(&subject, &hello()).await.unwrap(); // seen with store 1002
     let mut members = (*membership(&[(1, &subject.address), (2, "127.0.0.1:1")])).clone();
@@ -195,8 +196,8 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
         Refusal::StoreChanged { id: NodeId(2), known, found }
     );
     let rightful = Hello { store: known, incarnation: 8, ..hello() };
-    timeout(PATIENCE, async {
-        // Refused for a while: another process was heard of a moment ago.
+    timeout(WAIT_LIMIT, async {
+        // This is rejected at first, because another process with the same ID was recently active.
         while greet(&subject, &rightful).await.is_err() {
             tokio::task::yield_now().await;
         }
@@ -205,9 +206,9 @@ async fn a_member_with_another_store_than_the_membership_says_is_refused() {
     .unwrap();
 }
 
-/// Pitfall M7: the node learns the stores of those that have none in the membership.
+/// Pitfall M7: the transport reports the store IDs that the membership does not record yet.
 #[tokio::test]
-async fn the_node_is_told_with_which_store_a_peer_came() {
+async fn a_peers_store_id_is_reported_to_the_node() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
     let pick = |notice| match notice {
@@ -221,21 +222,25 @@ async fn the_node_is_told_with_which_store_a_peer_came() {
     assert_eq!(told.await, (NodeId(3), StoreId(1002)));
 }
 
-/// While a member is replaced by a new one at the same address, the old one is looked for where
-/// the new one is.
+/// While a member is replaced at the same address, connections meant for the old member reach the
+/// new one.
 #[tokio::test]
-async fn who_is_at_the_address_of_another_is_not_taken_for_it() {
+async fn a_replacement_at_the_same_address_is_not_mistaken_for_the_old_member() {
     let ((listener_1, at_1), (listener_4, at_4)) = (listener().await, listener().await);
     let both = membership(&[(1, &at_1), (2, &at_4), (4, &at_4)]);
     let mut leader = start(listener_1, 1, &both, None);
     let mut new = start(listener_4, 4, &both, None);
     assert_eq!(sends(&mut leader, 4, &mut new, 1).await, NodeId(1));
     leader.links.send(envelope(2, 2));
-    assert_eq!(sends(&mut leader, 4, &mut new, 3).await, NodeId(1), "and nothing for n2 came");
+    assert_eq!(
+        sends(&mut leader, 4, &mut new, 3).await,
+        NodeId(1),
+        "messages for n2 must not be delivered"
+    );
 }
 
 #[tokio::test]
-async fn a_node_that_was_added_learns_who_it_is() {
+async fn an_added_node_discovers_its_identity() {
     let patience = Duration::from_secs(5);
     let mut subject = subject("127.0.0.1:1").await;
     let peers = ["127.0.0.1:1".to_owned(), subject.address.clone()];
@@ -250,7 +255,7 @@ async fn a_node_that_was_added_learns_who_it_is() {
     members.members[2].role =
         MemberRole::Learner { promotion: kontiki_raft::Promotion::Replacing(NodeId(4)) };
     let members = Arc::new(members);
-    // It is asked before the membership is there, and goes on to ask.
+    // Discovery starts before the membership includes the node, and retries.
     let (discovered, ()) = tokio::join!(discover(&peers, "n4:1", patience), async {
         tokio::task::yield_now().await;
         subject.links.set_members(&members);
@@ -259,9 +264,9 @@ async fn a_node_that_was_added_learns_who_it_is() {
     assert_eq!(discovered.unwrap(), expected);
 }
 
-/// The membership does not say yet which directory it has, but it was seen with one.
+/// The membership does not record the member's store ID yet, but the member has connected with one.
 #[tokio::test]
-async fn a_member_that_was_seen_has_a_data_directory() {
+async fn discovery_rejects_a_member_that_has_already_connected() {
     let subject = subject("n2:1").await;
     greet(&subject, &hello()).await.unwrap();
     let bound = discover(from_ref(&subject.address), "n2:1", Duration::ZERO).await.unwrap_err();
@@ -269,7 +274,7 @@ async fn a_member_that_was_seen_has_a_data_directory() {
 }
 
 #[tokio::test]
-async fn a_wiped_member_is_told_to_be_replaced_and_a_wrong_list_is_noticed() {
+async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
     let mut subject = subject("127.0.0.1:1").await;
     let mut members = (*membership(&[(1, &subject.address), (4, "n4:1")])).clone();
     members.members[1].store = Some(StoreId(7));
@@ -286,6 +291,6 @@ async fn a_wiped_member_is_told_to_be_replaced_and_a_wrong_list_is_noticed() {
         handshake::introduce(&mut stream, &unknown).await.unwrap();
     };
     let peers = [subject.address.clone(), other_address];
-    let (told, ()) = tokio::join!(discover(&peers, "n4:1", PATIENCE), answer);
+    let (told, ()) = tokio::join!(discover(&peers, "n4:1", WAIT_LIMIT), answer);
     assert!(matches!(told, Err(DiscoverError::Clusters(..))), "{told:?}");
 }

@@ -1,5 +1,5 @@
-//! Snapshots in memory with chunks of a few bytes, and a cable between two nodes that can be cut
-//! and that can damage what goes over it.
+//! Test fixtures: an in-memory snapshot store with tiny chunks, and a proxy that can break
+//! connections and corrupt data.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +19,10 @@ use tokio::{
 
 use crate::{Bytes, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
 
-/// Bytes of a chunk.
+/// The size of a chunk.
 pub(super) const CHUNK_BYTES: usize = 5;
 
-/// The snapshots of one node. Cloned: the same ones, as another process would find them.
+/// The snapshots of one node. Clones share them, which simulates a restart.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory(Arc<State>);
 
@@ -33,16 +33,16 @@ struct State {
     /// The numbers of all chunks that were read, in order.
     read: Mutex<Vec<u64>>,
     put_count: AtomicU64,
-    /// The next chunk that is put is found to be damaged.
-    is_next_damaged: AtomicBool,
-    /// Chunks that may be put before the disk is full.
-    room: Mutex<Option<u64>>,
+    /// The next chunk write fails as corrupt.
+    is_next_corrupt: AtomicBool,
+    /// The number of chunks that can be written before the disk is full.
+    capacity: Mutex<Option<u64>>,
     sinks: AtomicU64,
     is_held: Mutex<bool>,
     is_let_go: Condvar,
 }
 
-/// While this is there no chunk is written.
+/// Blocks chunk writes until it is dropped.
 #[derive(Debug)]
 pub(super) struct Hold(Arc<State>);
 
@@ -72,13 +72,13 @@ pub(super) fn snapshot_in_chunks(
     }
 }
 
-/// All chunks but the last are as long.
+/// Returns the size of every chunk except the last.
 fn chunk_bytes(offer: &SnapshotOffer) -> usize {
     usize::try_from(offer.bytes.div_ceil(offer.chunk_count)).unwrap()
 }
 
 impl Memory {
-    /// The next chunk is not written before the hold is dropped.
+    /// Blocks the next chunk write until the returned guard is dropped.
     pub(super) fn hold(&self) -> Hold {
         *self.0.is_held.lock().unwrap() = true;
         Hold(Arc::clone(&self.0))
@@ -101,12 +101,12 @@ impl Memory {
         self.0.put_count.load(Ordering::Relaxed)
     }
 
-    pub(super) fn damage_next(&self) {
-        self.0.is_next_damaged.store(true, Ordering::Relaxed);
+    pub(super) fn corrupt_next(&self) {
+        self.0.is_next_corrupt.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn set_room(&self, chunks: Option<u64>) {
-        *self.0.room.lock().unwrap() = chunks;
+    pub(super) fn set_capacity(&self, chunks: Option<u64>) {
+        *self.0.capacity.lock().unwrap() = chunks;
     }
 }
 
@@ -125,7 +125,11 @@ impl SnapshotStore for Memory {
         if partial.as_ref().is_none_or(|(other, _)| other != offer) {
             *partial = Some((offer.clone(), Vec::new()));
         }
-        assert_eq!(self.0.sinks.fetch_add(1, Ordering::Relaxed), 0, "two sinks at a time");
+        assert_eq!(
+            self.0.sinks.fetch_add(1, Ordering::Relaxed),
+            0,
+            "only one sink may be open at a time"
+        );
         Ok(Reception::Wanted(Box::new(Sink(Arc::clone(&self.0)))))
     }
 }
@@ -168,14 +172,14 @@ impl SnapshotSink for Sink {
 
     fn put(&mut self, number: u64, chunk: &[u8]) -> io::Result<()> {
         assert_eq!(number, self.next_chunk());
-        if self.0.is_next_damaged.swap(false, Ordering::Relaxed) {
+        if self.0.is_next_corrupt.swap(false, Ordering::Relaxed) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let held = self.0.is_held.lock().unwrap();
         drop(self.0.is_let_go.wait_while(held, |is_held| *is_held).unwrap());
-        match &mut *self.0.room.lock().unwrap() {
+        match &mut *self.0.capacity.lock().unwrap() {
             Some(0) => return Err(io::ErrorKind::StorageFull.into()),
-            Some(room) => *room -= 1,
+            Some(capacity) => *capacity -= 1,
             None => {}
         }
         self.0.put_count.fetch_add(1, Ordering::Relaxed);
@@ -193,9 +197,10 @@ impl SnapshotSink for Sink {
     }
 }
 
-/// Forwards connections to a node. What flows towards it can be cut or damaged on the way.
+/// A proxy that forwards connections to a node. It can break them, or corrupt the data sent to the
+/// node.
 #[derive(Debug)]
-pub(super) struct Cable {
+pub(super) struct Proxy {
     pub(super) address: String,
     faults: Arc<Faults>,
     _tasks: JoinSet<()>,
@@ -203,18 +208,18 @@ pub(super) struct Cable {
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// Where the node is that this leads to.
+    /// The node's address.
     target: Mutex<String>,
-    /// Frames that carry a chunk are let through until this many have passed on a connection.
-    cut_after: Mutex<Option<u64>>,
-    /// The chunk with this number is damaged, once.
+    /// The number of chunk frames after which each connection is closed.
+    close_after: Mutex<Option<u64>>,
+    /// The number of a chunk to corrupt once.
     damaged: Mutex<Option<u64>>,
-    cuts: AtomicU64,
-    /// What came back from the node, on all connections.
+    closed_count: AtomicU64,
+    /// The bytes that the node has sent back, across all connections.
     answered_bytes: AtomicU64,
 }
 
-impl Cable {
+impl Proxy {
     pub(super) async fn to(target: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -228,7 +233,7 @@ impl Cable {
                 let (inlet, _) = listener.accept().await.unwrap();
                 let target = shared.target.lock().unwrap().clone();
                 let Ok(outlet) = TcpStream::connect(target).await else { continue };
-                // What is said is passed on at once, and not when more has been said.
+                // Forward data immediately, without Nagle's algorithm.
                 inlet.set_nodelay(true).unwrap();
                 outlet.set_nodelay(true).unwrap();
                 connections.spawn(forward(inlet, outlet, Arc::clone(&shared)));
@@ -237,13 +242,13 @@ impl Cable {
         Self { address, faults, _tasks: tasks }
     }
 
-    pub(super) fn lead_to(&self, target: &str) {
+    pub(super) fn set_target(&self, target: &str) {
         target.clone_into(&mut self.faults.target.lock().unwrap());
     }
 
-    /// Every connection is cut when it has carried this many chunks.
-    pub(super) fn cut_after(&self, chunks: Option<u64>) {
-        *self.faults.cut_after.lock().unwrap() = chunks;
+    /// Closes each connection after it has carried this many chunks.
+    pub(super) fn close_after(&self, chunks: Option<u64>) {
+        *self.faults.close_after.lock().unwrap() = chunks;
     }
 
     pub(super) fn damage(&self, number: u64) {
@@ -254,12 +259,12 @@ impl Cable {
         self.faults.answered_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn cuts(&self) -> u64 {
-        self.faults.cuts.load(Ordering::Relaxed)
+    pub(super) fn closed_count(&self) -> u64 {
+        self.faults.closed_count.load(Ordering::Relaxed)
     }
 }
 
-/// A frame of a chunk with a number below 128, of [`CHUNK_BYTES`].
+/// The frame size of a chunk of [`CHUNK_BYTES`] whose number is below 128.
 const CHUNK_FRAME_BYTES: usize = 8 + 3 + CHUNK_BYTES;
 
 async fn forward(mut inlet: TcpStream, mut outlet: TcpStream, faults: Arc<Faults>) {
@@ -282,8 +287,8 @@ async fn forward(mut inlet: TcpStream, mut outlet: TcpStream, faults: Arc<Faults
                     .take_if(|damaged| *damaged == number)
                     .is_some()
                     .then(|| payload[5] ^= 0x40);
-                if faults.cut_after.lock().unwrap().is_some_and(|most| most <= chunks) {
-                    faults.cuts.fetch_add(1, Ordering::Relaxed);
+                if faults.close_after.lock().unwrap().is_some_and(|most| most <= chunks) {
+                    faults.closed_count.fetch_add(1, Ordering::Relaxed);
                     return Err(io::Error::from(io::ErrorKind::ConnectionReset));
                 }
                 chunks += 1;

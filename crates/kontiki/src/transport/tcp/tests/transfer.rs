@@ -1,34 +1,34 @@
-//! Snapshots between two transports, over a cable that breaks.
+//! Tests of snapshot transfers between two transports, through a faulty proxy.
 
 use kontiki_raft::{EntryId, Session};
 
 use super::{
-    store::{CHUNK_BYTES, Cable, Memory, snapshot, snapshot_in_chunks},
+    store::{CHUNK_BYTES, Memory, Proxy, snapshot, snapshot_in_chunks},
     *,
 };
 use crate::{SnapshotOffer, SnapshotTransfer};
 
-/// `n1`, which sends, and `n2`, which receives, with a cable between.
+/// The sender `n1` and the receiver `n2`, connected through a proxy.
 struct Pair {
     sender: Subject,
     receiver: Subject,
     sent: Memory,
     received: Memory,
-    cable: Cable,
+    proxy: Proxy,
     membership: Arc<Membership>,
 }
 
 async fn pair() -> Pair {
     let listener_1 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener_2 = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let cable = Cable::to(&listener_2.local_addr().unwrap().to_string()).await;
+    let proxy = Proxy::to(&listener_2.local_addr().unwrap().to_string()).await;
     let at_1 = listener_1.local_addr().unwrap().to_string();
-    let voters = [(NodeId(1), at_1.as_str()), (NodeId(2), &cable.address)];
+    let voters = [(NodeId(1), at_1.as_str()), (NodeId(2), &proxy.address)];
     let membership = Arc::new(Membership::of_voters(voters));
     let (sent, received) = (Memory::default(), Memory::default());
     let sender = start(listener_1, 1, &membership, Some(sent.clone()));
     let receiver = start(listener_2, 2, &membership, Some(received.clone()));
-    Pair { sender, receiver, sent, received, cable, membership }
+    Pair { sender, receiver, sent, received, proxy, membership }
 }
 
 const CHUNKS: usize = 20;
@@ -58,7 +58,7 @@ impl Pair {
         told.await
     }
 
-    /// Waits until it has arrived, and looks at it.
+    /// Waits for the snapshot to arrive, and checks its contents.
     async fn assert_arrives(&mut self, offer: &SnapshotOffer, session: u64) {
         let last = offer.meta.last;
         assert_eq!(self.sent().await, (Session(session), Some(last)));
@@ -76,9 +76,9 @@ async fn received(receiver: &mut Subject) -> (NodeId, kontiki_raft::SnapshotMeta
     told.await
 }
 
-/// Pitfall M17: messages go on while a snapshot is under way.
+/// Pitfall M17: messages are delivered while a snapshot is in flight.
 #[tokio::test]
-async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
+async fn a_snapshot_transfer_does_not_block_messages() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.send(offer.meta.last, 1);
@@ -98,9 +98,9 @@ async fn a_snapshot_arrives_and_messages_do_not_wait_for_it() {
     assert_eq!(pair.sent.chunks_read(), (0..CHUNKS as u64).collect::<Vec<_>>());
 }
 
-/// A firewall lets the follower reach its leader, and not the leader the follower.
+/// A firewall allows connections from the follower to the leader, but not in the other direction.
 #[tokio::test]
-async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
+async fn an_unreachable_follower_fetches_its_snapshot() {
     let listener_1 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener_2 = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at_1 = listener_1.local_addr().unwrap().to_string();
@@ -109,25 +109,25 @@ async fn a_snapshot_is_fetched_by_who_cannot_be_reached() {
     let (sent, received) = (Memory::default(), Memory::default());
     let sender = start(listener_1, 1, &membership, Some(sent.clone()));
     let receiver = start(listener_2, 2, &membership, Some(received.clone()));
-    let cable = Cable::to(&at_1).await; // it is not used
-    let mut pair = Pair { sender, receiver, sent, received, cable, membership };
+    let proxy = Proxy::to(&at_1).await; // it is not used
+    let mut pair = Pair { sender, receiver, sent, received, proxy, membership };
     let offer = pair.offer(9);
     for session in 1.. {
-        // Not before the follower has connected.
+        // The transfer fails until the follower has connected.
         pair.send(offer.meta.last, session);
         if pair.sent().await == (Session(session), Some(offer.meta.last)) {
             break;
         }
-        assert!(session < 10_000, "it is not sent");
+        assert!(session < 10_000, "the snapshot was never sent");
         tokio::task::yield_now().await;
     }
     assert_eq!(self::received(&mut pair.receiver).await, (NodeId(1), offer.meta.clone()));
     assert_eq!(pair.received.content(offer.meta.last), Some(content()));
 }
 
-/// Chunks as large as they come, so that bounds on frames are right.
+/// Uses the maximum chunk size, to check the frame size limits.
 #[tokio::test]
-async fn large_chunks_arrive_too() {
+async fn maximum_size_chunks_are_delivered() {
     let mut pair = pair().await;
     let content: Vec<u8> = (0..9 << 20).map(|at: u32| at.to_le_bytes()[at as usize % 3]).collect();
     let offer = snapshot_in_chunks(9, &pair.membership, &content, crate::CHUNK_BYTES_MAX);
@@ -138,9 +138,9 @@ async fn large_chunks_arrive_too() {
     assert!(pair.received.content(offer.meta.last) == Some(content));
 }
 
-/// A receiver whose disk is slow is not taken for dead: it says that it is alive.
+/// A receiver with a slow disk sends keepalives, so the transfer does not time out.
 #[tokio::test]
-async fn a_receiver_may_take_its_time() {
+async fn a_slow_receiver_does_not_time_out() {
     let mut pair = pair().await;
     let content = &content()[..3 * CHUNK_BYTES];
     let offer = snapshot(9, &pair.membership, content);
@@ -152,21 +152,20 @@ async fn a_receiver_may_take_its_time() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, all_are_read).await.unwrap();
-    // The clock of both stands still but for the steps of this test, so neither waits for the
-    // other for longer than the test says, however busy the machine is.
+    timeout(WAIT_LIMIT, all_are_read).await.unwrap();
+    // Only this test advances the clock, so neither side times out early on a busy machine.
     tokio::time::pause();
     for _ in 0..2 * TIMEOUTS.idle.as_secs() / TIMEOUTS.alive.as_secs() {
-        let before = pair.cable.answered_bytes();
-        // A little more, for timers count in milliseconds.
+        let before = pair.proxy.answered_bytes();
+        // Advance slightly further, because timers have millisecond resolution.
         tokio::time::advance(TIMEOUTS.alive + Duration::from_millis(10)).await;
         let began = Instant::now();
-        while pair.cable.answered_bytes() == before {
-            assert!(began.elapsed() < PATIENCE, "the receiver does not say that it is alive");
+        while pair.proxy.answered_bytes() == before {
+            assert!(began.elapsed() < WAIT_LIMIT, "the receiver sent no keepalive");
             tokio::task::yield_now().await;
         }
-        // The word has left the cable. Each of these looks for what has arrived, so that the
-        // sender hears it in this step, or in one of the five after it.
+        // The proxy has forwarded the keepalive. Each yield polls for I/O, so the sender receives
+        // it in this step or one of the next five.
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
@@ -174,12 +173,12 @@ async fn a_receiver_may_take_its_time() {
     tokio::time::resume();
     drop(hold);
     assert_eq!(pair.sent().await, (Session(1), Some(offer.meta.last)));
-    assert_eq!(pair.sent.chunks_read(), [0, 1, 2], "it did not break on the way");
+    assert_eq!(pair.sent.chunks_read(), [0, 1, 2], "the transfer must not be interrupted");
 }
 
-/// One that has died without a word is, and is tried again.
+/// A receiver that stops responding times out, and the transfer is retried.
 #[tokio::test]
-async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
+async fn an_unresponsive_receiver_times_out_and_is_retried() {
     let (peer, address) = Peer::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let voters = [(NodeId(1), "127.0.0.1:1"), (NodeId(2), address.as_str())];
@@ -198,34 +197,34 @@ async fn a_receiver_that_says_nothing_is_given_up_and_tried_again() {
     assert!(is_closed(&mut silent[0].0).await);
 }
 
-/// Pitfall M16: each connection carries one chunk before it breaks, and still it ends, and no
-/// chunk that was written is written again.
+/// Pitfall M16: each connection breaks after one chunk. The transfer still completes, and no chunk
+/// is written twice.
 #[tokio::test]
-async fn a_transfer_that_breaks_at_every_chunk_goes_on_where_the_receiver_says() {
+async fn an_interrupted_transfer_resumes_at_the_receivers_offset() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.cable.cut_after(Some(1));
+    pair.proxy.close_after(Some(1));
     pair.send(offer.meta.last, 1);
     pair.assert_arrives(&offer, 1).await;
     assert_eq!(pair.received.put_count(), CHUNKS as u64);
-    assert!(CHUNKS as u64 - 1 <= pair.cable.cuts(), "{} cuts", pair.cable.cuts());
+    assert!(CHUNKS as u64 - 1 <= pair.proxy.closed_count(), "{} cuts", pair.proxy.closed_count());
 }
 
-/// Pitfall M18: what is left of a broken transfer disturbs nothing.
+/// Pitfall M18: the partial data of a broken transfer does not affect later ones.
 #[tokio::test]
-async fn a_receiver_that_restarts_keeps_what_it_has() {
+async fn a_restarted_receiver_keeps_its_chunks() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.received.set_room(Some(7));
+    pair.received.set_capacity(Some(7));
     pair.send(offer.meta.last, 1);
     wait_for_puts(&pair, 7).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let receiver = start(listener, 2, &pair.membership, Some(pair.received.clone()));
     std::mem::replace(&mut pair.receiver, receiver).links.close().await;
-    assert_eq!(pair.sent().await, (Session(1), None), "the protocol asks again when it is back");
-    pair.received.set_room(None);
-    pair.cable.lead_to(&address);
+    assert_eq!(pair.sent().await, (Session(1), None), "the protocol retries after the restart");
+    pair.received.set_capacity(None);
+    pair.proxy.set_target(&address);
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
     assert_eq!(pair.received.put_count(), CHUNKS as u64);
@@ -237,7 +236,7 @@ async fn wait_for_reads(pair: &Pair, count: usize) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.unwrap();
+    timeout(WAIT_LIMIT, poll).await.unwrap();
 }
 
 async fn wait_for_puts(pair: &Pair, count: u64) {
@@ -246,12 +245,13 @@ async fn wait_for_puts(pair: &Pair, count: u64) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, poll).await.unwrap();
+    timeout(WAIT_LIMIT, poll).await.unwrap();
 }
 
-/// What the receiver has not written waits, and nothing does when the transfer has ended.
+/// The backlog counts the chunks that the receiver has not written, and is empty after the
+/// transfer.
 #[tokio::test]
-async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
+async fn unwritten_chunks_are_reported_as_backlog() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     let hold = pair.received.hold();
@@ -262,13 +262,14 @@ async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, told).await.unwrap();
+    timeout(WAIT_LIMIT, told).await.unwrap();
     drop(hold);
     pair.assert_arrives(&offer, 1).await;
     assert_eq!(backlog_of_2(&pair.sender).snapshot, Backlog::default());
 
-    // Nor does one that finds the disk full: the protocol begins another when it is time.
-    pair.received.set_room(Some(3));
+    // A transfer that fails on a full disk is not retried either. The protocol starts another one
+    // later.
+    pair.received.set_capacity(Some(3));
     let offer = pair.offer(10);
     pair.send(offer.meta.last, 2);
     assert_eq!(pair.sent().await, (Session(2), None));
@@ -276,10 +277,10 @@ async fn the_rest_of_a_snapshot_is_told_while_it_is_on_its_way() {
 }
 
 #[tokio::test]
-async fn a_damaged_chunk_is_fetched_again_and_only_that() {
+async fn only_the_corrupt_chunk_is_retransmitted() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
-    pair.cable.damage(4);
+    pair.proxy.damage(4);
     pair.send(offer.meta.last, 1);
     pair.assert_arrives(&offer, 1).await;
     let read = pair.sent.chunks_read();
@@ -287,15 +288,15 @@ async fn a_damaged_chunk_is_fetched_again_and_only_that() {
     assert_eq!(read.iter().filter(|number| **number < 4).count(), 4, "{read:?}");
     assert!(read.len() <= CHUNKS + 5, "more than a window was read again: {read:?}");
 
-    // The same when it is the store that finds the damage.
+    // The chunk is also retransmitted if the store detects the corruption.
     let offer = pair.offer(10);
-    pair.received.damage_next();
+    pair.received.corrupt_next();
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
 }
 
 #[tokio::test]
-async fn what_is_not_what_was_offered_is_not_kept_and_not_sent_for_ever() {
+async fn a_snapshot_that_differs_from_its_offer_is_discarded_and_retries_are_bounded() {
     let mut pair = pair().await;
     let mut offer = pair.offer(9);
     offer.checksum ^= 1;
@@ -306,7 +307,7 @@ async fn what_is_not_what_was_offered_is_not_kept_and_not_sent_for_ever() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_there_already_is_not_sent() {
+async fn a_snapshot_that_the_receiver_has_is_not_sent() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     pair.received.add(&offer, &content());
@@ -316,7 +317,7 @@ async fn a_snapshot_that_is_there_already_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_transfer_can_be_cancelled_and_another_begun() {
+async fn a_transfer_can_be_cancelled_and_restarted() {
     let mut pair = pair().await;
     let offer = pair.offer(9);
     let hold = pair.received.hold();
@@ -329,12 +330,12 @@ async fn a_transfer_can_be_cancelled_and_another_begun() {
     drop(hold);
     pair.send(offer.meta.last, 2);
     pair.assert_arrives(&offer, 2).await;
-    assert_eq!(pair.received.put_count(), CHUNKS as u64, "what was there was not written again");
+    assert_eq!(pair.received.put_count(), CHUNKS as u64, "stored chunks must not be written again");
 }
 
-/// A newer snapshot to the same follower takes the place of the one that is under way.
+/// A newer snapshot for the same follower replaces the transfer in flight.
 #[tokio::test]
-async fn another_transfer_takes_the_place_of_the_first() {
+async fn a_new_transfer_replaces_the_previous_one() {
     let mut pair = pair().await;
     let (old, new) = (pair.offer(9), pair.offer(12));
     let hold = pair.received.hold();
@@ -349,7 +350,7 @@ async fn another_transfer_takes_the_place_of_the_first() {
 
 /// A node sends to one follower while it receives from another, and to two at once.
 #[tokio::test]
-async fn transfers_beside_each_other_do_not_disturb_each_other() {
+async fn concurrent_transfers_do_not_interfere() {
     let mut subjects = Vec::new();
     let mut listeners = Vec::new();
     for _ in 0..3 {
@@ -378,16 +379,16 @@ async fn transfers_beside_each_other_do_not_disturb_each_other() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_there_is_not_sent() {
+async fn a_missing_snapshot_is_not_sent() {
     let mut pair = pair().await;
     let missing = snapshot(9, &pair.membership, &content()).meta.last;
     pair.send(missing, 1);
     assert_eq!(pair.sent().await, (Session(1), None));
 }
 
-/// Pitfall D15: a sender that does not keep to the protocol is cut off, and what it sent is gone.
+/// Pitfall D15: a sender that violates the protocol is disconnected, and its data is discarded.
 #[tokio::test]
-async fn a_sender_that_breaks_the_rules_is_cut_off() {
+async fn a_sender_that_violates_the_protocol_is_disconnected() {
     let pair = pair().await;
     let mut chunk = Vec::new();
     frame::put_frame(&mut chunk, |out| out.extend_from_slice(&[1, 0, 1, 7]));

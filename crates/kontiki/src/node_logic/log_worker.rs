@@ -1,0 +1,332 @@
+//! The logic of the log thread, independent of threading.
+//!
+//! The worker uses group commit: it writes all queued batches as one record and syncs once.
+//!
+//! When the disk is full, entries wait for space. Terms and votes need no space and are persisted
+//! immediately, because the cluster may need this node's vote to elect a leader.
+
+use std::{error::Error, ops::RangeInclusive, time::Duration};
+
+use kontiki_log::LogError;
+use kontiki_raft::{Entry, EntryId, HardState, Index, LogWrite, WriteBatch, WriteTicket};
+
+use crate::{LogFailure, LogWriter, Upkeep, targets};
+
+/// A job for the log. The protocol's limit on in-flight entries bounds the queue.
+#[derive(Debug)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every job")]
+pub enum LogJob {
+    /// Write a batch.
+    Write(LogWrite),
+    /// Record that these acknowledged entries were lost.
+    Lost(RangeInclusive<Index>),
+    /// Purge entries up to this one.
+    Purge(EntryId),
+}
+
+/// The result of a [`LogJob`].
+#[derive(Debug)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every event")]
+pub enum LogEvent {
+    /// Writes are durable.
+    Persisted {
+        /// Identifies the durable writes.
+        ticket: WriteTicket,
+        /// The last written index, if any entries were written.
+        last: Option<Index>,
+    },
+    /// The log failed and accepts no more jobs.
+    Failed {
+        /// The ticket of the failed write, if a write failed.
+        ticket: Option<WriteTicket>,
+        /// The underlying error.
+        error: LogFailure,
+    },
+    /// The log was purged.
+    Purged {
+        /// The last purged entry.
+        upto: EntryId,
+    },
+    /// The disk became full, or space became available.
+    Space {
+        /// Whether the disk is full.
+        is_full: bool,
+    },
+}
+
+/// The next step for the caller of [`LogWorker::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
+pub enum LogNext {
+    /// Wait for a job.
+    Wait,
+    /// Step again to sync the written data.
+    Sync,
+    /// The disk is full. Step again on the next job, or after [`FULL_RETRY`].
+    Retry,
+    /// The log has failed. Do not step again.
+    Stop,
+}
+
+/// The retry interval for writes to a full disk.
+pub const FULL_RETRY: Duration = Duration::from_millis(200);
+
+/// The maximum size of the entries in one write. The rest waits for the next write, which keeps
+/// each sync to a few milliseconds on a typical disk.
+pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
+
+/// Writes, syncs and purges a log, one step at a time.
+#[derive(Debug)]
+pub struct LogWorker<L> {
+    log: L,
+    waiting: Waiting,
+    /// Data that is written but not synced yet.
+    unsynced: Option<Unsynced>,
+    is_full: bool,
+    has_failed: bool,
+    /// The bytes written since log maintenance was last requested.
+    bytes_since_maintenance: usize,
+}
+
+/// The queued jobs of one group.
+#[derive(Debug, Default)]
+pub(crate) struct Waiting {
+    pub(crate) batches: Vec<WriteBatch>,
+    pub(crate) bytes: usize,
+    /// The latest ticket, which covers all earlier writes.
+    pub(crate) ticket: Option<WriteTicket>,
+    pub(crate) lost: Option<RangeInclusive<Index>>,
+    pub(crate) purge: Option<EntryId>,
+}
+
+impl Waiting {
+    pub(crate) fn add(&mut self, job: LogJob) {
+        match job {
+            LogJob::Write(LogWrite { batch, ticket }) => {
+                if batch.is_repaired {
+                    self.lost = None; // noted after this it would outlive the repair
+                }
+                self.bytes += batch.entries.iter().map(Entry::byte_len).sum::<usize>();
+                self.batches.push(batch);
+                self.ticket = Some(match self.ticket.take() {
+                    Some(earlier) => earlier.merge(ticket),
+                    None => ticket,
+                });
+            }
+            LogJob::Lost(entries) => self.lost = Some(entries),
+            LogJob::Purge(upto) => self.purge = Some(upto),
+        }
+    }
+
+    /// The index of the last queued entry.
+    pub(crate) fn last(&self) -> Option<Index> {
+        self.batches.iter().rev().find_map(|batch| batch.entries.last()).map(|entry| entry.id.index)
+    }
+
+    /// The latest queued term and vote.
+    pub(crate) fn hard_state(&self) -> Option<HardState> {
+        self.batches.iter().rev().find_map(|batch| batch.hard_state)
+    }
+}
+
+#[derive(Debug)]
+struct Unsynced {
+    ticket: WriteTicket,
+    last: Option<Index>,
+}
+
+/// A fatal log error, with the ticket of the failed write, if any.
+struct Failed(Option<WriteTicket>, LogFailure);
+
+impl<L: LogWriter> LogWorker<L> {
+    /// Creates an idle worker.
+    pub fn new(log: L) -> Self {
+        Self {
+            log,
+            waiting: Waiting::default(),
+            unsynced: None,
+            is_full: false,
+            has_failed: false,
+            bytes_since_maintenance: 0,
+        }
+    }
+
+    /// Returns the underlying log. The worker does not track writes made through it.
+    pub fn log(&mut self) -> &mut L {
+        &mut self.log
+    }
+
+    /// Queues a job for the next step.
+    pub fn add(&mut self, job: LogJob) {
+        self.waiting.add(job);
+    }
+
+    /// Returns whether the next write has room for more jobs.
+    pub fn has_room(&self) -> bool {
+        self.waiting.bytes < WRITE_BYTES_MAX
+    }
+
+    /// Returns whether the log has failed.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Returns whether at least `after_bytes` were written since this last returned `true`, which
+    /// means that segment preallocation is due.
+    pub fn takes_upkeep(&mut self, after_bytes: usize) -> bool {
+        let is_due = after_bytes <= self.bytes_since_maintenance;
+        if is_due {
+            self.bytes_since_maintenance = 0;
+        }
+        is_due
+    }
+
+    /// Performs one blocking operation: syncs written data if there is any, or writes all queued
+    /// batches. Also runs pending purges.
+    pub fn step(&mut self, events: &mut Vec<LogEvent>) -> LogNext {
+        if self.has_failed {
+            return LogNext::Stop;
+        }
+        self.advance(events).unwrap_or_else(|Failed(ticket, error)| {
+            self.has_failed = true;
+            events.push(LogEvent::Failed { ticket, error });
+            LogNext::Stop
+        })
+    }
+
+    fn advance(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
+        let has_synced = self.unsynced.is_some();
+        if let Some(Unsynced { ticket, last }) = self.unsynced.take() {
+            match self.log.sync() {
+                Ok(()) => events.push(LogEvent::Persisted { ticket, last }),
+                // Some file systems report a full disk only at sync time. Retry the sync later.
+                Err(error) if is_no_space(&*error) => {
+                    self.unsynced = Some(Unsynced { ticket, last });
+                    return self.on_disk_full(events);
+                }
+                Err(error) => return Err(Failed(Some(ticket), error)),
+            }
+        }
+        // On a full disk, purge first to free space.
+        let is_its_turn = has_synced || self.is_full || self.waiting.batches.is_empty();
+        if is_its_turn && let Some(upto) = self.waiting.purge.take() {
+            self.purge(upto, events)?;
+        }
+        self.write(events)
+    }
+
+    fn write(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
+        if let Some(lost) = self.waiting.lost.take() {
+            match self.log.note_lost(lost.clone()) {
+                Ok(()) => {}
+                Err(error) if is_no_space(&*error) => self.waiting.lost = Some(lost),
+                Err(error) => return Err(Failed(self.waiting.ticket.take(), error)),
+            }
+        }
+        let Some(ticket) = self.waiting.ticket.take() else {
+            self.set_full(false, events);
+            return Ok(LogNext::Wait);
+        };
+        match self.log.write(&self.waiting.batches) {
+            Ok(()) => {}
+            Err(error) if is_no_space(&*error) => {
+                self.waiting.ticket = Some(ticket);
+                return self.on_disk_full(events);
+            }
+            Err(error) => return Err(Failed(Some(ticket), error)),
+        }
+        let last = self.waiting.last();
+        self.waiting.batches = Vec::new();
+        self.bytes_since_maintenance += std::mem::take(&mut self.waiting.bytes);
+        self.unsynced = Some(Unsynced { ticket, last });
+        self.set_full(false, events);
+        Ok(LogNext::Sync)
+    }
+
+    /// Handles a full disk. The queued writes are retried later, together with any new ones. Their
+    /// term and vote are persisted separately.
+    fn on_disk_full(&mut self, events: &mut Vec<LogEvent>) -> Result<LogNext, Failed> {
+        self.set_full(true, events);
+        if let Some(ticket) = self.waiting.ticket.take() {
+            let voted = self.write_hard_state(&ticket, events);
+            self.waiting.ticket = Some(ticket);
+            voted?;
+        }
+        Ok(LogNext::Retry)
+    }
+
+    fn write_hard_state(
+        &mut self,
+        ticket: &WriteTicket,
+        events: &mut Vec<LogEvent>,
+    ) -> Result<(), Failed> {
+        let Some(newest) = self.waiting.hard_state() else { return Ok(()) };
+        match self.log.write_hard_state(newest) {
+            Ok(true) => {
+                let ticket = ticket.hard_state_only();
+                events.push(LogEvent::Persisted { ticket, last: None });
+                Ok(())
+            }
+            Ok(false) => Ok(()),
+            Err(error) if is_no_space(&*error) => Ok(()),
+            Err(error) => Err(Failed(Some(ticket.hard_state_only()), error)),
+        }
+    }
+
+    fn set_full(&mut self, is_full: bool, events: &mut Vec<LogEvent>) {
+        if std::mem::replace(&mut self.is_full, is_full) != is_full {
+            events.push(LogEvent::Space { is_full });
+        }
+    }
+
+    fn purge(&mut self, upto: EntryId, events: &mut Vec<LogEvent>) -> Result<(), Failed> {
+        match self.log.purge(upto) {
+            Ok(upto) => events.push(LogEvent::Purged { upto }),
+            // A later purge will cover these entries.
+            Err(error) if is_no_space(&*error) => {
+                let error = crate::with_causes(&*error);
+                tracing::warn!(
+                    target: targets::LOG_WORKER,
+                    error,
+                    "cannot purge the log; will retry"
+                );
+            }
+            Err(error) => return Err(Failed(None, error)),
+        }
+        Ok(())
+    }
+}
+
+/// The next step for the caller of [`upkeep_step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
+pub enum UpkeepNext {
+    /// More work remains.
+    Again,
+    /// No work remains until more data is written.
+    Wait,
+    /// The disk is full. Retry after [`UPKEEP_RETRY`].
+    Retry,
+}
+
+/// The retry interval for log maintenance on a full disk.
+pub const UPKEEP_RETRY: Duration = Duration::from_secs(1);
+
+/// Performs one unit of optional log maintenance.
+pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
+    match upkeep.run() {
+        Ok(true) => UpkeepNext::Again,
+        Ok(false) => UpkeepNext::Wait,
+        Err(error) => {
+            let is_full = is_no_space(&*error);
+            let error = crate::with_causes(&*error);
+            tracing::warn!(target: targets::LOG_WORKER, error, "cannot preallocate a log segment");
+            if is_full { UpkeepNext::Retry } else { UpkeepNext::Wait }
+        }
+    }
+}
+
+/// Whether the error was caused by a full disk, so that a retry may succeed.
+fn is_no_space(error: &(dyn Error + Send + Sync + 'static)) -> bool {
+    matches!(error.downcast_ref(), Some(LogError::NoSpace { .. }))
+}

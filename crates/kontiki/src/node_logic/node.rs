@@ -1,0 +1,698 @@
+//! A complete node without I/O: a [`Replica`] and the coordination of its workers.
+//!
+//! ```text
+//!   requests ──►┌──────┐──► jobs for the log, the state machine and the log reader
+//!   messages ──►│ Node │──► outgoing messages and snapshots
+//!   reports  ──►└──────┘──► one response per request
+//! ```
+//!
+//! Submit all pending inputs, call [`poll`](Node::poll) once, and execute the actions. Report each
+//! action's result back to the node.
+
+use std::{fmt, io, sync::Arc, time::Duration};
+
+use kontiki_raft::{
+    Bytes, ChangeSet, Contradiction, EntryId, Envelope, Index, Membership, NodeId, RaftCore,
+    ReadMode, Rejection, Role, Session, SnapshotMeta, SoftState, Status, Term, Timestamp,
+    Unavailable,
+};
+
+use super::{
+    Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
+    Reply, Start, StoredEvent, StoredRead, WatchFn,
+    observation::{Observation, Observer, report_poll},
+    promotions::{Promoted, Promotions},
+    sequence_map::SequenceMap,
+    snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
+};
+use crate::{
+    Action, Answer, Event, Fault, ReadError, Replica, RequestId, SnapshotError, SnapshotTransfer,
+    StateMachine, node_logic::unclaimed::Unclaimed,
+};
+
+/// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
+/// Reads beyond the limit are retried later.
+const STORED_READS_MAX: usize = 64;
+
+/// The interval between state hash comparisons.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An instruction for the driver, which can execute it immediately. Each worker's jobs must keep
+/// their order. Only messages may be dropped. `W` is the reply handle of a request.
+///
+/// Report job results with [`Node::on_log`], [`on_apply`](Node::on_apply),
+/// [`on_stored`](Node::on_stored) and [`on_snapshot`](Node::on_snapshot), and transfer results with
+/// [`Event::SnapshotSent`]. No actions follow `Stop`.
+#[must_use = "actions do nothing unless the host executes them"]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
+pub enum NodeAction<S: StateMachine, W> {
+    Send(Envelope),
+    Log(LogJob),
+    Apply(ApplyJob<S>),
+    ReadStored(StoredRead),
+    SendSnapshot(SnapshotTransfer),
+    CancelSnapshot {
+        to: NodeId,
+        session: Session,
+    },
+    SettleSnapshots(Index),
+    TellHashes(Vec<AppliedHash>),
+    Membership(EntryId, Arc<Membership>),
+    SoftState(SoftState),
+    Respond {
+        id: RequestId,
+        waiter: W,
+        at: EntryId,
+        reply: Reply<S::Response>,
+    },
+    Answer {
+        id: RequestId,
+        waiter: W,
+        answer: Answer,
+    },
+    /// The membership change is committed, but promotion timed out. The leader continues it.
+    Unfinished {
+        id: RequestId,
+        waiter: W,
+        at: EntryId,
+    },
+    SnapshotMade {
+        waiter: W,
+        result: Result<SnapshotMeta, SnapshotError>,
+    },
+    Stop(Fault),
+}
+
+/// The timeouts and limits of a [`Node`].
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
+pub struct NodeSettings {
+    /// The request timeout.
+    pub request_timeout: Duration,
+    /// The leadership transfer timeout.
+    pub transfer_timeout: Duration,
+    /// The maximum number of reads queued for the state machine.
+    pub reads_max: usize,
+    /// Whether snapshot storage is available.
+    pub can_save: bool,
+    /// Bytes of applied log that trigger a snapshot of an in-memory state machine.
+    pub snapshot_after_bytes: u64,
+}
+
+/// How much a shared log needs the space of a group's entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PurgeUrgency {
+    /// The entries that another replica needs are kept.
+    Optional,
+    /// A replica that needs the entries receives a snapshot instead.
+    Required,
+    /// A required purge is late, so even a persistent state machine takes a snapshot.
+    Overdue,
+}
+
+/// A complete node without I/O. It turns requests and job results into actions.
+pub struct Node<S: StateMachine, W> {
+    replica: Replica,
+    settings: NodeSettings,
+    /// The pending requests.
+    waiters: SequenceMap<RequestId, Waiter<S, W>>,
+    next_request: u64,
+    /// Cached responses to entries that may belong to forwarded proposals.
+    unclaimed: Unclaimed<Reply<S::Response>>,
+    promotions: Promotions,
+    scheduler: SnapshotScheduler<W>,
+    /// Detects divergence from the other members.
+    comparison: Comparison,
+    /// The time of the next state hash comparison.
+    compare_at: Timestamp,
+    /// The last index that the state machine has applied.
+    applied_index: Index,
+    /// The last applied index that the state machine has made durable.
+    machine_durable: Index,
+    soft_state: SoftState,
+    /// Counts the reads queued for the state machine. Each holds a clone.
+    queued_reads: Arc<()>,
+    /// The number of [`StoredRead`]s in flight.
+    stored_reads: usize,
+    /// The deadline for the leadership transfer during a graceful shutdown.
+    stop_at: Option<Timestamp>,
+    fault: Option<Fault>,
+    /// The replica has received input since the last poll.
+    is_poll_due: bool,
+    /// The actions that the next poll returns.
+    actions: Vec<NodeAction<S, W>>,
+    /// A reusable buffer, which is empty between polls.
+    replica_actions: Vec<Action>,
+    /// Set only by the simulator.
+    pub(crate) observer: Option<Observer>,
+}
+
+/// The recipient of a request's outcome.
+enum Waiter<S, W> {
+    Driver(W),
+    Read(ReadFn<S>),
+}
+
+impl<S: StateMachine, W> Node<S, W> {
+    /// Creates a node from a replica and the recovered position of its state machine.
+    pub fn new(mut replica: Replica, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
+        replica.keep_responses();
+        replica.take_without_space(S::needs_no_space);
+        let Start { position, is_in_memory, newest } = start;
+        let applied_index = position.applied.index;
+        let after_bytes = is_in_memory.then_some(settings.snapshot_after_bytes);
+        let mut node = Self {
+            settings,
+            waiters: SequenceMap::default(),
+            next_request: 0,
+            unclaimed: Unclaimed::new(),
+            promotions: Promotions::default(),
+            scheduler: SnapshotScheduler::new(
+                settings.can_save,
+                after_bytes,
+                newest,
+                applied_index,
+            ),
+            comparison: Comparison::new(replica.id()),
+            compare_at: Timestamp(0),
+            applied_index,
+            machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
+            soft_state: replica.status().soft_state,
+            queued_reads: Arc::new(()),
+            stored_reads: 0,
+            stop_at: None,
+            fault: None,
+            is_poll_due: true,
+            actions: Vec::new(),
+            replica_actions: Vec::new(),
+            observer: None,
+            replica,
+        };
+        node.report_applied(now);
+        node
+    }
+
+    /// Returns the node's current status.
+    pub fn status(&self) -> Status<'_> {
+        self.replica.status()
+    }
+
+    /// Returns the replica, which holds the protocol and request state.
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    pub(crate) fn soft_state(&self) -> SoftState {
+        self.soft_state
+    }
+
+    /// Returns the divergence detector.
+    pub fn comparison(&self) -> &Comparison {
+        &self.comparison
+    }
+
+    /// Returns the reply handle of a pending request. Closure reads have none.
+    pub fn waiter(&self, id: RequestId) -> Option<&W> {
+        match self.waiters.get(id)? {
+            Waiter::Driver(waiter) => Some(waiter),
+            Waiter::Read(_) => None,
+        }
+    }
+
+    /// Returns the number of pending requests.
+    pub fn waiter_count(&self) -> usize {
+        self.waiters.len()
+    }
+
+    /// Returns whether the node is shutting down and rejects new proposals.
+    pub fn is_stopping(&self) -> bool {
+        self.stop_at.is_some()
+    }
+
+    /// Returns the time at which [`poll`](Self::poll) is next due.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        let due = self.is_poll_due.then_some(Timestamp(0));
+        due.into_iter()
+            .chain(self.replica.next_deadline())
+            .chain(self.promotions.next_deadline())
+            .chain(self.stop_at)
+            .min()
+    }
+
+    // ------------------------------------------------------------------------ requests
+
+    /// Submits a request. `event` receives the assigned request ID and deadline.
+    #[doc(alias = "submit")]
+    pub fn ask(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        event: impl FnOnce(RequestId, Timestamp) -> Event,
+    ) -> RequestId {
+        self.enter(now, Waiter::Driver(waiter), event)
+    }
+
+    /// Submits a command that this node may only append as the leader of `term`.
+    pub fn propose_in_term(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        command: Bytes,
+        term: Term,
+    ) -> RequestId {
+        let id = self.register(Waiter::Driver(waiter));
+        self.is_poll_due = true;
+        self.replica.propose_in_term(id, command, term, now + self.settings.request_timeout);
+        id
+    }
+
+    /// Runs `watch` on the local state after each change, until it returns `true`.
+    pub fn watch(&mut self, watch: WatchFn<S>) {
+        self.is_poll_due = true;
+        self.actions.push(NodeAction::Apply(ApplyJob::Watch(watch)));
+    }
+
+    /// Submits a membership change that completes once the new members are promoted and the members
+    /// they replace are removed.
+    pub fn change_and_wait(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        change: ChangeSet,
+        timeout: Duration,
+    ) -> RequestId {
+        let deadline = now + timeout;
+        let awaited = change.clone();
+        let id = self.ask(now, waiter, |id, _| Event::ChangeMembership { id, change, deadline });
+        self.promotions.open(id, &awaited, deadline);
+        id
+    }
+
+    /// Submits a linearizable read.
+    pub fn read(&mut self, now: Timestamp, mode: ReadMode, serve: ReadFn<S>) {
+        self.enter(now, Waiter::Read(serve), |id, deadline| Event::Read { id, mode, deadline });
+    }
+
+    /// Submits a read of the local state, which may be stale.
+    pub fn read_stale(&mut self, serve: ReadFn<S>) {
+        self.is_poll_due = true;
+        match self.status().needs_snapshot {
+            None => self.submit_read(serve),
+            // The state machine is incomplete until a snapshot is installed.
+            Some(_) => serve(Err(ReadError::Rejected(Rejection::NoState))),
+        }
+    }
+
+    /// Requests a snapshot of the current state.
+    #[doc(alias = "snapshot")]
+    pub fn save(&mut self, waiter: W) {
+        self.is_poll_due = true;
+        self.scheduler.request(waiter);
+    }
+
+    /// Purges the log up to `upto`, after taking a snapshot if that is necessary.
+    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) {
+        let upto = match urgency {
+            PurgeUrgency::Optional => upto.min(self.replica.core().unneeded_index()),
+            PurgeUrgency::Required | PurgeUrgency::Overdue => upto,
+        };
+        self.core_mut().request_purge(upto);
+        // A persistent state machine normally makes the entries durable without a snapshot.
+        let is_late = urgency == PurgeUrgency::Overdue && upto <= self.applied_index;
+        if self.machine_durable < upto && (self.scheduler.is_in_memory() || is_late) {
+            self.scheduler.cover(now, upto);
+        }
+    }
+
+    /// Gives the driver access to quiescence and throttling, which need no request tracking.
+    pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
+        self.is_poll_due = true;
+        self.replica.core_mut()
+    }
+
+    /// Limits the memory that further proposals may take.
+    pub(crate) fn set_allowance(&mut self, allowance: Allowance) {
+        self.replica.allowance = Some(allowance);
+    }
+
+    /// Frees the log cache and unused buffer capacity.
+    pub(crate) fn release_memory(&mut self) {
+        self.actions.shrink_to_fit();
+        self.replica_actions.shrink_to_fit();
+        self.waiters.shrink_to_fit();
+        self.replica.release_memory();
+    }
+
+    /// Starts a graceful shutdown. A leader transfers leadership first, to avoid an election
+    /// timeout.
+    pub fn shut_down(&mut self, now: Timestamp) {
+        if self.stop_at.is_some() {
+            return;
+        }
+        let others = self.status().membership.voters().any(|id| id != self.replica.id());
+        if others && self.soft_state.role == Role::Leader {
+            self.handle(now, Event::TransferLeadership { to: None });
+            self.stop_at = Some(now + self.settings.transfer_timeout);
+        } else {
+            self.stop_at = Some(now);
+        }
+    }
+
+    /// Stops the node immediately. Only the first fault is reported.
+    pub fn fail(&mut self, fault: Fault) {
+        self.is_poll_due = true;
+        self.fault.get_or_insert(fault);
+    }
+
+    fn enter(
+        &mut self,
+        now: Timestamp,
+        waiter: Waiter<S, W>,
+        event: impl FnOnce(RequestId, Timestamp) -> Event,
+    ) -> RequestId {
+        let id = self.register(waiter);
+        self.handle(now, event(id, now + self.settings.request_timeout));
+        id
+    }
+
+    fn register(&mut self, waiter: Waiter<S, W>) -> RequestId {
+        let id = RequestId(self.next_request);
+        self.next_request += 1;
+        self.waiters.insert(id, waiter);
+        id
+    }
+
+    // ------------------------------------------------------------------------- reports
+
+    /// Handles an event from a peer, the transport or an operator.
+    pub fn handle(&mut self, now: Timestamp, event: Event) {
+        self.is_poll_due = true;
+        if let Some(observer) = &mut self.observer {
+            observer(&Observation::Input(&event));
+        }
+        if let Event::SnapshotReceived { meta, .. } = &event {
+            self.scheduler.on_received(meta);
+        }
+        self.replica.handle(now, event);
+    }
+
+    /// Handles the result of a log job.
+    pub fn on_log(&mut self, now: Timestamp, event: LogEvent) {
+        if let Some(observer) = &mut self.observer {
+            observer(&Observation::Logged(&event));
+        }
+        match event {
+            LogEvent::Persisted { ticket, .. } => {
+                self.handle(now, Event::Persisted(ticket));
+                self.settle_snapshots();
+            }
+            LogEvent::Failed { ticket, error } => {
+                if let Some(ticket) = ticket {
+                    self.handle(now, Event::WriteFailed(ticket));
+                }
+                // Drop the messages that were queued before the failure (pitfall D4).
+                self.actions.retain(|action| !matches!(action, NodeAction::Send(_)));
+                self.fail(Fault::Log(error.into()));
+            }
+            LogEvent::Purged { upto } => self.handle(now, Event::Purged { upto }),
+            LogEvent::Space { is_full } => self.handle(now, Event::StorageSpace { is_full }),
+        }
+    }
+
+    /// Handles the result of a stored read.
+    pub fn on_stored(&mut self, now: Timestamp, event: StoredEvent) {
+        self.stored_reads = self.stored_reads.saturating_sub(1);
+        match event {
+            StoredEvent::Send(envelope) => {
+                // Another leader may have replaced the entries before they were read.
+                if self.status().may_send_stored(&envelope.message) {
+                    self.is_poll_due = true;
+                    self.actions.push(NodeAction::Send(envelope));
+                }
+            }
+            StoredEvent::Unavailable { to, session, why } => {
+                self.handle(now, Event::EntriesUnavailable { to, session, why });
+            }
+        }
+    }
+
+    /// Handles the result of a state machine job.
+    pub fn on_apply(&mut self, now: Timestamp, event: ApplyEvent<S::Response>) {
+        match event {
+            ApplyEvent::Applied { upto, durable, bytes, responses } => {
+                self.scheduler.on_applied(now, upto, bytes);
+                self.note_applied(now, upto, durable);
+                for (id, at, reply) in responses {
+                    if id == RequestId::UNCLAIMED {
+                        self.unclaimed.keep(now + self.settings.request_timeout, at, reply);
+                    } else {
+                        self.respond(id, at, reply);
+                    }
+                }
+            }
+            ApplyEvent::Restored { meta, durable } => {
+                self.scheduler.on_restored(&meta);
+                self.note_applied(now, meta.last.index, durable);
+            }
+            ApplyEvent::Hashed(hash) => self.on_hashes(self.replica.id(), vec![hash]),
+            ApplyEvent::NotFrozen(error) => self.on_snapshot(now, Err(error)),
+            ApplyEvent::Failed(fault) => self.fail(fault),
+        }
+    }
+
+    /// Handles state hashes from a member.
+    pub fn on_hashes(&mut self, from: NodeId, hashes: Vec<AppliedHash>) {
+        self.comparison.hear(from, hashes);
+    }
+
+    /// Handles the result of writing a snapshot.
+    pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
+        self.scheduler.on_written(now, result);
+        self.report_applied(now);
+    }
+
+    /// Records that the state machine has applied the log up to `upto`.
+    fn note_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
+        self.applied_index = upto;
+        self.machine_durable = durable;
+        self.report_applied(now);
+        self.settle_snapshots();
+    }
+
+    /// Allows the removal of snapshots that a received one has replaced.
+    fn settle_snapshots(&mut self) {
+        if self.scheduler.has_unsettled() {
+            let upto = self.scheduler.settle(self.status().durable_index);
+            self.actions.push(NodeAction::SettleSnapshots(upto));
+        }
+    }
+
+    /// Reports the applied and durable indexes to the replica. Entries that a snapshot covers count
+    /// as durable.
+    fn report_applied(&mut self, now: Timestamp) {
+        let durable = self.machine_durable.max(self.scheduler.durable_index());
+        self.handle(now, Event::Applied { upto: self.applied_index, durable });
+    }
+
+    // ------------------------------------------------------------------------- actions
+
+    /// Appends all pending actions to `actions`.
+    pub fn poll(&mut self, now: Timestamp, actions: &mut Vec<NodeAction<S, W>>) {
+        self.is_poll_due = false;
+        if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.replica.handle(now, Event::Timeout);
+        }
+        if let Some(Contradiction { leader, committed, theirs, .. }) = self.replica.contradiction()
+        {
+            // The state has diverged from the cluster's, so no response may be based on it.
+            self.actions.clear();
+            self.fail(Fault::Contradicted { leader, committed, theirs });
+            return actions.extend(self.fault.take().map(NodeAction::Stop));
+        }
+        let mut pending = std::mem::take(&mut self.replica_actions);
+        self.replica.poll(now, &mut pending);
+        for action in pending.drain(..) {
+            self.take(now, action);
+        }
+        self.replica_actions = pending;
+        if let Some((at, membership)) = self.replica.take_membership() {
+            self.actions.push(NodeAction::Apply(ApplyJob::Membership(at, membership)));
+        }
+        let lost = self.replica.take_lost().map(LogJob::Lost);
+        self.actions.extend(lost.map(NodeAction::Log));
+        self.take_orders(now);
+        self.settle_promotions(now);
+        if !self.replica.has_forwarded() {
+            self.unclaimed.clear();
+        }
+        self.unclaimed.expire(now);
+        self.maybe_compare(now);
+        self.maybe_stop(now);
+        if let Some(observer) = &mut self.observer {
+            report_poll(observer, &self.replica.status(), &self.actions);
+        }
+        actions.append(&mut self.actions);
+    }
+
+    /// Translates an action of the replica into one for the driver.
+    fn take(&mut self, now: Timestamp, action: Action) {
+        self.actions.push(match action {
+            Action::Send(envelope) => NodeAction::Send(envelope),
+            Action::SendStored { envelope, range, bytes_max, session } => {
+                if self.stored_reads == STORED_READS_MAX {
+                    let (to, why) = (envelope.to, Unavailable::Retry);
+                    return self.handle(now, Event::EntriesUnavailable { to, session, why });
+                }
+                self.stored_reads += 1;
+                NodeAction::ReadStored(StoredRead { envelope, range, bytes_max, session })
+            }
+            Action::Write(write) => NodeAction::Log(LogJob::Write(write)),
+            Action::Purge { upto } => NodeAction::Log(LogJob::Purge(upto)),
+            Action::Apply { what, waiters } => NodeAction::Apply(ApplyJob::Apply { what, waiters }),
+            Action::SendSnapshot { to, session, at_least } => {
+                return self.scheduler.send(to, session, at_least);
+            }
+            Action::CancelSnapshot { to, session } => {
+                if self.scheduler.cancel(to, session) {
+                    return;
+                }
+                NodeAction::CancelSnapshot { to, session }
+            }
+            Action::Membership(at, membership) => NodeAction::Membership(at, membership),
+            Action::Answer { id, answer } => return self.answer(id, answer),
+            Action::SoftState(soft_state) => {
+                self.soft_state = soft_state;
+                NodeAction::SoftState(soft_state)
+            }
+        });
+    }
+
+    /// Translates the snapshot scheduler's pending orders into actions for the driver.
+    fn take_orders(&mut self, now: Timestamp) {
+        for order in self.scheduler.take_orders() {
+            self.actions.push(match order {
+                SnapshotOrder::Take => NodeAction::Apply(ApplyJob::Freeze),
+                SnapshotOrder::Send { to, session, last } => {
+                    let term = self.soft_state.term;
+                    NodeAction::SendSnapshot(SnapshotTransfer { to, session, term, last })
+                }
+                SnapshotOrder::NotSent { to, session } => {
+                    self.handle(now, Event::SnapshotSent { to, session, sent: None });
+                    continue;
+                }
+                SnapshotOrder::Answer { reply: waiter, result } => {
+                    NodeAction::SnapshotMade { waiter, result }
+                }
+            });
+        }
+    }
+
+    /// Delivers the state machine's response, unless the request has already timed out.
+    fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
+        if let Some(Waiter::Driver(waiter)) = self.waiters.remove(id) {
+            self.actions.push(NodeAction::Respond { id, waiter, at, reply });
+        }
+    }
+
+    fn answer(&mut self, id: RequestId, answer: Answer) {
+        if let Answer::MembershipChanged { at, membership } = &answer
+            && self.promotions.on_committed(id, *at, membership)
+        {
+            return;
+        }
+        self.promotions.close(id);
+        if let Answer::Unknown { at: Some(at) } = answer
+            && let Some(reply) = self.unclaimed.take(at)
+        {
+            return self.respond(id, at, reply);
+        }
+        match (self.waiters.remove(id), answer) {
+            (None, _) => {}
+            (Some(Waiter::Driver(waiter)), answer) => {
+                self.actions.push(NodeAction::Answer { id, waiter, answer });
+            }
+            (Some(Waiter::Read(serve)), Answer::ReadReady { .. }) => self.submit_read(serve),
+            (Some(Waiter::Read(serve)), Answer::Rejected(why)) => {
+                serve(Err(ReadError::Rejected(why)));
+            }
+            (Some(Waiter::Read(_)), answer) => {
+                unreachable!("a read completed with the outcome of a proposal: {answer:?}")
+            }
+        }
+    }
+
+    /// Completes the membership changes whose promotions have finished or timed out.
+    fn settle_promotions(&mut self, now: Timestamp) {
+        if self.promotions.is_empty() {
+            return;
+        }
+        let newest = self.replica.committed_membership();
+        for (id, promoted) in self.promotions.settle(now, newest.as_ref()) {
+            let Some(Waiter::Driver(waiter)) = self.waiters.remove(id) else { continue };
+            self.actions.push(match promoted {
+                Promoted::Done(at, membership) => {
+                    let answer = Answer::MembershipChanged { at, membership };
+                    NodeAction::Answer { id, waiter, answer }
+                }
+                Promoted::Unfinished(at) => NodeAction::Unfinished { id, waiter, at },
+            });
+        }
+    }
+
+    /// Queues a read for the state machine, or rejects it if the queue is full.
+    fn submit_read(&mut self, serve: ReadFn<S>) {
+        let waiting = Arc::strong_count(&self.queued_reads) - 1;
+        if self.settings.reads_max <= waiting {
+            return serve(Err(ReadError::Rejected(Rejection::Busy)));
+        }
+        let permit = Arc::clone(&self.queued_reads);
+        self.actions.push(NodeAction::Apply(ApplyJob::Read(Box::new(move |machine| {
+            serve(machine);
+            drop(permit);
+        }))));
+    }
+
+    /// Runs the state hash comparison if it is due.
+    fn maybe_compare(&mut self, now: Timestamp) {
+        // A quiescent node has no timer. It hashes its final state, and compares on each report.
+        let is_due = match self.replica.is_quiescent() {
+            true => self.comparison.rest_at(self.applied_index),
+            false => self.compare_at <= now,
+        };
+        if !is_due {
+            return;
+        }
+        self.compare_at = now + COMPARE_INTERVAL;
+        let membership = self.replica.status().membership;
+        for finding in self.comparison.turn(self.applied_index, membership) {
+            match finding {
+                Finding::Hash => self.actions.push(NodeAction::Apply(ApplyJob::Hash)),
+                Finding::Tell(hashes) => self.actions.push(NodeAction::TellHashes(hashes)),
+                Finding::Diverged(at) => self.fail(Fault::Diverged { at }),
+            }
+        }
+    }
+
+    /// Completes a graceful shutdown once another node is the leader or the deadline has passed.
+    /// Stepping down is not enough, because the successor may need this node's vote.
+    fn maybe_stop(&mut self, now: Timestamp) {
+        let is_transferred =
+            self.soft_state.leader.is_some_and(|leader| leader != self.replica.id());
+        if self.stop_at.is_some_and(|at| at <= now || is_transferred) {
+            self.fault.get_or_insert(Fault::Shutdown);
+        }
+        self.actions.extend(self.fault.take().map(NodeAction::Stop));
+    }
+}
+
+impl<S: StateMachine, W> fmt::Debug for Node<S, W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine, W> fmt::Debug for NodeAction<S, W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeAction").finish_non_exhaustive()
+    }
+}

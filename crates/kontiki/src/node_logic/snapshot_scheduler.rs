@@ -1,0 +1,419 @@
+//! Decides when to create snapshots, and which one to send to a follower.
+//!
+//! An in-memory state machine is snapshotted after a configured number of log bytes, because only
+//! entries that a snapshot covers can be purged. A persistent state machine does not need snapshots
+//! to recover. It is snapshotted when a follower needs purged entries. At most one snapshot is
+//! written at a time, and the latest one serves all requests.
+
+use std::{io, sync::Arc, time::Duration};
+
+use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Timestamp};
+
+use crate::SnapshotError;
+
+/// An instruction from the scheduler:
+///
+/// - `Take`: capture the state, write it to a file, and report the result with
+///   [`SnapshotScheduler::on_written`].
+/// - `Send`: send the snapshot that ends at `last`.
+/// - `NotSent`: report that no snapshot is available for the follower.
+/// - `Answer`: complete a manual snapshot request.
+#[derive(Debug)]
+pub(super) enum SnapshotOrder<R> {
+    Take,
+    Send { to: NodeId, session: Session, last: EntryId },
+    NotSent { to: NodeId, session: Session },
+    Answer { reply: R, result: Result<SnapshotMeta, SnapshotError> },
+}
+
+/// A follower that is waiting for a snapshot to be created.
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    to: NodeId,
+    session: Session,
+    at_least: Index,
+}
+
+/// Schedules snapshot creation and selects the snapshots to send.
+#[derive(Debug)]
+pub(super) struct SnapshotScheduler<R> {
+    /// Whether snapshot storage is available.
+    can_save: bool,
+    /// The applied bytes that trigger a snapshot. `None` for a persistent state machine.
+    after_bytes: Option<u64>,
+    newest: Option<SnapshotMeta>,
+    is_writing: bool,
+    /// The log bytes applied since the last snapshot was started.
+    applied_bytes: u64,
+    applied_index: Index,
+    /// The earliest time for an automatic snapshot after a failure.
+    not_before: Timestamp,
+    wanted: Vec<Wanted>,
+    /// Pending manual requests, each with the index that its snapshot must cover.
+    requests: Vec<(Index, R)>,
+    orders: Vec<SnapshotOrder<R>>,
+    /// The latest snapshot received from a leader. It becomes usable once the state machine has
+    /// reached its last entry.
+    received: Option<SnapshotMeta>,
+    /// The received snapshots that the durable log or the state machine has not reached.
+    unsettled: Vec<Index>,
+}
+
+/// The backoff before a failed snapshot is retried automatically. The likely cause is a full disk,
+/// and each attempt writes a lot of data.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// The delay after a failure if a shared log waits for the snapshot to free space.
+const COVER_RETRY: Duration = Duration::from_secs(5);
+
+impl<R> SnapshotScheduler<R> {
+    /// Creates a scheduler. `newest` is the latest durable snapshot, and `applied_index` is the
+    /// state machine's position. The other arguments set the fields of the same name.
+    pub(super) fn new(
+        can_save: bool,
+        after_bytes: Option<u64>,
+        newest: Option<SnapshotMeta>,
+        applied_index: Index,
+    ) -> Self {
+        Self {
+            can_save,
+            after_bytes,
+            newest,
+            is_writing: false,
+            applied_bytes: 0,
+            applied_index,
+            not_before: Timestamp(0),
+            wanted: Vec::new(),
+            requests: Vec::new(),
+            orders: Vec::new(),
+            received: None,
+            unsettled: Vec::new(),
+        }
+    }
+
+    /// Returns the orders issued since the last call.
+    pub(super) fn take_orders(&mut self) -> Vec<SnapshotOrder<R>> {
+        std::mem::take(&mut self.orders)
+    }
+
+    /// Returns the last index that a durable snapshot covers.
+    pub(super) fn durable_index(&self) -> Index {
+        self.newest.as_ref().map_or(Index::ZERO, |meta| meta.last.index)
+    }
+
+    /// Records applied entries, and starts a snapshot if one is due.
+    pub(super) fn on_applied(&mut self, now: Timestamp, upto: Index, bytes: u64) {
+        self.applied_index = self.applied_index.max(upto);
+        self.applied_bytes += bytes;
+        let is_due = self.after_bytes.is_some_and(|after| after <= self.applied_bytes);
+        if is_due && self.not_before <= now {
+            self.take();
+        }
+    }
+
+    /// Records that the state machine has restored a received snapshot.
+    pub(super) fn on_restored(&mut self, meta: &SnapshotMeta) {
+        self.applied_index = self.applied_index.max(meta.last.index);
+        self.applied_bytes = 0;
+        self.on_newer(meta);
+    }
+
+    fn keep(&mut self, meta: SnapshotMeta) {
+        if self.durable_index() < meta.last.index {
+            self.newest = Some(meta);
+        }
+    }
+
+    /// A snapshot was received. Its file must not be removed before it is installed.
+    pub(super) fn on_received(&mut self, meta: &SnapshotMeta) {
+        self.unsettled.push(meta.last.index);
+        let is_newer = |other: &SnapshotMeta| other.last.index < meta.last.index;
+        if self.received.as_ref().is_none_or(is_newer) {
+            self.received = Some(meta.clone());
+        }
+    }
+
+    /// Whether the installation of a received snapshot is incomplete.
+    pub(super) fn has_unsettled(&self) -> bool {
+        !self.unsettled.is_empty()
+    }
+
+    /// Returns the index up to which received snapshots may displace older ones, given that the log
+    /// is durable up to `durable`.
+    ///
+    /// A slow state machine can have several snapshots in its queue. The next one displaces older
+    /// files, which frees space for its restore. The later ones must not displace it.
+    pub(super) fn settle(&mut self, durable: Index) -> Index {
+        let applied = self.applied_index;
+        self.unsettled.retain(|&last| durable.min(applied) < last);
+        self.unsettled.iter().copied().filter(|&last| applied < last).fold(durable, Index::min)
+    }
+
+    /// Adopts the received snapshot if the state machine has reached its last entry by applying the
+    /// log.
+    fn take_received(&mut self) {
+        let applied_index = self.applied_index;
+        if let Some(meta) = self.received.take_if(|meta| meta.last.index <= applied_index) {
+            self.keep(meta);
+        }
+    }
+
+    /// Handles a follower's need for a snapshot that covers `at_least`.
+    pub(super) fn send(&mut self, to: NodeId, session: Session, at_least: Index) {
+        self.take_received();
+        match &self.newest {
+            Some(meta) if at_least <= meta.last.index => {
+                self.orders.push(SnapshotOrder::Send { to, session, last: meta.last });
+            }
+            _ if self.can_save && at_least <= self.applied_index => {
+                self.wanted.push(Wanted { to, session, at_least });
+                self.take();
+            }
+            _ => self.orders.push(SnapshotOrder::NotSent { to, session }),
+        }
+    }
+
+    /// Cancels a follower's request. Returns `true` if its transfer had not started yet.
+    pub(super) fn cancel(&mut self, to: NodeId, session: Session) -> bool {
+        let before = self.wanted.len();
+        self.wanted.retain(|wanted| (wanted.to, wanted.session) != (to, session));
+        self.wanted.len() < before
+    }
+
+    /// Handles a manual request for a snapshot of the applied state.
+    pub(super) fn request(&mut self, reply: R) {
+        self.take_received();
+        match &self.newest {
+            Some(meta) if self.applied_index <= meta.last.index => {
+                let result = Ok(meta.clone());
+                self.orders.push(SnapshotOrder::Answer { reply, result });
+            }
+            _ if self.can_save && self.applied_index == Index::ZERO => {
+                // An attempt would fail, and its backoff would delay automatic snapshots.
+                let result = Err(SnapshotError::Empty);
+                self.orders.push(SnapshotOrder::Answer { reply, result });
+            }
+            _ if self.can_save => {
+                self.requests.push((self.applied_index, reply));
+                self.take();
+            }
+            _ => {
+                let result = Err(SnapshotError::Unsupported);
+                self.orders.push(SnapshotOrder::Answer { reply, result });
+            }
+        }
+    }
+
+    /// The log needs a snapshot that reaches `upto`, or as far as possible.
+    pub(super) fn cover(&mut self, now: Timestamp, upto: Index) {
+        self.take_received();
+        let may_retry = self.not_before + COVER_RETRY <= now + RETRY;
+        if self.durable_index() < upto.min(self.applied_index) && may_retry {
+            self.take();
+        }
+    }
+
+    /// Whether only snapshots make the state durable.
+    pub(super) const fn is_in_memory(&self) -> bool {
+        self.after_bytes.is_some()
+    }
+
+    /// Handles the result of writing a snapshot.
+    pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
+        self.is_writing = false;
+        match result {
+            Ok(meta) => {
+                self.on_newer(&meta);
+                // The entries applied in the meantime may have reached the threshold. Check now,
+                // because no further entries may arrive to trigger the check.
+                let is_due = self.after_bytes.is_some_and(|after| after <= self.applied_bytes);
+                if is_due || !self.wanted.is_empty() || !self.requests.is_empty() {
+                    self.take();
+                }
+            }
+            Err(error) => {
+                self.not_before = now + RETRY;
+                let error = Arc::new(error);
+                self.orders.extend(self.wanted.drain(..).map(|wanted| {
+                    let Wanted { to, session, .. } = wanted;
+                    SnapshotOrder::NotSent { to, session }
+                }));
+                self.orders.extend(self.requests.drain(..).map(|(_, reply)| {
+                    let result = Err(SnapshotError::Failed(Arc::clone(&error)));
+                    SnapshotOrder::Answer { reply, result }
+                }));
+            }
+        }
+    }
+
+    /// Records a new snapshot, and serves the followers and manual requests that it satisfies.
+    fn on_newer(&mut self, meta: &SnapshotMeta) {
+        let last = meta.last;
+        self.keep(meta.clone());
+        self.wanted.retain(|&Wanted { to, session, at_least }| {
+            let is_enough = at_least <= last.index;
+            if is_enough {
+                self.orders.push(SnapshotOrder::Send { to, session, last });
+            }
+            !is_enough
+        });
+        for (index, reply) in std::mem::take(&mut self.requests) {
+            if index <= last.index {
+                self.orders.push(SnapshotOrder::Answer { reply, result: Ok(meta.clone()) });
+            } else {
+                self.requests.push((index, reply));
+            }
+        }
+    }
+
+    fn take(&mut self) {
+        if self.can_save && !self.is_writing {
+            self.is_writing = true;
+            self.applied_bytes = 0;
+            self.orders.push(SnapshotOrder::Take);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_raft::Membership;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn meta(index: u64) -> SnapshotMeta {
+        let membership = Membership::of_voters([(NodeId(1), "n1")]).into();
+        SnapshotMeta { last: EntryId::new(index, 1), membership }
+    }
+
+    const FOLLOWER: (NodeId, Session) = (NodeId(2), Session(7));
+
+    type Reply = oneshot::Sender<()>;
+    type Order = SnapshotOrder<Reply>;
+    type Scheduler = SnapshotScheduler<Reply>;
+
+    fn scheduler(after_bytes: Option<u64>) -> Scheduler {
+        SnapshotScheduler::new(true, after_bytes, None, Index(0))
+    }
+
+    /// Returns only the orders that `f` causes.
+    fn orders(scheduler: &mut Scheduler, f: impl FnOnce(&mut Scheduler)) -> Vec<Order> {
+        scheduler.take_orders();
+        f(scheduler);
+        scheduler.take_orders()
+    }
+
+    #[test]
+    fn an_in_memory_machine_is_snapshotted_by_size_and_one_at_a_time() {
+        let mut scheduler = scheduler(Some(100));
+        let now = Timestamp(0);
+        assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(1), 99)).is_empty());
+        let due = orders(&mut scheduler, |it| it.on_applied(now, Index(2), 1));
+        assert!(matches!(due[..], [Order::Take]), "{due:?}");
+        assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(3), 500)).is_empty());
+        // The entries applied during the write trigger another snapshot, even if no more follow.
+        let due = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(2))));
+        assert!(matches!(due[..], [Order::Take]), "{due:?}");
+        assert_eq!(scheduler.durable_index(), Index(2));
+        assert!(orders(&mut scheduler, |it| it.on_written(now, Ok(meta(3)))).is_empty());
+    }
+
+    #[test]
+    fn a_persistent_machine_is_snapshotted_when_a_follower_needs_it() {
+        let mut scheduler = scheduler(None);
+        let now = Timestamp(0);
+        assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(9), 1 << 40)).is_empty());
+        let (to, session) = FOLLOWER;
+        let sent = orders(&mut scheduler, |it| it.send(to, session, Index(5)));
+        assert!(matches!(sent[..], [Order::Take]), "{sent:?}");
+        let sent = orders(&mut scheduler, |it| it.send(NodeId(3), session, Index(9)));
+        assert!(sent.is_empty(), "one snapshot serves both requests");
+        let sent = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(9))));
+        assert!(matches!(sent[..], [Order::Send { .. }, Order::Send { .. }]), "{sent:?}");
+        let sent = orders(&mut scheduler, |it| it.send(to, session, Index(9)));
+        assert!(matches!(sent[..], [Order::Send { last, .. }] if last.index == Index(9)));
+    }
+
+    #[test]
+    fn an_outdated_snapshot_triggers_another() {
+        let mut scheduler = scheduler(None);
+        let now = Timestamp(0);
+        scheduler.on_applied(now, Index(5), 0);
+        let (reply, mut answer) = oneshot::channel();
+        assert!(matches!(orders(&mut scheduler, |it| it.request(reply))[..], [Order::Take]));
+        scheduler.on_applied(now, Index(8), 0);
+        let (to, session) = FOLLOWER;
+        assert!(orders(&mut scheduler, |it| it.send(to, session, Index(8))).is_empty());
+        let next = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(5))));
+        assert!(matches!(next[..], [Order::Answer { .. }, Order::Take]), "{next:?}");
+        assert!(answer.try_recv().is_err(), "the driver sends the reply");
+        let sent = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(8))));
+        assert!(matches!(sent[..], [Order::Send { .. }]), "{sent:?}");
+    }
+
+    #[test]
+    fn a_failure_is_reported_to_all_waiters_and_retried_after_a_backoff() {
+        let mut scheduler = scheduler(Some(100));
+        let now = Timestamp(0);
+        scheduler.on_applied(now, Index(5), 0);
+        let (to, session) = FOLLOWER;
+        assert!(matches!(
+            orders(&mut scheduler, |it| it.send(to, session, Index(5)))[..],
+            [Order::Take]
+        ));
+        let (reply, _answer) = oneshot::channel();
+        assert!(orders(&mut scheduler, |it| it.request(reply)).is_empty());
+        let issued = orders(&mut scheduler, |it| it.on_written(now, Err(io::Error::other("full"))));
+        assert!(matches!(issued[..], [Order::NotSent { .. }, Order::Answer { .. }]), "{issued:?}");
+        assert!(orders(&mut scheduler, |it| it.on_applied(now, Index(6), 500)).is_empty());
+        let later = now + RETRY;
+        assert!(matches!(
+            orders(&mut scheduler, |it| it.on_applied(later, Index(7), 0))[..],
+            [Order::Take]
+        ));
+    }
+
+    #[test]
+    fn a_cancelled_request_sends_no_snapshot() {
+        let mut scheduler = scheduler(None);
+        let now = Timestamp(0);
+        scheduler.on_applied(now, Index(5), 0);
+        let (to, session) = FOLLOWER;
+        scheduler.send(to, session, Index(5));
+        assert!(scheduler.cancel(to, session));
+        assert!(orders(&mut scheduler, |it| it.on_written(now, Ok(meta(5)))).is_empty());
+        assert!(!scheduler.cancel(to, session));
+    }
+
+    #[test]
+    fn received_snapshots_settle_up_to_the_next_one_to_restore() {
+        let mut scheduler = scheduler(None);
+        for last in [10, 20, 30] {
+            scheduler.on_received(&meta(last));
+        }
+        assert_eq!(scheduler.settle(Index(5)), Index(5));
+        assert_eq!(scheduler.settle(Index(35)), Index(10));
+        scheduler.on_restored(&meta(10));
+        assert_eq!(scheduler.settle(Index(35)), Index(20));
+        assert!(scheduler.has_unsettled());
+        scheduler.on_restored(&meta(30));
+        assert_eq!(scheduler.settle(Index(35)), Index(35));
+        assert!(!scheduler.has_unsettled());
+    }
+
+    #[test]
+    fn requests_fail_without_snapshot_storage() {
+        let mut scheduler = SnapshotScheduler::new(false, Some(1), None, Index(9));
+        assert!(orders(&mut scheduler, |it| it.on_applied(Timestamp(0), Index(10), 99)).is_empty());
+        let (to, session) = FOLLOWER;
+        let issued = orders(&mut scheduler, |it| it.send(to, session, Index(1)));
+        assert!(matches!(issued[..], [Order::NotSent { .. }]), "{issued:?}");
+        let (reply, _answer) = oneshot::channel();
+        let issued = orders(&mut scheduler, |it| it.request(reply));
+        assert!(matches!(
+            issued[..],
+            [Order::Answer { result: Err(SnapshotError::Unsupported), .. }]
+        ));
+    }
+}

@@ -1,0 +1,158 @@
+//! The receiver's state machine: requests chunks, schedules writes, and requests corrupt chunks
+//! again.
+
+use std::{collections::VecDeque, io};
+
+use super::{
+    RETRANSMISSIONS_MAX, Refusal, TransferError, WINDOW,
+    messages::{ReceiverMessage, SenderMessage},
+};
+use crate::{Bytes, codec::frame::FrameError, targets};
+
+/// An incoming snapshot transfer on one connection.
+#[derive(Debug)]
+pub struct IncomingTransfer {
+    /// Chunks that are received but not written yet, at most [`WINDOW`].
+    queue: VecDeque<Bytes>,
+    chunk_count: u64,
+    /// All chunks before this one are written.
+    next: u64,
+    /// All chunks before this one are received.
+    expected: u64,
+    /// The sender may send all chunks before this one.
+    upto: u64,
+    /// A chunk write or the final sync is in flight.
+    is_writing: bool,
+    /// A retransmission was requested. Other chunks are discarded until it arrives.
+    is_skipping: bool,
+    /// The number of times the next chunk has arrived corrupted.
+    corrupt_count: u32,
+}
+
+/// A blocking operation on the snapshot file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every variant")]
+pub enum SinkJob {
+    /// Write a chunk, then call [`IncomingTransfer::on_put`].
+    Put {
+        /// The chunk number.
+        number: u64,
+        /// The chunk data.
+        chunk: Bytes,
+    },
+    /// Verify the complete snapshot and make it durable. This ends the transfer.
+    Finish,
+}
+
+impl IncomingTransfer {
+    /// Starts a transfer. The file already contains all chunks before `next_chunk`.
+    pub fn new(next_chunk: u64, chunk_count: u64) -> Self {
+        let next = next_chunk.min(chunk_count);
+        Self {
+            queue: VecDeque::new(),
+            chunk_count,
+            next,
+            expected: next,
+            upto: chunk_count.min(next.saturating_add(WINDOW)),
+            is_writing: false,
+            is_skipping: false,
+            corrupt_count: 0,
+        }
+    }
+
+    /// Returns the frame that requests the next chunks. Send it at the start, and periodically as a
+    /// keepalive while the disk is slow.
+    pub fn want(&self) -> Vec<u8> {
+        ReceiverMessage::Want { next: self.next, upto: self.upto }.frame()
+    }
+
+    /// Returns whether a disk operation is in flight.
+    pub fn is_writing(&self) -> bool {
+        self.is_writing
+    }
+
+    /// Returns the next disk operation, unless one is in flight.
+    pub fn next_job(&mut self) -> Option<SinkJob> {
+        if self.is_writing {
+            return None;
+        }
+        let job = match self.queue.pop_front() {
+            Some(chunk) => SinkJob::Put { number: self.next, chunk },
+            None if self.next == self.chunk_count => SinkJob::Finish,
+            None => return None,
+        };
+        self.is_writing = true;
+        Some(job)
+    }
+
+    /// Handles the result of a chunk write. Returns the frame to send.
+    ///
+    /// # Errors
+    ///
+    /// Any error ends the transfer.
+    pub fn on_put(&mut self, result: io::Result<()>) -> Result<Vec<u8>, TransferError> {
+        self.is_writing = false;
+        match result {
+            Ok(()) => {
+                self.next += 1;
+                self.corrupt_count = 0;
+                self.upto = self.chunk_count.min(self.next.saturating_add(WINDOW));
+                Ok(self.want())
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.queue.clear();
+                self.expected = self.next;
+                self.request_retransmission()
+            }
+            Err(error) => Err(TransferError::Sink(error)),
+        }
+    }
+
+    /// Handles a message or an invalid frame from the sender. Returns the frame to send, if any.
+    ///
+    /// # Errors
+    ///
+    /// Any error ends the transfer.
+    pub fn on_message(
+        &mut self,
+        message: Result<Bytes, FrameError>,
+    ) -> Result<Option<Vec<u8>>, TransferError> {
+        let message = match message {
+            Ok(message) => message,
+            // If the length was corrupted too, the next frame will be invalid as well.
+            Err(FrameError::Checksum) => return self.request_retransmission().map(Some),
+            Err(error) => return Err(error.into()),
+        };
+        let SenderMessage::Chunk { number, bytes } = SenderMessage::decode(message)? else {
+            return Err(TransferError::Protocol("duplicate snapshot offer"));
+        };
+        if self.upto <= number {
+            return Err(TransferError::Protocol("unrequested chunk"));
+        }
+        if number != self.expected {
+            let was_sent_before = self.is_skipping && self.expected < number;
+            let error = Err(TransferError::Protocol("out-of-order chunk"));
+            return if was_sent_before { Ok(None) } else { error };
+        }
+        self.is_skipping = false;
+        self.expected += 1;
+        self.queue.push_back(bytes);
+        Ok(None)
+    }
+
+    /// Asks the sender to resume from the first chunk that was not received intact.
+    fn request_retransmission(&mut self) -> Result<Vec<u8>, TransferError> {
+        self.corrupt_count += 1;
+        if RETRANSMISSIONS_MAX < self.corrupt_count {
+            return Err(TransferError::Refused(Refusal::Damaged));
+        }
+        self.is_skipping = true;
+        let number = self.expected;
+        tracing::warn!(
+            target: targets::TRANSFER_INCOMING,
+            number,
+            "received a corrupt snapshot chunk; requesting it again"
+        );
+        Ok(ReceiverMessage::Again { number }.frame())
+    }
+}

@@ -1,0 +1,144 @@
+//! The snapshot transfer protocol, without I/O.
+//!
+//! The sender offers a snapshot, and the receiver requests chunks. The receiver therefore controls
+//! backpressure and the point at which an interrupted transfer resumes. It buffers at most `WINDOW`
+//! chunks, and the sender buffers one.
+//!
+//! ```text
+//!   sender      offer ──►                    chunk 3 ──► chunk 4 ──► …
+//!   receiver             ◄── want 3, upto 7                  ◄── want 4, upto 8 …   ◄── done
+//! ```
+
+mod incoming;
+mod messages;
+mod outgoing;
+mod slot;
+
+use std::io;
+
+use bytes::BytesMut;
+use kontiki_raft::{Session, Term};
+
+use self::messages::{ReceiverMessage, SenderMessage};
+pub use self::{
+    incoming::{IncomingTransfer, SinkJob},
+    messages::Refusal,
+    outgoing::OutgoingTransfer,
+    slot::{ReceiveSlot, SlotEntry},
+};
+pub use crate::codec::frame::FrameError;
+use crate::{
+    Bytes, SnapshotOffer,
+    codec::{DecodeError, frame::take_frame},
+    transport::CHUNK_BYTES_MAX,
+};
+
+/// The maximum number of chunks that are in flight or not written yet.
+const WINDOW: u64 = 4;
+/// The maximum number of retransmissions of one corrupted chunk.
+const RETRANSMISSIONS_MAX: u32 = 3;
+/// The maximum size of a message, which is either a chunk or an offer with its membership.
+const MESSAGE_BYTES_MAX: usize = CHUNK_BYTES_MAX + 64;
+
+/// The reason a snapshot transfer failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransferError {
+    /// A frame is invalid.
+    #[error("invalid frame")]
+    Frame(#[from] FrameError),
+    /// A frame does not contain a valid message.
+    #[error("invalid message")]
+    Decode(#[from] DecodeError),
+    /// The peer sent an unexpected message.
+    #[error("snapshot protocol violation: {0}")]
+    Protocol(&'static str),
+    /// The receiver rejected the snapshot.
+    #[error("snapshot rejected: {0}")]
+    Refused(Refusal),
+    /// The sender cannot read the snapshot.
+    #[error("cannot read snapshot")]
+    Source(#[source] io::Error),
+    /// The receiver cannot write the snapshot.
+    #[error("cannot write snapshot")]
+    Sink(#[source] io::Error),
+    /// A newer transfer to the same receiver replaced this one.
+    #[error("superseded by a newer snapshot transfer")]
+    Replaced,
+}
+
+/// Removes the next complete frame from `received` and returns its payload.
+///
+/// # Errors
+///
+/// Fails if the frame is invalid. Further frames can be read only after [`FrameError::Checksum`].
+pub fn take_message(received: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
+    take_frame(received, MESSAGE_BYTES_MAX)
+}
+
+/// A receive buffer for callers that do not use sockets.
+#[derive(Debug, Default)]
+pub struct Received(BytesMut);
+
+impl Received {
+    /// Appends received bytes.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Removes the next complete frame. See [`take_message`].
+    ///
+    /// # Errors
+    ///
+    /// See [`take_message`].
+    pub fn take_message(&mut self) -> Result<Option<Bytes>, FrameError> {
+        take_message(&mut self.0)
+    }
+}
+
+/// The sender's first message, which offers a snapshot.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Offered {
+    /// The sender's session for this transfer.
+    pub session: Session,
+    /// The sender's term.
+    pub term: Term,
+    /// The snapshot's description.
+    pub offer: SnapshotOffer,
+}
+
+impl Offered {
+    /// Decodes the sender's first message.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the message is not an offer.
+    pub fn decode(message: Bytes) -> Result<Self, TransferError> {
+        match SenderMessage::decode(message)? {
+            SenderMessage::Offer { session, term, offer } => Ok(Self { session, term, offer }),
+            SenderMessage::Chunk { .. } => {
+                Err(TransferError::Protocol("chunk received before the snapshot offer"))
+            }
+        }
+    }
+}
+
+/// Returns the receiver's final frame, which reports success or a rejection. Returns `None` for
+/// errors that are not reported to the sender.
+#[must_use]
+pub fn last_frame(end: Result<(), &TransferError>) -> Option<Vec<u8>> {
+    let message = match end {
+        Ok(()) => ReceiverMessage::Done,
+        Err(error) => ReceiverMessage::Refused(match error {
+            TransferError::Refused(why) => *why,
+            TransferError::Sink(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Refusal::Damaged
+            }
+            TransferError::Sink(_) => Refusal::Disk,
+            TransferError::Replaced => Refusal::Stale,
+            _ => return None,
+        }),
+    };
+    Some(message.frame())
+}

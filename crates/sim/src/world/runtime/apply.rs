@@ -1,0 +1,314 @@
+//! Drives the production apply worker with simulated delays, and checks the result of each job.
+
+use std::{
+    mem,
+    ops::RangeInclusive,
+    sync::{Mutex, PoisonError},
+};
+
+use kontiki::{
+    Fault, LogFailure, LogReader, RequestId,
+    node_logic::{ApplyEvent, ApplyJob, Frozen},
+    with_causes,
+};
+use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};
+
+use crate::{
+    report::trace::Note,
+    world::{
+        Checked, World,
+        kv::Fatal,
+        machine::{MachineKind, SimMachine, SimSnapshot, Step},
+        network::nanos,
+        node::{NodeEvent, Process, Saved},
+        rng::Stream,
+    },
+};
+
+/// The number of log bytes read at a time for applying.
+const APPLY_BYTES: usize = 64 * 1024;
+
+/// Reads the log for the state machine, and retains the entries for checking.
+#[derive(Debug)]
+pub(crate) struct WatchedReader {
+    log: kontiki_log::LogReader,
+    read: Mutex<Vec<Entry>>,
+}
+
+impl WatchedReader {
+    pub(crate) fn new(log: kontiki_log::LogReader) -> Self {
+        Self { log, read: Mutex::default() }
+    }
+
+    fn take(&self) -> Vec<Entry> {
+        mem::take(&mut self.read.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl LogReader for WatchedReader {
+    fn read(
+        &self,
+        range: RangeInclusive<Index>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, LogFailure> {
+        let entries = self.log.read(range, bytes_max.min(APPLY_BYTES))?;
+        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        read.extend_from_slice(&entries);
+        Ok(entries)
+    }
+}
+
+impl World {
+    /// Checks an apply job and records its waiters.
+    pub(super) fn check_apply(
+        &mut self,
+        id: NodeId,
+        what: &Apply,
+        waiters: &[(Index, RequestId)],
+    ) -> Checked {
+        match what {
+            Apply::Entries(entries) => match (entries.first(), entries.last()) {
+                (Some(first), Some(last)) => {
+                    self.invariants.on_apply(id, first.id.index, last.id.index)?;
+                }
+                _ => return Err(format!("{id} applied an empty batch")),
+            },
+            Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
+            Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
+        }
+        self.process(id)?.dispatched.extend(waiters);
+        Ok(())
+    }
+
+    /// Submits a job to the apply worker.
+    pub(super) fn submit_apply(&mut self, id: NodeId, job: ApplyJob<SimMachine>) -> Checked {
+        let process = self.process(id)?;
+        process.to_apply.push_back(job);
+        if process.to_apply.len() == 1 {
+            self.schedule_apply(id);
+        }
+        Ok(())
+    }
+
+    fn schedule_apply(&mut self, id: NodeId) {
+        let node = self.node_mut(id);
+        node.apply_count += 1;
+        let count = node.apply_count;
+        let range = nanos(self.setup.apply.0)..=nanos(self.setup.apply.1);
+        let delay = self.dice.within(&range, Stream::Apply, id.get(), count);
+        let incarnation = self.incarnation(id);
+        self.schedule(self.now + delay, id, NodeEvent::Applied { incarnation });
+    }
+
+    /// Runs the next job, or all queued jobs.
+    pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
+        #[cfg(feature = "store")]
+        self.report_store_space(id)?;
+        #[cfg(feature = "store")]
+        if self.wait_for_flush(id)? {
+            return Ok(());
+        }
+        let count = self.node(id).apply_count;
+        let takes_all = self.dice.chance(500_000, Stream::Apply, !id.get(), count);
+        let process = self.process(id)?;
+        let jobs = if takes_all { process.to_apply.len() } else { 1 };
+        let jobs: Vec<_> = process.to_apply.drain(..jobs.min(process.to_apply.len())).collect();
+        let is_more = !process.to_apply.is_empty();
+        if process.has_failed_store() {
+            return Ok(()); // the process is about to exit
+        }
+        let mut events = Vec::new();
+        for job in jobs {
+            if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &job {
+                entries.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
+            }
+            self.process(id)?.applier.step(job, &mut events);
+        }
+        self.process(id)?.applier.flush(&mut events);
+        self.after_apply(id, events)?;
+        if is_more {
+            self.schedule_apply(id);
+        }
+        Ok(())
+    }
+
+    /// Retries a snapshot installation that ran out of space.
+    pub(super) fn on_retry_restore(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        process.is_retrying = false;
+        if process.has_failed_store() {
+            return Ok(());
+        }
+        let mut events = Vec::new();
+        process.applier.retry(&mut events);
+        process.applier.flush(&mut events);
+        self.after_apply(id, events)
+    }
+
+    /// Checks the worker's results and reports them to the node.
+    fn after_apply(&mut self, id: NodeId, events: Vec<ApplyEvent<u64>>) -> Checked {
+        let process = self.process(id)?;
+        let read = process.apply_reader.take();
+        let steps = mem::take(&mut process.applier.machine_mut().steps);
+        let frozen = process.applier.take_frozen();
+        read.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
+        for Step { at, command, digest } in steps {
+            self.invariants.assert_command(id, at, &command)?;
+            self.model.assert_digest(id, at.index, digest)?;
+        }
+        self.follow_leases(id)?;
+        let (mut has_failed, mut applied_bytes) = (false, 0);
+        for event in events {
+            match &event {
+                ApplyEvent::Applied { upto, bytes, .. } => {
+                    applied_bytes += bytes;
+                    self.note(Note::Applied { node: id, upto: *upto });
+                    self.maybe_save(id)?;
+                    self.maybe_flush(id)?;
+                }
+                ApplyEvent::Restored { meta, .. } => self.on_restored(id, meta)?,
+                ApplyEvent::Hashed(_) | ApplyEvent::NotFrozen(_) => {}
+                ApplyEvent::Failed(_) => has_failed = true,
+            }
+            let now = self.now;
+            let process = self.process(id)?;
+            process.node.on_apply(process.clock.at(now), event);
+        }
+        if has_failed {
+            return Ok(()); // the process exits soon
+        }
+        self.assert_state(id)?;
+        if let Some(frozen) = frozen {
+            self.on_frozen(id, frozen)?;
+        }
+        #[cfg(feature = "store")]
+        self.report_store_space(id)?;
+        self.maybe_retry_restore(id)?;
+        self.maybe_snapshot(id, applied_bytes)
+    }
+
+    /// Checks the state, sessions and applied index against the reference model.
+    pub(super) fn assert_state(&self, id: NodeId) -> Checked {
+        let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
+        let (applier, applied) = (&process.applier, process.applied());
+        if applied != applier.machine().content.applied {
+            return Err(format!(
+                "{id} reports applied index {applied}, but its state machine differs"
+            ));
+        }
+        if !applier.machine().matches_log() {
+            return Ok(());
+        }
+        self.model.assert_machine(id, &applier.machine().content)?;
+        match applier.sessions() {
+            Some(sessions) if applied != Index::ZERO => {
+                self.model.assert_sessions(id, applied, sessions)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that every applied request has a response.
+    pub(super) fn assert_answered(&mut self, id: NodeId) -> Checked {
+        let process = self.process(id)?;
+        if process.has_failed_store() {
+            return Ok(());
+        }
+        let upto = process.applied();
+        let count = process.dispatched.partition_point(|(index, _)| *index <= upto);
+        let Process { dispatched, node, .. } = process;
+        match dispatched.drain(..count).find(|(_, request)| node.is_pending(*request)) {
+            Some((index, _)) => Err(format!("{id} applied {index}, but did not respond to it")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks and records the restore of a snapshot.
+    fn on_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
+        let last = meta.last;
+        self.node_mut(id).kv_is_lost = false;
+        if self.setup.machine == MachineKind::Store {
+            self.node_mut(id).kv_durable = last.index;
+            self.audit_running(id)?;
+        }
+        self.save(id)?;
+        self.snapshots.installed += 1;
+        self.note(Note::Restored { node: id, last });
+        self.note_restored(id, meta)
+    }
+
+    /// Checks that a state machine failure was caused by the disk.
+    pub(super) fn on_apply_fault(&mut self, id: NodeId, fault: &Fault) -> Checked {
+        if self.application.as_ref().is_some_and(|application| application.on_fault(id, fault)) {
+            return Ok(());
+        }
+        let source = match fault {
+            Fault::Machine { source, .. } | Fault::Restore { source, .. } => source.get_ref(),
+            _ => None,
+        };
+        match source.and_then(|source| source.downcast_ref::<Fatal>()) {
+            Some(fatal) => self.fail_kv(id, fatal),
+            None => Err(format!("{id} stopped: {}", with_causes(fault))),
+        }
+    }
+
+    /// Schedules a retry of a snapshot installation if the worker asks for one.
+    fn maybe_retry_restore(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        let Some(pause) = process.applier.retry_after().filter(|_| !process.is_retrying) else {
+            return Ok(());
+        };
+        process.is_retrying = true;
+        let incarnation = process.incarnation;
+        self.schedule(now + nanos(pause), id, NodeEvent::RetryRestore { incarnation });
+        Ok(())
+    }
+
+    /// Occasionally saves a durable state machine.
+    fn maybe_save(&mut self, id: NodeId) -> Checked {
+        let count = self.count(id);
+        if self.dice.chance(200_000, Stream::Checkpoint, id.get(), count) {
+            self.save(id)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the state and the client sessions atomically.
+    pub(super) fn save(&mut self, id: NodeId) -> Checked {
+        if self.setup.machine == MachineKind::Durable {
+            let applier = &mut self.process(id)?.applier;
+            let content = applier.machine().content.clone();
+            applier.machine_mut().saved = Some(content.applied);
+            let session_rows = applier.machine().session_rows.clone();
+            self.node_mut(id).saved = Saved { content, session_rows };
+        }
+        Ok(())
+    }
+
+    /// Starts writing a frozen state in the background.
+    fn on_frozen(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
+        let meta = &frozen.meta;
+        let committed = self.invariants.snapshot_meta(meta.last.index);
+        if committed.as_ref() != Some(meta) && !self.is_from_invitation(id, meta, committed) {
+            return Err(format!(
+                "{id} saved a snapshot that does not match the committed log: {meta:?}"
+            ));
+        }
+        self.write_snapshot(id, frozen)
+    }
+
+    /// Whether a new member has not applied a membership yet. Until then it uses the one it joined
+    /// with, which is ahead of its log.
+    fn is_from_invitation(
+        &self,
+        id: NodeId,
+        meta: &SnapshotMeta,
+        committed: Option<SnapshotMeta>,
+    ) -> bool {
+        let first = self.node(NodeId(1)).genesis.as_ref();
+        self.setup.nodes < id.get()
+            && committed.is_some_and(|c| c.last == meta.last && Some(&*c.membership) == first)
+            && self.node(id).genesis.as_ref() == Some(&*meta.membership)
+    }
+}
